@@ -15,7 +15,14 @@ from kvserver.node.start.data_dir import open_data_dir
 from kvserver.storage import OsFileSystem
 from recipes import Client
 from recipes.ctl.cli import main
-from tests.bbolt.visible_state import add_users, check_alice, live, picture_of, restored_etcd, root
+from tests.bbolt.visible_state import (
+    add_users,
+    check_alice,
+    read_visible_state,
+    restored_etcd,
+    root,
+    write_random_history,
+)
 from tests.support.clusters import ClusterProcesses
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
@@ -27,14 +34,14 @@ async def test_genuine_etcd_restores_a_kvserver_snapshot(tmp_path: Path) -> None
     snapshot = tmp_path / "ours.db"
     with NodeProcess() as node:
         async with Client(node.endpoint, timeout=30) as kv:
-            await live(kv, seed=1)
+            await write_random_history(kv, seed=1)
             await add_users(kv)
-            before = await picture_of(kv)
+            before = await read_visible_state(kv)
             await kv.maintenance.save_snapshot(snapshot)
     with restored_etcd(snapshot, tmp_path / "etcd") as etcd:
         async with Client(etcd.endpoint, timeout=30) as kv:
-            assert await picture_of(kv) == before
-            await live_on(kv)
+            assert await read_visible_state(kv) == before
+            await check_writes_and_compaction(kv)
             await kv.auth.enable()
         await check_alice(etcd.endpoint)
 
@@ -43,19 +50,19 @@ async def test_kvserver_restores_a_genuine_etcd_snapshot(tmp_path: Path) -> None
     snapshot = tmp_path / "theirs.db"
     with GenuineEtcd(release=newest(), args=["--unsafe-no-fsync", "--bcrypt-cost=4"]) as etcd:
         async with Client(etcd.endpoint, timeout=30) as kv:
-            await live(kv, seed=2)
+            await write_random_history(kv, seed=2)
             await add_users(kv)
             await kv.auth.enable()
         async with root(etcd.endpoint) as kv:
-            before = await picture_of(kv)
+            before = await read_visible_state(kv)
             await kv.maintenance.save_snapshot(snapshot)
     made = tmp_path / "made"
     arguments = ["snapshot", "restore", str(snapshot), f"--data-dir={made}", "--bump-revision=0"]
     assert await asyncio.to_thread(main, arguments, io.BytesIO(), io.BytesIO(), io.BytesIO(), {}) == 0
     with NodeProcess(data_dir=made) as node:
         async with root(node.endpoint) as kv:
-            assert await picture_of(kv) == before
-            await live_on(kv)
+            assert await read_visible_state(kv) == before
+            await check_writes_and_compaction(kv)
         await check_alice(node.endpoint)
 
 
@@ -90,12 +97,12 @@ async def test_restored_cluster_has_the_same_hash_as_etcd(tmp_path: Path) -> Non
     snapshot = tmp_path / "ours.db"
     with ClusterProcesses() as cluster:
         async with Client(cluster.endpoints.split(","), timeout=30) as kv:
-            await live(kv, seed=3)
-            before = await picture_of(kv)
+            await write_random_history(kv, seed=3)
+            before = await read_visible_state(kv)
             await kv.maintenance.save_snapshot(snapshot, cluster["m2"].endpoint)
     with ClusterProcesses(args=[f"--initial-snapshot={snapshot}"]) as cluster:
         async with Client(cluster.endpoints.split(","), timeout=30) as kv:
-            after = await picture_of(kv)
+            after = await read_visible_state(kv)
             hashes = {
                 await kv.maintenance.hash_kv(member.endpoint, revision=after.revision)
                 for member in cluster.members.values()
@@ -108,7 +115,7 @@ async def test_restored_cluster_has_the_same_hash_as_etcd(tmp_path: Path) -> Non
             assert hashes == {await kv.maintenance.hash_kv(revision=after.revision)}
 
 
-async def live_on(kv: Client) -> None:
+async def check_writes_and_compaction(kv: Client) -> None:
     """Check that a restored server takes writes, and compacts what it was given."""
     written = await kv.put("after", "the restore")
     await kv.compact(written.revision, physical=True)

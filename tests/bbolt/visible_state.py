@@ -29,7 +29,7 @@ LEASES = {11: 600, 12: 700, 13: 800}
 
 
 @dataclass(frozen=True, slots=True)
-class Picture:
+class VisibleState:
     """A server's whole content."""
 
     revision: int
@@ -44,7 +44,7 @@ class Picture:
     roles: dict[str, tuple[Permission, ...]]
 
 
-async def picture_of(kv: Client) -> Picture:
+async def read_visible_state(kv: Client) -> VisibleState:
     """Look at everything that can be read."""
     hashed = await kv.rpc.maintenance.hash_kv(HashKVRequest())
     keys = {}
@@ -60,10 +60,10 @@ async def picture_of(kv: Client) -> Picture:
         leases[lease.ID] = (one.grantedTTL, sorted(one.keys))
     users = {name: await kv.auth.roles_of(name) for name in await kv.auth.users()}
     roles = {name: await kv.auth.permissions(name) for name in await kv.auth.roles()}
-    return Picture(hashed.header.revision, hashed.compact_revision, hashed.hash, keys, leases, users, roles)
+    return VisibleState(hashed.header.revision, hashed.compact_revision, hashed.hash, keys, leases, users, roles)
 
 
-async def live(kv: Client, seed: int, steps: int = 120) -> None:
+async def write_random_history(kv: Client, seed: int, steps: int = 120) -> None:
     """Write, delete, lease and compact at random."""
     rng = Random(seed)
     for lease, ttl in LEASES.items():

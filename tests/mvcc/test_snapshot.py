@@ -15,7 +15,7 @@ def _small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "BLOCK_BYTES", 500)
 
 
-def lived_in() -> Store:
+def populated_store() -> Store:
     lessor = Lessor()
     lessor.grant(7, 60)
     lessor.grant(8, 70)
@@ -50,7 +50,7 @@ def same(one: Store, other: Store) -> bool:
 
 
 def test_store_round_trips_through_a_snapshot() -> None:
-    store = lived_in()
+    store = populated_store()
     chunks = list(store.snapshot())
     assert len(chunks) > 5
     lessor = Lessor()
@@ -89,7 +89,7 @@ def test_empty_store_round_trips_through_a_snapshot() -> None:
 
 
 def test_store_snapshot_excludes_later_writes() -> None:
-    store = lived_in()
+    store = populated_store()
     before = Store.restore(list(store.snapshot()))
     taken = store.snapshot()
     chunks = []
@@ -106,7 +106,7 @@ def test_store_snapshot_excludes_later_writes() -> None:
 
 
 def test_interrupted_compaction_resumes_after_a_restore() -> None:
-    store = lived_in()
+    store = populated_store()
     store.compact(180)
     restored = Store.restore(store.snapshot())
     assert restored.compact_revision == 180
@@ -133,7 +133,7 @@ def test_interrupted_compaction_resumes_after_a_restore() -> None:
     ],
 )
 def test_store_restore_rejects_a_damaged_snapshot(damage: object, words: str) -> None:
-    chunks = list(lived_in().snapshot())
+    chunks = list(populated_store().snapshot())
     with pytest.raises(SnapshotFormatError, match=words):
         Store.restore(damage(chunks))  # type: ignore[operator]
 

@@ -217,7 +217,7 @@ def test_watchers_get_every_event_under_random_interleavings(seed: int) -> None:
 # -- one thing at a time, after each step -----------------------------------------------------------------------------
 
 
-class Late:
+class LaggingWatchers:
     """Ten watchers on two streams that catch up with sixty revisions, stopped after some steps."""
 
     def __init__(self, steps: int) -> None:
@@ -246,60 +246,60 @@ STEPS = range(0, 250, 11)
 
 
 def test_lagging_watchers_catch_up_on_all_events_in_a_bounded_number_of_small_steps() -> None:
-    late = Late(0)
+    lagging = LaggingWatchers(0)
     steps = 1
-    while late.watchable.sync_unsynced():
+    while lagging.watchable.sync_unsynced():
         steps += 1
     assert 100 < steps < STEPS.stop
-    for which, sink in enumerate(late.sinks):
-        assert all(sink.revisions(watch_id) == late.expected(watch_id, which) for watch_id in range(5))
+    for which, sink in enumerate(lagging.sinks):
+        assert all(sink.revisions(watch_id) == lagging.expected(watch_id, which) for watch_id in range(5))
 
 
 @pytest.mark.parametrize("steps", STEPS)
 def test_cancelling_a_watcher_during_catch_up_does_not_affect_other_watchers(steps: int) -> None:
-    late = Late(steps)
-    got = late.sinks[0].revisions(2)
-    late.streams[0].cancel(2)
-    late.settle()
-    assert late.sinks[0].revisions(2) == got
-    assert all(late.sinks[0].revisions(watch_id) == late.expected(watch_id, 0) for watch_id in (0, 1, 3, 4))
-    assert late.watchable.watcher_count == 9
+    lagging = LaggingWatchers(steps)
+    got = lagging.sinks[0].revisions(2)
+    lagging.streams[0].cancel(2)
+    lagging.settle()
+    assert lagging.sinks[0].revisions(2) == got
+    assert all(lagging.sinks[0].revisions(watch_id) == lagging.expected(watch_id, 0) for watch_id in (0, 1, 3, 4))
+    assert lagging.watchable.watcher_count == 9
 
 
 @pytest.mark.parametrize("steps", STEPS)
 def test_closing_a_watch_stream_during_catch_up_affects_only_its_watchers(steps: int) -> None:
-    late = Late(steps)
-    got = [late.sinks[0].revisions(watch_id) for watch_id in range(5)]
-    late.streams[0].close()
-    late.settle()
-    assert [late.sinks[0].revisions(watch_id) for watch_id in range(5)] == got
-    assert all(late.sinks[1].revisions(watch_id) == late.expected(watch_id, 1) for watch_id in range(5))
-    assert late.watchable.watcher_count == 5
+    lagging = LaggingWatchers(steps)
+    got = [lagging.sinks[0].revisions(watch_id) for watch_id in range(5)]
+    lagging.streams[0].close()
+    lagging.settle()
+    assert [lagging.sinks[0].revisions(watch_id) for watch_id in range(5)] == got
+    assert all(lagging.sinks[1].revisions(watch_id) == lagging.expected(watch_id, 1) for watch_id in range(5))
+    assert lagging.watchable.watcher_count == 5
 
 
 @pytest.mark.parametrize("steps", STEPS)
 def test_watch_stream_blocked_during_catch_up_gets_all_events_after_it_resumes(steps: int) -> None:
-    late = Late(steps)
-    late.sinks[0].full = True
-    late.settle()
-    assert all(late.sinks[1].revisions(watch_id) == late.expected(watch_id, 1) for watch_id in range(5))
-    refused = late.sinks[0].refused
+    lagging = LaggingWatchers(steps)
+    lagging.sinks[0].full = True
+    lagging.settle()
+    assert all(lagging.sinks[1].revisions(watch_id) == lagging.expected(watch_id, 1) for watch_id in range(5))
+    refused = lagging.sinks[0].refused
     assert refused <= 1, "a full sink is asked once"
-    late.sinks[0].full = False
-    late.streams[0].resume()
-    late.settle()
-    assert all(late.sinks[0].revisions(watch_id) == late.expected(watch_id, 0) for watch_id in range(5))
+    lagging.sinks[0].full = False
+    lagging.streams[0].resume()
+    lagging.settle()
+    assert all(lagging.sinks[0].revisions(watch_id) == lagging.expected(watch_id, 0) for watch_id in range(5))
 
 
 @pytest.mark.parametrize("steps", STEPS)
 def test_compaction_during_catch_up_cancels_a_watcher_or_delivers_all_its_events(steps: int) -> None:
-    late = Late(steps)
-    run(late.store.compact(40))
-    late.settle()
-    for which, sink in enumerate(late.sinks):
+    lagging = LaggingWatchers(steps)
+    run(lagging.store.compact(40))
+    lagging.settle()
+    for which, sink in enumerate(lagging.sinks):
         cancelled = {watch_id for watch_id, revision, _ in sink.cancellations if revision == 40}
         for watch_id in range(5):
-            expected = late.expected(watch_id, which)
+            expected = lagging.expected(watch_id, which)
             got = sink.revisions(watch_id)
             assert got == (expected[: len(got)] if watch_id in cancelled else expected)
 
@@ -309,19 +309,19 @@ def test_compaction_during_catch_up_cancels_a_watcher_or_delivers_all_its_events
 def test_snapshot_install_either_cancels_a_lagging_watcher_or_delivers_all_its_events(
     steps: int, compacted: int
 ) -> None:
-    late = Late(steps)
-    other = Store.restore(late.store.snapshot())
+    lagging = LaggingWatchers(steps)
+    other = Store.restore(lagging.store.snapshot())
     for number in range(60, 80):
         other.put(KEYS[number % 5], b"v" * 20)
     if compacted:
         run(other.compact(compacted))
-    late.store.adopt(Store.restore(other.snapshot()))
-    late.watchable.adopted()
-    late.settle()
-    for which, sink in enumerate(late.sinks):
+    lagging.store.adopt(Store.restore(other.snapshot()))
+    lagging.watchable.adopted()
+    lagging.settle()
+    for which, sink in enumerate(lagging.sinks):
         cancelled = {watch_id for watch_id, revision, _ in sink.cancellations if revision == compacted}
         for watch_id in range(5):
-            expected = late.expected(watch_id, which, 81)
+            expected = lagging.expected(watch_id, which, 81)
             got = sink.revisions(watch_id)
             assert got == (expected[: len(got)] if watch_id in cancelled else expected)
 
@@ -330,13 +330,13 @@ def test_unsynced_watchers_catch_up_despite_continuous_writes(monkeypatch: pytes
     monkeypatch.setattr(watch_module, "STEP_COST", 40)
     monkeypatch.setattr(watch_module, "SYNC_MATCHES", 1000)
     monkeypatch.setattr(events, "RESPONSE_BYTES_MAX", 10_000)
-    late = Late(0)
+    lagging = LaggingWatchers(0)
     for _ in range(300):
-        if not late.watchable.unsynced_count:
+        if not lagging.watchable.unsynced_count:
             break
-        late.store.put(b"b", b"")
-        late.watchable.sync_unsynced()
-    assert not late.watchable.unsynced_count
+        lagging.store.put(b"b", b"")
+        lagging.watchable.sync_unsynced()
+    assert not lagging.watchable.unsynced_count
 
 
 def test_compaction_keeps_history_for_undelivered_events() -> None:

@@ -17,7 +17,7 @@ from tests.node.test_state_machine import entry_of
 PIECE_BYTES = 4096
 
 
-def lived_in() -> StateMachine:
+def populated_machine() -> StateMachine:
     """Return a machine with keys, leases and an alarm."""
     machine = new_machine()
     index = 0
@@ -39,7 +39,7 @@ def lived_in() -> StateMachine:
 
 
 def test_backup_stream_yields_a_database_file_without_later_writes() -> None:
-    machine = lived_in()
+    machine = populated_machine()
     hashed, leases, index = machine.store.hash_kv(), machine.lessor.snapshot(), machine.applied_index
     stream = DatabaseStream(machine, PIECE_BYTES)
     machine.lessor.checkpoint(5000, 0)

@@ -36,7 +36,7 @@ class ClockedMember:
         self.times = RevisionTimes(self.node, self.path, owner, lambda: self.now)
         self.times.load()
 
-    async def live(self, *seconds: int, writing: str = "app/k") -> None:
+    async def sample_at(self, *seconds: int, writing: str = "app/k") -> None:
         for self.now in seconds:
             if writing:
                 await self.kv.put(writing, "")
@@ -60,21 +60,21 @@ async def member(tmp_path: Path) -> AsyncIterator[ClockedMember]:
 async def test_time_to_revision_index_writes_nothing_while_idle_yet_resolves_idle_times_after_restart(
     member: ClockedMember,
 ) -> None:
-    await member.live(10, 11)
+    await member.sample_at(10, 11)
     written = member.path.read_bytes()
-    await member.live(*range(12, 50), writing="")
+    await member.sample_at(*range(12, 50), writing="")
     assert member.path.read_bytes() == written
-    await member.live(50)
+    await member.sample_at(50)
     member.restart()
-    await member.live(90, writing="")
+    await member.sample_at(90, writing="")
     assert [await member.revision_at(moment) for moment in (10.9, 11.1, 30, 49.9, 70)] == [2, 3, 3, 3, 4]
 
 
 async def test_time_to_revision_lookup_resolves_the_idle_time_before_the_last_write_after_a_restart(
     member: ClockedMember,
 ) -> None:
-    await member.live(10)
-    await member.live(50, writing="")
+    await member.sample_at(10)
+    await member.sample_at(50, writing="")
     await member.kv.delete("app/k")
     await member.times.wait_saved()
     member.restart()
@@ -97,12 +97,12 @@ async def test_time_to_revision_lookup_tries_another_member_when_the_first_has_n
 async def test_time_to_revision_lookup_fails_for_a_time_in_a_partition_during_which_keys_changed(
     member: ClockedMember,
 ) -> None:
-    await member.live(10)
+    await member.sample_at(10)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(type(member.node), "confirm_read", lambda _, done: done(NoLeaderError()))
-        await member.live(*range(11, 20), writing="")
-    await member.live(20)
-    await member.live(30, writing="other")
+        await member.sample_at(*range(11, 20), writing="")
+    await member.sample_at(20)
+    await member.sample_at(30, writing="other")
     with pytest.raises(LookupError, match=r"partitioned between revision 2 at .* and revision 3"):
         await member.revision_at(15)
     assert await member.revision_at(25) == 3
@@ -111,7 +111,7 @@ async def test_time_to_revision_lookup_fails_for_a_time_in_a_partition_during_wh
 async def test_time_to_revision_lookup_rejects_a_time_that_occurred_twice_after_a_clock_set_back(
     member: ClockedMember,
 ) -> None:
-    await member.live(10, 11, 12, 11, 12, 13)
+    await member.sample_at(10, 11, 12, 11, 12, 13)
     member.restart()
     assert [await member.revision_at(moment) for moment in (10.5, 12.5)] == [2, 6]
     with pytest.raises(LookupError, match=r"set back.*\[3, 5\]"):
@@ -121,11 +121,11 @@ async def test_time_to_revision_lookup_rejects_a_time_that_occurred_twice_after_
 async def test_time_to_revision_index_skips_damaged_records_and_ignores_another_stores_file(
     member: ClockedMember,
 ) -> None:
-    await member.live(10, 20, 30)
+    await member.sample_at(10, 20, 30)
     data = member.path.read_bytes()
     member.path.write_bytes(data[:28] + b"\x02" + data[29:] + b"torn")
     member.restart()
-    await member.live(40, 41)
+    await member.sample_at(40, 41)
     member.restart()
     assert [await member.revision_at(moment) for moment in (10.5, 30.5, 40.5)] == [2, 4, 5]
     with pytest.raises(LookupError, match="between revision 2"):
@@ -139,13 +139,13 @@ async def test_full_time_to_revision_index_downsamples_its_oldest_entries_to_one
     member: ClockedMember, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "REVISION_TIMES_MAX", 16)
-    await member.live(2, 3, *range(3604, 3619))
+    await member.sample_at(2, 3, *range(3604, 3619))
     member.restart()
     assert [revision for _, revision in member.times.ages()] == [2, 4, *range(6, 19)]
     assert await member.revision_at(3606.5) == 6
     with pytest.raises(LookupError, match="between revision 2"):
         await member.revision_at(1000)
-    await member.live(*range(7200, 7203), *range(10_800, 10_830))
+    await member.sample_at(*range(7200, 7203), *range(10_800, 10_830))
     assert len(list(member.times.ages())) <= 16
 
 
@@ -163,7 +163,7 @@ async def test_full_time_to_revision_index_downsamples_its_oldest_entries_to_one
 async def test_wrong_wall_clock_does_not_make_revisions_look_older_than_they_are(
     member: ClockedMember, seconds: tuple[int, ...], now: int, expected: list[tuple[int, int]]
 ) -> None:
-    await member.live(*seconds)
+    await member.sample_at(*seconds)
     member.now = now
     member.restart()
     assert list(member.times.ages()) == expected
@@ -175,7 +175,7 @@ async def test_compaction_retention_counts_the_time_before_a_restart(tmp_path: P
     async with Server(config) as server, Client(server.client_url, timeout=60) as kv:
         member = ClockedMember(server, kv, tmp_path / "backdated")
         member.restart(owner=server._assembly.data_dir.pairing.random_id)
-        await member.live(*(int(time.time()) - hours * 3600 for hours in (100, 80, 60, 1)))
+        await member.sample_at(*(int(time.time()) - hours * 3600 for hours in (100, 80, 60, 1)))
         await kv.maintenance.defragment()  # so that the next start knows that these writes are committed
     member.path.replace(tmp_path / "member" / "times")
     async with Server(config) as server, asyncio.timeout(60):
@@ -189,7 +189,7 @@ async def test_unwritable_time_to_revision_index_file_logs_one_warning_and_looku
     member: ClockedMember, caplog: pytest.LogCaptureFixture
 ) -> None:
     member.path.mkdir()
-    await member.live(10, 11)
+    await member.sample_at(10, 11)
     assert await member.revision_at(10.5) == 2
     assert caplog.text.count("will not survive a restart") == 1
 
