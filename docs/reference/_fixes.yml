@@ -1191,9 +1191,8 @@
         - "…: no response within … s"
         - "…: the connection was closed"
       fix: |
-        Another member is down, or port 2380 is blocked. Normal during a restart. Check the end of its log and restart
-        it; it catches up automatically. Compare its address with `kvctl member list`. If its data is gone,
-        [replace it](../how-to/cluster-membership.md#replace-a-member).
+        Another member is down, or port 2380 is blocked. Normal during a restart. Otherwise
+        [troubleshoot it](../troubleshooting.md#member-unreachable).
     - messages:
         - "failed to send the snapshot to member …: …"
         - "the snapshot transfer from member … was interrupted: …"
@@ -1218,8 +1217,7 @@
     - messages:
         - "slow request: … took … s"
       fix: |
-        The field `spent` says where the time went: `disk`; `members` (their disks, the network, an election); `apply`
-        or `scan` (a large request); `stall` (overload, a pause); `password`. `remote` names the client.
+        The field `spent` says [where the time went](../troubleshooting.md#slow-or-overloaded).
     - messages:
         - "etcdserver: too many requests"
         - … dropped a read index request from …
@@ -1227,7 +1225,7 @@
       fix: |
         A [limit](limits.md) on pending requests is reached. Reduce concurrency, and retry with backoff. If
         `kvserver_response_rejections_total` grows, large reads wait too long for
-        [memory](../sizing.md#memory-for-responses).
+        [memory](server.md#memory-for-responses).
     - messages:
         - "kvserver: the response would take … MiB"
       fix: |
@@ -1235,7 +1233,7 @@
     - messages:
         - resetting a stalled call of …
       fix: |
-        The client did not read while the [memory for responses](../sizing.md#memory-for-responses) was used up. It sees
+        The client did not read while the [memory for responses](server.md#memory-for-responses) was used up. It sees
         a closed connection, or RST_STREAM with INTERNAL_ERROR. Look for a blocked event loop, or a backup piped into a
         slow program.
     - messages:

@@ -19,11 +19,24 @@ TABLE = re.compile(r"^(=+ [= ]+\n)((?:.+\n)+)", re.MULTILINE)
 ROLE = re.compile(r":\w+:`(~?)([^`]+?)(?: <([\w.]+)>)?`")
 ATTRIBUTE = re.compile(r'^    ([A-Za-z]\w*)(?:(?::| =) [^\n]*)?\n    """(.*?)"""', re.MULTILINE | re.DOTALL)
 CONVENTIONAL = re.compile(
-    r"client: The client\.|timeout: (Deadline (of each request )?in seconds|Seconds to wait)\.( Defaults to [\w' ]+\.)?"
-    r"|owner: (A label|An informational name) stored in .*"
-    r"|ClientError: (a permanent error occurred|the (cluster|server|request) (was )?rejected)[\w ,]*\."
+    r"""client:\ The\ client\.
+    | name:\ The\ \w+'s\ (name|key),\ (without\ slashes|(under|relative\ to)\ the\ client's\ namespace)\.
+    | timeout:\ ((Deadline|Timeout)[\w ,]*|Seconds\ to\ wait(,\ or\ None.*)?)\.(\ (Defaults\ to|None\ waits)[\w' ]+\.)?
+    | ttl:\ Seconds\ until\ [^.]*\ (dies|died)\.(\ Ignored\ if\ .*)?
+    | session:\ The\ session\ to\ .*
+    | on_lost:\ How\ .*
+    | owner:\ (A\ label|An\ informational\ name)\ stored\ in\ .*
+    | who:\ The\ author\.\ Defaults\ .*
+    | why:\ The\ reason\ to\ record\ in\ the\ history\.
+    | ClientError:\ (a\ permanent\ error|(the|a)\ (cluster|server|request)\ (was\ )?rejected)[\w ,]*\.
+    | TimeoutError:\ [\w ]+\ (within\ the\ timeout|in\ time)\.
+    | OutcomeUnknownError:\ the\ (call\ timed\ out|deadline\ passed|response\ was\ lost)([,;][\w ]+\ may\ [\w ]+)?\.
+    """,
+    re.VERBOSE | re.IGNORECASE,
 )
 """Parameters and errors that the reference explains once, under its conventions."""
+IMPLEMENTED = {"recipes.discovery.load_balancing": {"pick"}, "recipes.formats": {"prefix", "encode", "decode"}}
+"""The methods of a module's protocol, which the reference does not repeat for each class that implements it."""
 SIGNATURE_WIDTH = 88
 CONSTRUCTED = {"AsyncChannel", "AsyncTransport", "CreateRevision", "Lease", "ModRevision", "Value", "Version"}
 """Classes that programs construct, although their docstrings list no arguments."""
@@ -175,13 +188,14 @@ def members(kind: type, described: Container[str]) -> dict[str, Member]:
     bases = [base for base in kind.__mro__[1:] if full_name(base) in described and base not in generic]
     elsewhere = {above for base in bases for above in base.__mro__}
     own = [base for base in kind.__mro__ if base not in elsewhere and base.__module__.startswith(("recipes", "kvs"))]
+    hidden = HIDDEN if typing.Protocol in kind.__bases__ else HIDDEN | IMPLEMENTED.get(kind.__module__, set())
     found = {}
     for base in own:
         for name, text in ATTRIBUTE.findall(_source(base)):
             found.setdefault(name, Member(name, text, is_method=False))
     for name in dict.fromkeys(name for base in own for name in vars(base)):
         value = getattr(kind, name, None)
-        if name.startswith("_") or name in HIDDEN or f"{kind.__name__}.{name}" in ALIASED_METHODS:
+        if name.startswith("_") or name in hidden or f"{kind.__name__}.{name}" in ALIASED_METHODS:
             continue
         if isinstance(value, property):
             found[name] = Member(name, inspect.getdoc(value) or "", is_method=False)
