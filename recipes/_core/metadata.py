@@ -62,7 +62,7 @@ def encode_metadata(headers: Mapping[str, str] | None, *, key: str | None = None
         TypeError: the headers are not a mapping of strings.
         ValueError: they are too large.
     """
-    if headers is None:
+    if headers is None or (in_id and headers == {}):
         return ""
     if not isinstance(headers, Mapping):
         raise TypeError(f"headers: expected a dict of strings, not {type(headers).__name__}")

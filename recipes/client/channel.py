@@ -193,6 +193,12 @@ class Channel:
         return None if server is None or self._connection is None else server.endpoint
 
     @property
+    def open_connection(self) -> GrpcConnection | None:
+        """The connection in use, or None if there is no open one."""
+        connection = self._connection
+        return None if connection is None or connection.closed else connection
+
+    @property
     def closed(self) -> bool:
         """Whether the channel is closed."""
         return self._closed

@@ -1,8 +1,9 @@
 """Lets a blocking call start on the calling thread, and move to the background loop only if it has to.
 
 Handing a call to the loop and back costs more than a request to a nearby server. So ``recipes.sync`` runs the
-coroutines of key-value calls itself, outside any event loop, until they finish or await :func:`to_loop`. Retries and
-waiting always run on the loop, and so does every recipe, because any line on the calling thread may be interrupted.
+coroutines of key-value calls, enqueues and publishes itself, outside any event loop, until they finish or await
+:func:`to_loop`. Retries and waiting always run on the loop, and so does every recipe that holds something, because any
+line on the calling thread may be interrupted.
 The socket that such a call uses is in :mod:`recipes.client.direct_connection`.
 
 Code that may run before :func:`to_loop` follows three rules:

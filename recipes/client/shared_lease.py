@@ -23,6 +23,7 @@ from kvserver.errors import Code, LeaseExistsError
 from recipes.client.internals import HasCore, core_of
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
+from recipes.client.loop_bypass import on_calling_thread, to_loop
 from recipes.client.types import LeaseLike
 from recipes.errors import ClientError, DeadlineExceededError, LeaseNotFoundError
 
@@ -101,6 +102,11 @@ class SharedLease:
             prepare: Called with each new lease before this client uses it.
             timeout: Deadline of each request in seconds.
         """
+        if on_calling_thread():
+            known = _caches.get(core_of(self._client), {}).get(self._scope)
+            if known is not None and now() < known.until and (lease_id := known.id):
+                return lease_id
+            await to_loop()
         cached = self._cached()
         async with cached.lock:
             if now() >= cached.until:

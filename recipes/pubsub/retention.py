@@ -37,6 +37,7 @@ from recipes._core.redelivery import fits
 from recipes.client.client import Client
 from recipes.client.internals import is_client_closed
 from recipes.client.lease_clock import now
+from recipes.client.loop_bypass import to_loop
 from recipes.client.loop_shutdown import start_later
 from recipes.client.shared_lease import SharedLease
 from recipes.client.txn import Delete, Get, ModRevision, Put, Version
@@ -147,12 +148,17 @@ class Retention:
         self._messages += messages
         if self._policy.keep_bytes is not None:
             self._bytes += size
-        is_due = self._messages >= self._check_messages or self._bytes >= self._check_bytes
         if self.handled_limit is not None:
             self.handled_limit.count(messages, size)
-            is_due = is_due or self.handled_limit.is_due
-        if is_due or self._pending_floor:
-            await self._check(is_full=False)
+        if self._is_check_due():
+            await to_loop()
+            if self._is_check_due():  # another thread may have been quicker
+                await self._check(is_full=False)
+
+    def _is_check_due(self) -> bool:
+        if self._pending_floor or self._messages >= self._check_messages or self._bytes >= self._check_bytes:
+            return True
+        return self.handled_limit is not None and self.handled_limit.is_due
 
     async def prepared(self, messages: int, size: int) -> None:
         """Count messages whose commit is not observed, like :meth:`published`."""

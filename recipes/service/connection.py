@@ -20,6 +20,7 @@ from recipes.client.cross_thread import run_on_loop
 from recipes.client.embedded import RestartError
 from recipes.client.environment import config_of
 from recipes.client.forking import register_after_fork
+from recipes.client.loop_bypass import running_loop
 from recipes.client.multi_loop import CorePerLoop, MultiLoopClient
 from recipes.client.settings import ChannelConfig, EmbeddedEndpoint
 from recipes.errors import UnavailableError
@@ -97,9 +98,8 @@ class Connection:
 
         def current() -> T:
             core = self._cores.current()
-            if core not in recipes:
-                recipes[core] = create(self.client)
-            return recipes[core]
+            recipe = recipes.get(core)
+            return recipes.setdefault(core, create(self.client)) if recipe is None else recipe
 
         return current
 
@@ -107,9 +107,11 @@ class Connection:
         """Run an enqueue or a publish: on the service's loop if the caller is there, otherwise on the background loop.
 
         Other loops may live for a single call, as with ``async_to_sync``. Each would connect, log in and be granted its
-        own leases, and would end before it had trimmed the topic.
+        own leases, and would end before it had trimmed the topic. A blocking caller starts it on its own thread
+        (:mod:`recipes.client.loop_bypass`).
         """
-        if asyncio.get_running_loop() is self.service_loop or on_background_thread():
+        loop = running_loop()
+        if loop is None or loop is self.service_loop or on_background_thread():
             return await write()
 
         async def in_background() -> T:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from copy import copy
 from datetime import datetime, timedelta
 from functools import partial, update_wrapper, wraps
@@ -19,7 +19,9 @@ from typing import (
 
 from recipes._base.callables import mark_coroutine_function
 from recipes._core.handoff import Handoff
+from recipes.client.loop_bypass import to_loop
 from recipes.jobs.queue.cancel import CancelResult, cancel_job
+from recipes.jobs.queue.capacity import split_into_batches
 from recipes.jobs.queue.debounce import check_debounce_key, is_debounced, put_debounced, take_turn
 from recipes.jobs.queue.due_time import check_due_time, seconds_until_due
 from recipes.jobs.queue.internals import set_retry_filter, store_of
@@ -32,7 +34,7 @@ from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.schedules.store import ScheduleStore
 from recipes.service.deferral import Deferral
 from recipes.service.handler_signature import Fenced, HandlerSignature, InvalidPayloadError, Invoke
-from recipes.service.task_arguments import SignatureMismatchError, TaskArguments
+from recipes.service.task_arguments import Arguments, SignatureMismatchError, TaskArguments
 from recipes.service.task_schedules import TaskSchedules
 from recipes.service.unserved_tasks import WorkerCheck
 
@@ -72,7 +74,8 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         self._queue = queue
         self._schedules = lambda: schedules or ScheduleStore(store_of(queue()).client, name)
         self._invoke = invoke
-        self._submit = submit
+        self._submit_here = submit  # in a blocking service, the request starts on the calling thread
+        self._submit = lambda request: submit(partial(_on_loop, request))
         self._deferral = deferral or Deferral()
         self._options: dict[str, Any] = {"headers": {}}  # so that a custom id does not omit the time
         self._retry_filter = retry_filter
@@ -92,13 +95,47 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
                 unchanged if it is debounced.
         """
         item = self._arguments.encode(args, kwargs)
-        if self._worker_check.is_due():
-            return self._submit(partial(self._check_and_put, item))
-        return self._submit(partial(self._put, item))
+        return self._send(partial(self._put, item))
 
-    async def _check_and_put(self, item: bytes) -> str:
+    @overload
+    def enqueue_many(self: Task[P, F, str], calls: Iterable[Arguments], /) -> list[str]: ...
+
+    @overload
+    def enqueue_many(
+        self: Task[P, F, Coroutine[Any, Any, str]], calls: Iterable[Arguments], /
+    ) -> Coroutine[Any, Any, list[str]]: ...
+
+    def enqueue_many(self, calls: Iterable[Arguments], /) -> object:
+        """Queue any number of calls in order, and return their job ids: ``resize.enqueue_many([(1,), {"photo": 2}])``.
+
+        Await it in an async service. All calls are validated before any is queued. They are sent in batches of 100, or
+        fewer above 1 MiB, and each batch is atomic. If one fails, the earlier ones stay queued, and a note on the
+        error names the calls of each kind.
+
+        Args:
+            calls: For each call, a tuple of positional arguments or a dict of keywords.
+
+        Raises:
+            TypeError: A call does not match the signature.
+            ValueError: An argument does not match its annotation, the task is debounced, or ``options(id=)`` is used
+                with more than one batch.
+            OutcomeUnknownError: A batch may have been queued. Repeat that batch with ``options(id=error.id)``.
+        """
+        if "debounce" in self._options:
+            raise ValueError("debounce= merges calls into one: use enqueue(), or omit debounce=")
+        batches = split_into_batches(self._arguments.encode_many(calls))
+        if len(batches) > 1 and "id" in self._options:
+            raise ValueError(f"id= identifies one batch: pass at most {len(batches[0])} of these calls, or omit id=")
+        return self._send(partial(self._put_batches, batches))
+
+    def _send(self, put: Callable[[], Awaitable[object]]) -> Enqueued:
+        if self._worker_check.is_due():
+            return self._submit(partial(self._check_and_put, put))
+        return self._submit_here(put)
+
+    async def _check_and_put(self, put: Callable[[], Awaitable[object]]) -> object:
         await self._worker_check.run(self._store())
-        return await self._put(item)
+        return await put()
 
     def _store(self) -> QueueStore:
         return store_of(self._queue())
@@ -107,12 +144,27 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         queue = self._queue()
         options = await self._put_options(queue)
         if "debounce" in options:
+            await to_loop()
             return await put_debounced(store_of(queue), options.pop("debounce"), item, **options)
         return await queue.put(item, **options)
+
+    async def _put_batches(self, batches: list[list[bytes]]) -> list[str]:
+        queue = self._queue()
+        ids: list[str] = []
+        for batch in batches:
+            try:
+                ids += await queue.put_many(batch, **await self._put_options(queue))
+            except Exception as error:
+                if len(batches) > 1:
+                    failed = f"calls[{len(ids)}:{len(ids) + len(batch)}]"
+                    error.add_note(f"This error is about {failed}. Earlier calls are queued; later ones were not sent.")
+                raise
+        return ids
 
     async def _put_options(self, queue: Queue) -> dict[str, Any]:
         options = dict(self._options)
         if "at" in options:
+            await to_loop()
             options["delay"] = await seconds_until_due(store_of(queue), options.pop("at"))
         return options
 
@@ -264,6 +316,11 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         return f"Task({self.name!r})"
 
 
+async def _on_loop(request: Callable[[], Awaitable[R]]) -> R:
+    await to_loop()
+    return await request()
+
+
 def _awaited(method: Callable[..., Any]) -> Any:
     """Return the async variant of a task's method that returns a coroutine.
 
@@ -284,6 +341,7 @@ class AsyncTask(Task[P, F, Coroutine[Any, Any, str]]):
     """A task of an async service."""
 
     enqueue = _awaited(Task.enqueue)
+    enqueue_many = _awaited(Task.enqueue_many)
     prepare = _awaited(Task.prepare)
     status = _awaited(Task.status)
     stats = _awaited(Task.stats)

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from inspect import Parameter
 from types import GenericAlias
-from typing import TYPE_CHECKING, Annotated, Any, NewType, NoReturn, NotRequired
+from typing import TYPE_CHECKING, Annotated, Any, NewType, NoReturn, NotRequired, TypeAlias
 
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import round_trip, validation_summary
@@ -38,6 +38,9 @@ logger = get_logger(__name__)
 ARGS = "*args"
 KWARGS = "**kwargs"
 """The field under which extra keywords are validated. It is not stored."""
+
+Arguments: TypeAlias = tuple[object, ...] | Mapping[str, object]
+"""One call's positional arguments, or its keywords."""
 
 _VARIADIC_FIELDS: dict[object, str] = {Parameter.VAR_POSITIONAL: ARGS, Parameter.VAR_KEYWORD: KWARGS}
 
@@ -137,6 +140,24 @@ class TaskArguments:
         stored = pydantic_core.from_json(item)
         keywords = stored.pop(KWARGS)
         return pydantic_core.to_json(stored | keywords)
+
+    def encode_many(self, calls: Iterable[Arguments]) -> list[bytes]:
+        """Return the queue items of several calls. The errors are those of :meth:`encode`, and name the call."""
+        if isinstance(calls, Mapping):
+            raise TypeError(f"{self._signature.label}: expected a list of calls, not a dict: pass [{{...}}]")
+        items: list[bytes] = []
+        for index, call in enumerate(calls):
+            if not isinstance(call, tuple | Mapping):
+                raise TypeError(
+                    f"{self._signature.label}: calls[{index}] is of type {type(call).__name__}: pass a tuple of "
+                    "arguments, such as (value,), or a dict of keywords"
+                )
+            try:
+                items.append(self.encode(call, {}) if isinstance(call, tuple) else self.encode((), call))
+            except (TypeError, ValueError) as error:
+                error.add_note(f"This error is about calls[{index}]. Nothing was queued.")
+                raise
+        return items
 
     def _fields_of(self, args: tuple[object, ...], kwargs: Mapping[str, object]) -> dict[str, Any]:
         if self._is_simple:  # Signature.bind takes as long as the rest of a small call

@@ -25,7 +25,7 @@ from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.shutdown import coordinator
 from recipes.service.worker_info import WorkerInfo
 from recipes.service.workload import Workload
-from recipes.sync.bridge import Call, Within, finish, run, wrap
+from recipes.sync.bridge import Call, Within, finish, run, run_here, wrap
 from recipes.sync.with_statement import WithStatement, statement_in, watched
 
 if TYPE_CHECKING:
@@ -122,7 +122,7 @@ class Service(BaseService[str]):
         headers: Mapping[str, str] | None = None,
     ) -> int:
         """Publish a message and return its offset; see :meth:`recipes.Topic.publish`."""
-        return run(self._publish(Topic.publish, topic, value, key=key, id=id, headers=headers))
+        return run_here(self._publish(Topic.publish, topic, value, key=key, id=id, headers=headers))
 
     def prepare_publish(
         self,
@@ -226,7 +226,7 @@ class Service(BaseService[str]):
 
     def _submit(self, request: Callable[[], Awaitable[str]]) -> str:
         self._runtime.start_check.note_use()
-        return run(self._connection.send(request))
+        return run_here(self._connection.send(request))
 
     def _expose(self, context: object) -> object:
         return wrap(context)

@@ -31,7 +31,12 @@ MADE_ON_ANY_THREAD = frozenset({"Client", "Limit", "Lock", "MultiLock", "RWLock"
 than creating one. A module-level client must not start a thread in the master of a prefork server.
 """
 
-STARTED_ON_CALLING_THREAD = {"Client": {"get", "range", "put", "delete", "txn"}, "Limit": {"allow"}}
+STARTED_ON_CALLING_THREAD = {
+    "Client": {"get", "range", "put", "delete", "txn"},
+    "Limit": {"allow"},
+    "Queue": {"put", "put_many"},
+    "Topic": {"publish", "publish_many"},
+}
 """By class, the methods that follow the rules of :mod:`recipes.client.loop_bypass`."""
 
 RELEASING = frozenset({"ack", "close", "leave", "nack", "reject", "release", "resign"})

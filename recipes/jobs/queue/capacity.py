@@ -9,6 +9,7 @@ Batches have a counter of their own, in which each write stands for a batch of t
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from recipes.client.txn import Compare, Get, Put, Version
@@ -18,6 +19,26 @@ from recipes.jobs.queue.store import QueueStore
 
 BATCH_ITEMS_MAX = 100
 """Maximum items per batch, within the limit of 128 operations per txn."""
+
+BATCH_BYTES_MAX = 1024 * 1024
+"""With the largest headers on each item, a batch of this payload size still fits the default request limit."""
+
+
+def split_into_batches(values: Iterable[bytes]) -> list[list[bytes]]:
+    """Split payloads into the fewest consecutive batches that ``put_many`` and the servers accept.
+
+    >>> [len(batch) for batch in split_into_batches([b"x"] * 150 + [bytes(BATCH_BYTES_MAX)] * 2)]
+    [100, 50, 1, 1]
+    """
+    batches: list[list[bytes]] = []
+    size = 0
+    for value in values:
+        size += len(value)
+        if not batches or len(batches[-1]) == BATCH_ITEMS_MAX or size > BATCH_BYTES_MAX:
+            batches.append([])
+            size = len(value)
+        batches[-1].append(value)
+    return batches
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,82 +1,157 @@
-"""Group commit: a client's concurrent puts to one queue share one revision read and one txn.
+"""The first attempt of a put: one txn, which concurrent puts on an event loop share.
 
-A put joins the group of the current event loop iteration. A group closes before its read, so the revision is as fresh
-for each put as if it had read its own. The FIFO order and the recovery in :mod:`recipes.jobs.queue.producer` rely on
-that. A revision remembered from an earlier call is not safe, even with a compare: its history may be compacted, and a
-retry by id would overtake earlier items.
+An item's key contains a revision, its position. Order and recovery (:mod:`recipes.jobs.queue.producer`) need this:
 
-Only the first attempt is shared. Unless it succeeds, each put continues alone.
+1. The position is higher than that of every item whose put or ``prepare_put`` ended before this put began.
+2. It is a past revision of this store, so that the fence voids the attempt and the history after it shows its outcome.
+
+A revision that is read after the put began has both properties, so a group closes before its read. A busy producer
+saves the read, and uses the revision of its last response. That one has the second property while the connection lasts,
+because replacing a store ends its connections. For the first, the txn itself checks that the queue has no item at or
+behind the position, and that no put was prepared since; finished items no longer matter. If the check fails, nothing
+is written, and the response has a fresh revision for a second txn.
+
+The txn must not validate the revision by reading at it. In etcd only the member that responds runs the reads of a txn,
+so the others would apply the writes that it rejects.
+
+Only this attempt is shared. Unless it succeeds, each put continues alone. A blocking caller that has no
+competing thread sends its own txn, by the rules of :mod:`recipes.client.loop_bypass`.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from recipes.client.idempotent_writes import seconds_until
+from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
-from recipes.client.txn import ModRevision, Operation
+from recipes.client.loop_bypass import WAIT_SECONDS, on_calling_thread, to_loop
+from recipes.client.txn import ModRevision, Operation, no_key_between
 from recipes.errors import ClientError, is_transient
+from recipes.jobs.queue.keys import READY, RECEIPTS
 from recipes.jobs.queue.store import QueueStore
 
 GROUP_ITEMS_MAX = 50
 """An item takes up to two of a txn's 128 operations."""
 
-Compose = Callable[[int], Sequence[Operation]]
-"""Returns a put's writes, given the revision."""
+SHARED_BYTES_MAX = 8 * 1024
+"""The largest put that joins a group. A full group of them stays far below the default request limit."""
+
+RECENT_SECONDS = 2.0
+"""How long the last revision is used; recovery needs the history since then. Also the backoff after a failed check."""
 
 Outcome = bool | ClientError
 """True if the writes were applied, False if they never will be, or the error of the txn."""
 
-_open: dict[object, _Group] = {}
+
+class PendingPut(NamedTuple):
+    """A put that has no position yet. ``compose`` returns its writes, given the position."""
+
+    priority: int
+    compose: Callable[[int], Sequence[Operation]]
 
 
-async def commit_in_group(store: QueueStore, compose: Compose, items: int, timeout: float) -> Outcome:
-    """Read the revision and send the writes once, conditional on the queue's fence.
+class GroupCommit:
+    """Sends the first attempts of one queue object. Safe on any thread."""
 
-    Raises:
-        ClientError: the read failed; nothing was written.
-    """
-    key = asyncio.get_running_loop(), store.client, store.base, timeout
-    group = _open.get(key)
-    if group is None or group.items + items > GROUP_ITEMS_MAX:
-        group = _open[key] = _Group(key, store, now() + timeout)
-    group.items += items
-    outcome = asyncio.shield(group.task)
-    group.puts[outcome] = compose
-    try:
-        return await outcome
-    except asyncio.CancelledError:
-        del group.puts[outcome]
-        if not group.puts:
-            group.close()
-            group.task.cancel()
-        raise
+    def __init__(self, store: QueueStore) -> None:
+        self._store = store
+        self._last: tuple[int, float, object] = (0, 0.0, None)  # a revision, its expiry, and its connection
+        self._contended_until = 0.0  # other producers' items were in the way
+        self._sending_until = 0.0  # a thread is sending its own txn
+        self._shared_until = 0.0  # threads collided, so they form groups on the loop
+
+    async def commit(self, put: PendingPut, items: int, size: int, timeout: float) -> Outcome:
+        """Apply the writes at most once, conditional on the queue's fence.
+
+        Raises:
+            ClientError: the read failed; nothing was written.
+        """
+        began = now()
+        if size > SHARED_BYTES_MAX:
+            return await self.send(lambda: [put], began + timeout)
+        if on_calling_thread():
+            if began < self._sending_until:
+                self._shared_until = began + WAIT_SECONDS
+            if began >= self._shared_until:
+                self._sending_until = began + WAIT_SECONDS  # it expires, so an interrupt needs no repair
+                outcome = await self.send(lambda: [put], began + timeout)
+                self._sending_until = 0.0
+                return outcome
+            await to_loop()
+        key = asyncio.get_running_loop(), self._store.client, self._store.base, timeout
+        group = _open.get(key)
+        if group is None or group.items + items > GROUP_ITEMS_MAX:
+            group = _open[key] = _Group(key, self, began + timeout)
+        return await group.join(put, items)
+
+    async def send(self, waiting: Callable[[], Sequence[PendingPut]], deadline: float) -> Outcome:
+        """Commit the puts that are still ``waiting`` when the txn is composed."""
+        store = self._store
+        client = store.client
+        channel = core_of(client).channel
+        position, expiry, connection = self._last
+        is_recent = self._contended_until <= now() < expiry and connection is channel.open_connection
+        if not is_recent:
+            position = (await client.range(store.base, timeout=seconds_until(deadline))).revision
+        while True:
+            puts = waiting()
+            when = [ModRevision(store.fence_key) < position + 1]
+            if is_recent:
+                when.append(ModRevision(store.base + RECEIPTS) < position + 1)
+                for priority in {put.priority for put in puts}:
+                    end = f"{store.base}{READY}{priority:03d}0"
+                    when.append(no_key_between(store.ready_key(priority, position, ""), end))
+            writes = [write for put in puts for write in put.compose(position)]
+            try:
+                result = await client.txn(when, writes, timeout=seconds_until(deadline))
+            except ClientError as error:
+                # The cause of a rejection may be another put, or the size of the group.
+                return error if len(puts) == 1 or is_transient(error) else False
+            position = result.revision
+            if (connection := channel.open_connection) is not None:
+                self._last = position, now() + RECENT_SECONDS, connection
+            if result.succeeded or not is_recent:
+                return result.succeeded
+            self._contended_until = now() + RECENT_SECONDS  # a failed write costs more than a read
+            is_recent = False
 
 
 class _Group:
-    """Runs the attempt in its own task, so that cancelling one put does not affect the others."""
+    """The puts of one event loop iteration. It has its own task, so that cancelling one does not affect the others."""
 
-    def __init__(self, key: object, store: QueueStore, deadline: float) -> None:
+    def __init__(self, key: object, sender: GroupCommit, deadline: float) -> None:
         self._key = key
+        self._puts: dict[asyncio.Future[Outcome], PendingPut] = {}
+        self._task = asyncio.Task(self._send(sender, deadline))  # a task factory could start it eagerly
+        self._task.add_done_callback(lambda _: self._close())
         self.items = 0
-        self.puts: dict[asyncio.Future[Outcome], Compose] = {}
-        self.task = asyncio.Task(self._commit(store, deadline))  # a task factory could start it eagerly
-        self.task.add_done_callback(lambda _: self.close())
 
-    def close(self) -> None:
+    async def join(self, put: PendingPut, items: int) -> Outcome:
+        self.items += items
+        outcome = asyncio.shield(self._task)
+        self._puts[outcome] = put
+        try:
+            return await outcome
+        except asyncio.CancelledError:
+            del self._puts[outcome]
+            if not self._puts:
+                self._close()
+                self._task.cancel()
+            raise
+
+    def _close(self) -> None:
         if _open.get(self._key) is self:
             del _open[self._key]
 
-    async def _commit(self, store: QueueStore, deadline: float) -> Outcome:
-        self.close()
-        since = (await store.client.range(store.base, timeout=seconds_until(deadline))).revision
-        waiting = [compose for outcome, compose in self.puts.items() if not outcome.done()]  # others were cancelled
-        writes = [write for compose in waiting for write in compose(since)]
-        unfenced = ModRevision(store.fence_key) < since + 1
-        try:
-            return (await store.client.txn([unfenced], writes, timeout=seconds_until(deadline))).succeeded
-        except ClientError as error:
-            if len(waiting) > 1 and not is_transient(error):
-                return False  # the cause may be another put, or the size of the group
-            return error
+    async def _send(self, sender: GroupCommit, deadline: float) -> Outcome:
+        self._close()
+        return await sender.send(self._waiting, deadline)
+
+    def _waiting(self) -> list[PendingPut]:
+        return [put for outcome, put in self._puts.items() if not outcome.cancelled()]
+
+
+_open: dict[object, _Group] = {}

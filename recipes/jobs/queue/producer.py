@@ -2,14 +2,17 @@
 
 An item's key is only short-lived proof of the put: a consumer may finish the item within milliseconds. Therefore:
 
-- every attempt is conditional on the queue's *fence* key being unchanged since a revision read beforehand;
+- every attempt is conditional on the queue's *fence* key being unchanged since an earlier revision;
 - after a lost response the producer writes the fence, which voids that attempt if it is still in flight. Other
   producers whose attempts are voided too simply retry;
 - the store's history then shows whether the item ever existed (:mod:`recipes.jobs.queue.key_history`). The producer
   retries only if it did not.
 
-Concurrent puts share their first attempt (:mod:`recipes.jobs.queue.group_commit`), except large ones and
-those with an id, a delay or a size limit.
+The first attempt of a put without an id, a delay or a size limit is sent by :mod:`recipes.jobs.queue.group_commit`,
+and its position may be from before the call. So every later attempt takes a new position, also one that the caller
+makes with the id of an ``OutcomeUnknownError``. That one leaves an attempt record, by which a further retry finds it.
+
+``run`` may start on the calling thread (:mod:`recipes.client.loop_bypass`). Any failed request moves it to the loop.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 from recipes._base.loggers import get_logger
@@ -24,18 +28,16 @@ from recipes._core.handoff import Handoff, compose_handoff, reserve_revision
 from recipes._core.metadata import encode_metadata
 from recipes.client.idempotent_writes import commit_once, seconds_until
 from recipes.client.lease_clock import now
+from recipes.client.loop_bypass import to_loop
 from recipes.client.txn import CreateRevision, Get, ModRevision, Operation, Put, Txn
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError, OutcomeUnknownError
 from recipes.jobs.queue.capacity import Capacity, Usage
-from recipes.jobs.queue.group_commit import commit_in_group
+from recipes.jobs.queue.group_commit import GroupCommit, PendingPut
 from recipes.jobs.queue.key_history import key_existed
 from recipes.jobs.queue.keys import RECEIPTS
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
 
 logger = get_logger("recipes.queue.producer")
-
-SHARED_BYTES_MAX = 8 * 1024
-"""The largest put that joins a group. A full group of them stays far below the default request limit."""
 
 DUE_TICK_SECONDS = 0.001 + 2 * time.get_clock_info("monotonic").resolution
 """After this long the due time, in milliseconds, has certainly advanced, also with the coarse clock of Windows."""
@@ -65,6 +67,7 @@ class Enqueue:
         self._capacity = capacity
         self._id = id
         self._earlier = None if id is None else Origin.of(id)
+        self._first = self._earlier
         self._is_named = id is not None and self._earlier is None
         self._metadata = encode_metadata(headers, in_id=not self._is_named)
         self._seconds = timeout
@@ -72,104 +75,113 @@ class Enqueue:
         self._name = ""  # the id of the call
         self._ids: list[str] = []
         self._puts: list[Operation] = []
-        self._marker = ""  # the key that the put creates
-        self._traces: list[str] = []  # other keys that prove the put, after the item has moved or finished
+        self._since = 0  # a revision from before the attempt
+        self._markers: list[str] = []  # the key that the attempt creates, and that of an earlier call
+        self._traces: list[str] = []  # those, and the keys that prove the put after the item has moved or finished
 
     @property
     def _timeout(self) -> float:
         return seconds_until(self._deadline)
 
-    async def run(self, values: Sequence[bytes], priority: int, delay: float) -> list[str]:
+    async def run(self, values: Sequence[bytes], priority: int, delay: float, group: GroupCommit) -> list[str]:
         """Put the items unless they were put before; return their ids."""
-        store, since, usage, failed = self._store, 0, None, None
-        size = sum(map(len, values)) + len(values) * len(self._metadata)
-
-        def compose(revision: int) -> list[Operation]:
-            nonlocal since
-            since = revision
-            return self._compose(Origin(priority, revision), values)
-
+        store = self._store
+        failed = None
+        usage = None
+        if self._earlier is not None or delay:
+            await to_loop()
         if self._earlier is not None:
             self._compose(self._earlier, values)
-            if await self._earlier_call_succeeded(self._name, self._earlier.revision):
+            if await self._earlier_call_succeeded(self._earlier.revision):
                 return self._ids
-            since, usage = await self._read()
-        elif self._is_named or delay or self._capacity is not None or size > SHARED_BYTES_MAX:
-            since, usage = await self._read()
-            self._compose(Origin(priority, since, await store.due_ms(delay) if delay else 0), values)
-        else:
-            outcome = await commit_in_group(store, compose, len(values), self._seconds)
+        elif not (self._is_named or delay or self._capacity):
+            put = PendingPut(priority, lambda revision: self._compose(Origin(priority, revision), values))
+            size = sum(map(len, values)) + len(values) * len(self._metadata)
+            outcome = await group.commit(put, len(values), size, self._seconds)
             if outcome is True:
                 return self._ids
             failed = outcome or None
-        name, ids, puts = self._name, self._ids, self._puts
-        untraced = [] if self._id is None else [CreateRevision(key) == 0 for key in self._traces]
         while True:
-            when, then, full = [ModRevision(store.fence_key) < since + 1, *untraced], puts, None
+            if failed is None:
+                revision, usage = await self._read()
+                self._compose(await self._origin(priority, revision, delay), values)
+            when = [ModRevision(store.fence_key) < self._since + 1]
+            if self._id is not None:
+                when += [CreateRevision(key) == 0 for key in self._traces]
+            then = self._puts
+            full = None
             if self._capacity is not None and usage is not None:
                 if admission := self._capacity.admission(usage, len(values)):
-                    when, then = when + admission[0], [*puts, admission[1]]
+                    when += admission[0]
+                    then = [*then, admission[1]]
                 else:
                     full = self._capacity.full(usage)
-            verify = partial(self._verify, since)
             if not full and await commit_once(
                 self._client,
-                self._marker,
+                self._markers[0],
                 then,
                 when=when,
                 timeout=self._timeout,
-                id=name,
-                verify=verify,
+                id=self._name,
+                verify=partial(self._verify, self._since),
                 failed=failed,
             ):
-                return ids
+                return self._ids
             if self._id is not None and await self._find_trace():
-                return ids
+                return self._ids
             if full:
                 raise full
             if now() >= self._deadline:
                 raise DeadlineExceededError(f"queue {store.name!r}: the put timed out; nothing was stored")
-            since, usage = await self._read()
             failed = None
 
     async def prepare(self, value: bytes, priority: int, delay: float) -> Handoff:
         """Return the put as an operation. It cannot fail the caller's txn, so ``max_items`` is checked now."""
         store = self._store
-        lease_id, since = await reserve_revision(self._client, store.base + RECEIPTS, self._timeout)
-        origin = self._earlier or Origin(priority, since, await store.due_ms(delay) if delay else 0)
-        puts, name = self._compose(origin, [value]), self._name
-        unless = [] if self._id is None else [CreateRevision(key) for key in (self._marker, *self._traces)]
-        receipt = f"{store.base}{RECEIPTS}{name}"
+        lease_id, revision = await reserve_revision(self._client, store.base + RECEIPTS, self._timeout)
+        puts = self._compose(await self._origin(priority, revision, delay), [value])
+        unless = [] if self._id is None else [CreateRevision(key) for key in self._traces]
+        receipt = f"{store.base}{RECEIPTS}{self._name}"
         if (capacity := self._capacity) is not None:
             usage = await capacity.read(self._timeout)
             if not capacity.admission(usage, 1) and not await self._find_trace(receipt):
                 raise capacity.full(usage)
         if delay:
             await asyncio.sleep(DUE_TICK_SECONDS)  # delayed items sort by due time, so the next one needs a later one
-        return compose_handoff(self._client, name, Put(receipt, "", lease=lease_id), puts, unless=unless)
+        return compose_handoff(self._client, self._name, Put(receipt, "", lease=lease_id), puts, unless=unless)
+
+    async def _origin(self, priority: int, revision: int, delay: float) -> Origin:
+        """Return the place for an attempt. A retry keeps the priority and the due time."""
+        if self._first is None:
+            self._first = Origin(priority, revision, await self._store.due_ms(delay) if delay else 0)
+        return replace(self._first, revision=revision)
 
     def _compose(self, origin: Origin, values: Sequence[bytes]) -> list[Operation]:
-        """Return the writes. Set the id of the call, the ids of its items, and the keys that prove the put."""
+        """Return the writes, and set what describes the attempt. No I/O."""
         store = self._store
         name = origin.new_id() if self._id is None else self._id
         ids = [name] if len(values) == 1 else [f"{name}-{place:02d}" for place in range(len(values))]
-        puts: list[Operation] = [
-            Put(store.origin_key(origin, item_id), value) for item_id, value in zip(ids, values, strict=True)
-        ]
-        self._traces = [] if store.result_key is None else [store.result_key(name)]
-        if self._is_named:  # a custom id determines the key of the attempt record, but not of the item
-            self._marker = store.tries_key(ids[0])
-        else:
-            self._marker = store.origin_key(origin, ids[0])
-            self._traces.append(store.tries_key(ids[0]))
-        if self._metadata:
-            record = Tries(metadata=self._metadata, place=store.place_hint(store.origin_key(origin, name))).encode()
+        folder = store.origin_key(origin, "")
+        puts: list[Operation] = [Put(folder + item_id, value) for item_id, value in zip(ids, values, strict=True)]
+        record_key = store.tries_key(ids[0])
+        if self._metadata or self._earlier is not None:
+            record = Tries(metadata=self._metadata, place=store.place_hint(folder + name)).encode()
             records = [Put(store.tries_key(item_id), record) for item_id in ids]
             # The limit on operations applies to each nested txn separately.
             puts = [*puts, *records] if len(ids) == 1 else [Txn(then=puts), Txn(then=records)]
         elif self._is_named:
-            puts.append(Put(self._marker, Tries().encode()))
-        self._name, self._ids, self._puts = name, ids, puts
+            puts.append(Put(record_key, Tries().encode()))
+        # An id that the caller passes determines the key of the attempt record, but not that of the item.
+        self._markers = [folder + ids[0] if self._id is None else record_key]
+        if self._earlier is not None:
+            self._markers.append(store.origin_key(self._earlier, ids[0]))
+        self._traces = [*self._markers, record_key] if self._id is None else [*self._markers]
+        if store.result_key is not None:
+            self._traces.append(store.result_key(name))
+        self._since = origin.revision
+        self._name = name
+        self._ids = ids
+        self._puts = puts
         return puts
 
     async def _read(self) -> tuple[int, Usage | None]:
@@ -181,7 +193,7 @@ class Enqueue:
 
     async def _find_trace(self, *others: str) -> int | None:
         """Return the current revision if a key shows that the items were put."""
-        reads = [Get(key, count_only=True) for key in (self._marker, *self._traces, *others)]
+        reads = [Get(key, count_only=True) for key in (*self._traces, *others)]
         found = await self._client.txn(then=reads, timeout=self._timeout)
         return found.revision if any(found.range(index).count for index in range(len(reads))) else None
 
@@ -196,14 +208,17 @@ class Enqueue:
             return revision
         fenced = await self._client.txn(then=[Put(self._store.fence_key, "")], timeout=self._timeout)
         try:
-            found = await key_existed(self._client, self._marker, since=since, timeout=self._timeout)
+            for key in self._markers:
+                if await key_existed(self._client, key, since=since, timeout=self._timeout):
+                    return fenced.revision
         except CompactedError:
             if revision := await self._find_trace():
                 return revision
             raise
-        return fenced.revision if found else None
+        return None
 
-    async def _earlier_call_succeeded(self, name: str, since: int) -> bool:
+    async def _earlier_call_succeeded(self, since: int) -> bool:
+        name = self._name
         try:
             return await self._verify(since) is not None
         except CompactedError:

@@ -30,6 +30,7 @@ from recipes.errors import ClientError, NotHeldError
 from recipes.jobs.queue.capacity import BATCH_ITEMS_MAX, Capacity
 from recipes.jobs.queue.consumer import Consumer
 from recipes.jobs.queue.dead_letter_hook import DeadLetterHook, dead_item, read_dead_item
+from recipes.jobs.queue.group_commit import GroupCommit
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX, Job, QueueItem
 from recipes.jobs.queue.keys import DEAD, hook_base, id_in
 from recipes.jobs.queue.pause import pause_queue, resume_queue
@@ -120,6 +121,7 @@ class Queue:
             client, name, max_tries=max_tries, retry_delay=retry_delay, keep=in_seconds(keep), max_items=max_items
         )
         self._scanner = QueueScanner(self._store)
+        self._group_commit = GroupCommit(self._store)
         self._capacity = None if max_items is None else Capacity(self._store, whole_number("max_items", max_items))
 
     # producing
@@ -182,7 +184,7 @@ class Queue:
             )
         with Sending(destination_of(self.name), headers, len(values)) as send:
             enqueue = self._enqueue(id, send.headers, timeout)
-            ids = await enqueue.run(list(map(to_value, values)), priority, delay)
+            ids = await enqueue.run(list(map(to_value, values)), priority, delay, self._group_commit)
             send.id = ids[0]
         return ids
 

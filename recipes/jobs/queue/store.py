@@ -2,8 +2,8 @@
 
 Keys, under ``queues/<name>/``:
 
-- ``ready/<priority>/<revision>/<id>``: an item's payload. The producer has just read the revision, so sequential puts
-  keep their order without relying on a clock;
+- ``ready/<priority>/<revision>/<id>``: an item's payload. The revision keeps sequential puts in order without
+  relying on a clock (:mod:`recipes.jobs.queue.group_commit`);
 - ``delayed/<due>/<priority>/<id>``: an item that is not delivered before ``due``, in Unix milliseconds of server time;
 - ``claims/<id>``: the consumer that holds the item; leased, so the item is released if the consumer dies;
 - ``tries/<id>``: the item's attempt count, its last error, whether the last attempt is unsettled, and its headers.

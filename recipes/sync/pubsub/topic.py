@@ -8,7 +8,7 @@ from recipes._base.serialization import to_value
 from recipes.pubsub import topic as source
 from recipes.pubsub.consumer_group.group_subscriber import DEFAULT_TRIES
 from recipes.pubsub.topic import MESSAGES_KEPT, SHARDS
-from recipes.sync.bridge import BlockingProxy, call, inner_client, run
+from recipes.sync.bridge import BlockingProxy, call, inner_client, run, run_here
 from recipes.sync.serializing import serialized_values
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ class Topic(BlockingProxy):
             OutcomeUnknownError: the message may or may not have been published. Retrying with the error's ``id`` is
                 safe for as long as the topic would retain the message.
         """
-        return run(self._inner.publish(to_value(value), key=key, id=id, headers=headers, timeout=timeout))
+        return run_here(self._inner.publish(to_value(value), key=key, id=id, headers=headers, timeout=timeout))
 
     def publish_many(
         self,
@@ -118,7 +118,7 @@ class Topic(BlockingProxy):
             headers: The headers of each message; see :meth:`publish`.
             timeout: Deadline in seconds. Defaults to the client's timeout.
         """
-        return run(
+        return run_here(
             self._inner.publish_many(serialized_values(values), key=key, id=id, headers=headers, timeout=timeout)
         )
 

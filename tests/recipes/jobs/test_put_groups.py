@@ -11,7 +11,7 @@ import pytest
 from kvserver.errors import Code
 from recipes import Client, ClientError, OutcomeUnknownError, Queue
 from recipes.client.channel import Channel
-from recipes.jobs.queue import group_commit, producer
+from recipes.jobs.queue import group_commit
 from recipes.testing import compact
 from tests.recipes.conftest import Connect
 from tests.recipes.jobs.test_put_once import take_all
@@ -147,7 +147,7 @@ async def test_queue_put_batch_above_the_server_limits_is_split(
     kv: Client, monkeypatch: pytest.MonkeyPatch, count: int, size: int
 ) -> None:
     monkeypatch.setattr(group_commit, "GROUP_ITEMS_MAX", count)
-    monkeypatch.setattr(producer, "SHARED_BYTES_MAX", size)
+    monkeypatch.setattr(group_commit, "SHARED_BYTES_MAX", size)
     queue = Queue(kv, "mail")
     await asyncio.gather(*(queue.put("x" * size) for _ in range(count)))
     assert (await queue.stats()).ready == count

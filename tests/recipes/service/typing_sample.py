@@ -100,6 +100,7 @@ async def use_async(job: Job, fire: Fire, held: HeldLock) -> None:
     assert_type(await bare.stats(), TaskStats)
     assert_type(await bare.cancel("7"), CancelResult)
     assert_type(await bare_with_job.enqueue(7), str)
+    assert_type(await bare_with_job.enqueue_many([(7,), {"order_id": 8}]), list[str])
     assert_type((await bare_with_job.schedule("hourly", 3600, args=(7,))).name, str)
     assert_type(await bare_with_job.unschedule("hourly"), bool)
     assert_type(await with_job.options(delay=5).enqueue(order_id=7, note="fragile"), str)

@@ -17,9 +17,10 @@ import pytest
 
 from recipes import DeadlineExceededError, OutcomeUnknownError, Put, Tls
 from recipes.client import background, direct_connection
-from recipes.sync import Client, Lock, bridge
+from recipes.sync import Client, Lock, Queue, Service, Topic, bridge
 from recipes.testing import EmbeddedNode, FaultProxy, drop_connection
 from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
+from tests.recipes.leases import revoke_all
 from tests.recipes.sync.interrupt_points import Interrupt, each_point, ignores_unstarted_coroutines
 from tests.support.platforms import needs_signals
 
@@ -36,6 +37,7 @@ def _eager(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(direct_connection, "SHARED_CALLS", 1)
     monkeypatch.setattr(direct_connection, "WAIT_SECONDS", PATIENT)
     monkeypatch.setattr(direct_connection, "IDLE_SECONDS", 600)
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", f"{SECONDS}s")  # for services
 
 
 @pytest.fixture(params=["on the calling thread", "moved to the loop"])
@@ -305,3 +307,58 @@ def test_signal_handler_can_put_and_lock_at_any_point_of_a_blocking_call(node: E
         for point in each_point(handle, stride=5):
             point.run(work)
         assert [item.key for item in kv.range("", prefix=True)] == ["handled", "worked"]
+
+
+def producers(endpoint: str, namespace: str) -> tuple[Service, dict[str, Callable[[int], object]]]:
+    """Return a service, and its ways of sending a number by the prefix of their keys."""
+    svc = Service("shop", endpoints=endpoint, namespace=namespace)
+
+    @svc.task(name="ship")
+    def ship(number: int) -> None: ...
+
+    queue, topic = Queue(svc.client, "mail"), Topic(svc.client, "expiring", keep_seconds=3600)
+    return svc, {
+        "queues/ship/ready/": ship.enqueue,
+        "queues/mail/ready/": lambda number: queue.put({"number": number}),
+        "topics/events/": lambda number: svc.publish("events", {"number": number}),
+        "topics/expiring/": lambda number: topic.publish({"number": number}),
+    }
+
+
+def test_enqueue_and_publish_run_on_the_calling_thread(endpoint: str, namespace: str) -> None:
+    svc, sends = producers(endpoint, namespace)
+    with svc.client:
+        for prefix, send in sends.items():
+            counted = Mock(side_effect=lambda send=send: send(7))
+            without_loop(counted)
+            assert svc.client.range(prefix, prefix=True).count == counted.call_count
+    revoke_all(endpoint)  # the messages' lease would outlast the test
+
+
+def test_threads_that_enqueue_concurrently_each_keep_their_order(endpoint: str, namespace: str) -> None:
+    svc, sends = producers(endpoint, namespace)
+    prefix, enqueue = next(iter(sends.items()))
+    with svc.client, ThreadPoolExecutor(4) as threads:
+        list(threads.map(lambda first: list(map(enqueue, range(first, 60, 4))), range(4)))
+        numbers = [item.json()["number"] for item in svc.client.range(prefix, prefix=True)]
+    for first in range(4):
+        assert [number for number in numbers if number % 4 == first] == list(range(first, 60, 4))
+
+
+@pytest.mark.slow
+@ignores_unstarted_coroutines
+@pytest.mark.parametrize("prefix", ["queues/ship/ready/", "topics/events/"])
+def test_interrupted_enqueue_or_publish_is_stored_at_most_once_and_before_the_next(
+    node: EmbeddedNode, namespace: str, prefix: str
+) -> None:
+    svc, sends = producers(node.endpoint, namespace)
+    send = sends[prefix]
+    with svc.client as kv:
+        for point in each_point(stride=7):
+            bridge.call(kv._inner._channel._direct._forget)
+            without_loop(lambda: send(0))
+            kv.delete(prefix, prefix=True)
+            point.run(lambda: send(1))
+            send(2)
+            stored = kv.range(prefix, prefix=True, sort_by="mod")
+            assert [item.json()["number"] for item in stored] in ([2], [1, 2]), point

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 from recipes._base.serialization import to_value
 from recipes.jobs.queue import queue as source
 from recipes.jobs.queue.queue import RETRY_DELAY_SECONDS
-from recipes.sync.bridge import BlockingProxy, as_handler, call, inner_client, run
+from recipes.sync.bridge import BlockingProxy, as_handler, call, inner_client, run, run_here
 from recipes.sync.serializing import serialized_values
 
 if TYPE_CHECKING:
@@ -108,7 +108,7 @@ class Queue(BlockingProxy):
             QueueFullError: the queue has reached ``max_items``.
             OutcomeUnknownError: the item may or may not have been enqueued. Retry safely with the error's ``id``.
         """
-        return run(
+        return run_here(
             self._inner.put(to_value(value), priority=priority, delay=delay, id=id, headers=headers, timeout=timeout)
         )
 
@@ -128,7 +128,7 @@ class Queue(BlockingProxy):
             values: Up to 100 payloads.
             priority: See :meth:`put`, also for the other arguments. ``id`` and ``headers`` cover the whole batch.
         """
-        return run(
+        return run_here(
             self._inner.put_many(
                 serialized_values(values), priority=priority, delay=delay, id=id, headers=headers, timeout=timeout
             )
