@@ -38,7 +38,7 @@ from tests.campaigns.chaos.names import (
     STYLES,
 )
 from tests.campaigns.chaos.proxy import DROPPED, LATE, Fault, Proxy
-from tests.campaigns.chaos.worker import CRASH_EXIT_CODE, PAYLOAD, TTL, item_of, queue_of
+from tests.campaigns.chaos.worker import BATCHED, CRASH_EXIT_CODE, PAYLOAD, TTL, item_of, queue_of
 from tests.campaigns.soak.campaign import Program
 from tests.support.clusters import OURS, ClusterProcesses
 
@@ -61,6 +61,7 @@ FEW_WORKERS = list(dict.fromkeys(WORKERS))
 PATTERNS = (
     PAYLOAD,
     PAYLOAD,
+    PAYLOAD + BATCHED,
     f"journal/{ORDERS}",
     f"journal/{HANDOFF}",
     "/claims/",
@@ -76,8 +77,8 @@ PATTERNS = (
     *limits.PATTERNS,
     "",
 )
-"""What the proxy aims at: puts, acknowledgements, hand-offs, claims, locks, elections, cron, the service's tasks,
-schedules, debounced calls, cancellations, leader and consumer group, and any request."""
+"""What the proxy aims at: puts, batches, acknowledgements, hand-offs, claims, locks, elections, cron, the service's
+tasks, schedules, debounced calls, cancellations, leader and consumer group, and any request."""
 
 TASKS = (*(f"{SERVICE}.{task}" for task in (SHIP, NOTIFY, task_calls.INDEX, task_calls.EXPORT)), schedules.TASK)
 """The queues of the service."""
@@ -448,6 +449,9 @@ class Campaign:
     async def _collect(self) -> None:
         history = self._history
         history.faults.update({kind: self._proxy.injected[kind] for kind in (DROPPED, LATE)})
+        for what, pattern in (("a put", PAYLOAD), ("a batch", PAYLOAD + BATCHED)):
+            if count := self._proxy.dropped[pattern.encode()]:
+                history.faults[f"{DROPPED} aimed at {what}"] = count
         async for item in self._kv.scan("journal/"):
             _, activity, style, subject, token, _ = item.key.split("/")
             history.writes.append(Write(activity, style, subject, int(token), item.create_revision, item.version))

@@ -43,6 +43,7 @@ class Proxy:
         endpoints: Where workers connect.
         armed: The faults that wait for a matching request, by pattern.
         injected: How many faults of each kind hit a request.
+        dropped: How many responses were dropped, by pattern.
         in_progress: How many faults are not over yet.
     """
 
@@ -53,6 +54,7 @@ class Proxy:
         self.endpoints = ""
         self.armed: dict[bytes, Fault] = {}
         self.injected: Counter[str] = Counter()
+        self.dropped: Counter[bytes] = Counter()
         self.in_progress = 0
 
     async def __aenter__(self) -> Self:
@@ -99,6 +101,7 @@ class Proxy:
         self, fault: Fault, request: bytes, client: asyncio.StreamWriter, server: asyncio.StreamWriter
     ) -> None:
         self.injected[fault.kind] += 1
+        self.dropped[fault.pattern] += fault.kind == DROPPED
         self.in_progress += 1
         try:
             if fault.kind == LATE:

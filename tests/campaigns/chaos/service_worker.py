@@ -71,6 +71,7 @@ class ServiceWorker(Worker):
         """Yield a context and a function for each item to produce, until SIGUSR1."""
         senders = [
             (self.putting, self.ship_task.enqueue),
+            (self.putting_many, lambda values: self.ship_task.enqueue_many((value,) for value in values)),
             (lambda: self._sending(NOTIFY), self.notify_task.enqueue),
             (lambda: self._sending(NEWS), lambda value: self.svc.publish(NEWS, value)),
             *[(nullcontext, lambda _: self.edit_schedule())] * 2,  # one for each schedule

@@ -25,7 +25,7 @@ import time
 import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -57,6 +57,8 @@ TTL = 3
 ACQUIRE_SECONDS = 5
 CRASH_EXIT_CODE = 99
 BURST_ITEMS = 150
+BATCH_ITEMS = 3
+BATCHED = "order-batched-"
 PAYLOAD = "payload:"
 """Begins the value of each item, so that the proxy can aim at puts."""
 
@@ -74,7 +76,15 @@ HOLD_SECONDS = {
 }
 """Between the two writes of a critical section."""
 
-THINK_SECONDS = {"burst": 8.0, "lock": 1.2, "nested": 3.0, "lead": 1.0, "produce": 1.2, "hand_off": 1.2}
+THINK_SECONDS = {
+    "burst": 8.0,
+    "lock": 1.2,
+    "nested": 3.0,
+    "lead": 1.0,
+    "produce_many": 2.0,
+    "produce": 1.2,
+    "hand_off": 1.2,
+}
 """The mean wait between two iterations of each loop; it keeps the campaign well under one core."""
 
 SHARED_EVERY_SECONDS = 5
@@ -125,15 +135,21 @@ class Worker:
             raise
 
     @contextmanager
-    def putting(self) -> Iterator[str]:
+    def putting(self, prefix: str = "order-") -> Iterator[str]:
         """Yield the value of a new order, and note what ``put`` promised about it."""
-        item = f"order-{secrets.token_hex(6)}"
+        item = prefix + secrets.token_hex(6)
         try:
             yield PAYLOAD + item
         except NO_EFFECT:
             self.note("rejected", item)
             raise
         self.note("put", item)
+
+    @contextmanager
+    def putting_many(self) -> Iterator[list[str]]:
+        """Like :meth:`putting`, for the orders of one batch."""
+        with ExitStack() as stack:
+            yield [stack.enter_context(self.putting(BATCHED)) for _ in range(BATCH_ITEMS)]
 
     @contextmanager
     def converting(self, job: Any) -> Iterator[float]:
@@ -187,9 +203,8 @@ class AsyncWorker(Worker):
         async def produce() -> None:
             if self.role != FILES:
                 async with cron:
-                    loops = map(
-                        self._repeat, (self.lock, self.nested, self.lead, self.produce, self.burst, self.hand_off)
-                    )
+                    producers = self.produce, self.produce_many, self.burst, self.hand_off
+                    loops = map(self._repeat, (self.lock, self.nested, self.lead, *producers))
                     await asyncio.gather(cron.run(self.tick), *loops)
             self.note("consuming", os.getpid())
 
@@ -228,6 +243,12 @@ class AsyncWorker(Worker):
     async def produce(self) -> None:
         with self.putting() as value:
             await self.queue.put(value)
+
+    async def produce_many(self) -> None:
+        """Put a batch directly after an item, so at a remembered revision."""
+        await self.produce()
+        with self.putting_many() as values:
+            await self.queue.put_many(values)
 
     async def burst(self) -> None:
         """Create a backlog, without which default workers never prefetch."""
@@ -291,7 +312,7 @@ class BlockingWorker(Worker):
                 with cron:
                     loops = (
                         partial(self._repeat, loop)
-                        for loop in (self.lock, self.nested, self.lead, self.produce, self.hand_off)
+                        for loop in (self.lock, self.nested, self.lead, self.produce, self.produce_many, self.hand_off)
                     )
                     gather(partial(cron.run, self.tick), *loops)
             self.note("consuming", os.getpid())
@@ -330,6 +351,11 @@ class BlockingWorker(Worker):
     def produce(self) -> None:
         with self.putting() as value:
             self.queue.put(value)
+
+    def produce_many(self) -> None:
+        self.produce()
+        with self.putting_many() as values:
+            self.queue.put_many(values)
 
     def hand_off(self) -> None:
         item = f"{HANDOFF}-{secrets.token_hex(6)}"
