@@ -1,6 +1,6 @@
 """Calling user-supplied functions, sync or async, and handling their failures.
 
-There are three roles: handlers (:func:`perform`, :class:`Handler`), listeners (:func:`call_listener`) and inline
+There are three roles: handlers (:func:`perform`, :func:`perform_handler`), listeners (:func:`call_listener`) and inline
 callbacks such as predicates (:func:`call_inline`). Only the return value shows for certain whether a function is async,
 since a lambda may return a coroutine. So :func:`check_function` and :func:`check_plain` reject what they can up front,
 and the rest is checked on each call. A function whose body never ran is never treated as successful.
@@ -16,12 +16,9 @@ import sys
 import traceback
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
-from datetime import timedelta
 from itertools import pairwise
-from typing import Any, Generic, TypeVar, cast, overload
-from weakref import WeakSet
+from typing import Any, TypeVar, cast, overload
 
-from recipes._base.arguments import check_timeout
 from recipes._base.loggers import get_logger
 
 logger = get_logger("recipes._base.functions")
@@ -35,9 +32,6 @@ UNWIND_SECONDS = 1.0
 ABANDONED = "the handler was abandoned"
 """Cancellation message: do not wait for a handler that runs on a thread."""
 
-DRAINED = "the drain period has ended"
-"""Cancellation message: wait for a handler that runs on a thread, and use its outcome."""
-
 called_by: ContextVar[object | None] = ContextVar("recipes_called_by", default=None)
 """The object that called the running user function. If the function closes that object, the object must not wait for
 the function. Handler threads inherit the value.
@@ -47,8 +41,6 @@ _YIELDS = "is a generator function, so calling it does not run it: pass a functi
 
 _background_tasks: set[asyncio.Task[Any]] = set()
 """Strong references to background tasks; the event loop keeps only weak ones."""
-
-_cancelled_by_recipe: WeakSet[asyncio.Task[Any]] = WeakSet()
 
 
 def check_function(name: str, function: F) -> F:
@@ -64,7 +56,7 @@ def check_function(name: str, function: F) -> F:
     if not callable(function):
         raise TypeError(f"{name}={function!r}: pass the function itself, without calling it")
     if _is(inspect.isgeneratorfunction, function) or _is(inspect.isasyncgenfunction, function):
-        raise TypeError(f"{name}={_name(function)} {_YIELDS}")
+        raise TypeError(f"{name}={function_name(function)} {_YIELDS}")
     return function
 
 
@@ -79,7 +71,7 @@ def check_plain(name: str, function: F, advice: str = "use a plain def") -> F:
     TypeError: condition=sleep is an async function and would never be awaited: use a plain def
     """
     if _is(inspect.iscoroutinefunction, check_function(name, function)):
-        raise TypeError(f"{name}={_name(function)} is an async function and would never be awaited: {advice}")
+        raise TypeError(f"{name}={function_name(function)} is an async function and would never be awaited: {advice}")
     return function
 
 
@@ -87,11 +79,12 @@ def _is(kind: Callable[[object], bool], function: Callable[..., object]) -> bool
     return kind(function) or kind(type(function).__call__)
 
 
-def _name(function: object) -> str:
+def function_name(function: object) -> str:
+    """Return how messages refer to a function."""
     return getattr(function, "__qualname__", None) or repr(function)
 
 
-def _call(function: Callable[..., T], args: tuple[object, ...]) -> T:
+def call_checked(function: Callable[..., T], args: tuple[object, ...]) -> T:
     """Call a function; raise TypeError if it only created a generator."""
     result = function(*args)
     if (inspect.isgenerator(result) or inspect.isasyncgen(result)) and not inspect.isawaitable(result):
@@ -112,7 +105,7 @@ def call_inline(function: Callable[..., T], *args: object) -> T:
         result.close()
     elif not (asyncio.isfuture(result) or inspect.isasyncgen(result)):
         return result
-    raise TypeError(f"{_name(function)} is async, but its result is needed immediately: use a plain def")
+    raise TypeError(f"{function_name(function)} is async, but its result is needed immediately: use a plain def")
 
 
 def call_listener(what: str, listener: Callable[..., object], *args: object) -> None:
@@ -123,7 +116,7 @@ def call_listener(what: str, listener: Callable[..., object], *args: object) -> 
             logger.error("%s failed", what, exc_info=error)
 
     try:
-        result = _call(listener, args)
+        result = call_checked(listener, args)
         if inspect.iscoroutine(result):
             run_in_background(asyncio.create_task(result)).add_done_callback(ended)
     except (Exception, asyncio.CancelledError):  # nothing is awaited here, so the cancellation is not the caller's
@@ -154,12 +147,14 @@ async def perform(function: Callable[..., object], *args: object) -> object:
     task = asyncio.current_task()
     assert task is not None, "a coroutine runs in a task"
     try:
-        result = _call(function, args)
+        result = call_checked(function, args)
         return await result if inspect.isawaitable(result) else result
     except asyncio.CancelledError as error:
         if task.cancelling():
             raise
-        raise RuntimeError(f"{_name(function)} raised CancelledError: something it awaited was cancelled") from error
+        raise RuntimeError(
+            f"{function_name(function)} raised CancelledError: something it awaited was cancelled"
+        ) from error
 
 
 async def perform_in_task(function: Callable[..., object], *args: object) -> object:
@@ -174,20 +169,6 @@ async def perform_in_task(function: Callable[..., object], *args: object) -> obj
         raise self_cancellation_error() from error
 
 
-def cancel_handler(task: asyncio.Task[Any], message: str | None = None) -> None:
-    """Cancel a task that runs application code, for a reason that is not that code's failure.
-
-    The message cannot carry this fact: ``gather`` and cleanup code raise other CancelledErrors than the original.
-    """
-    _cancelled_by_recipe.add(task)
-    task.cancel(message)
-
-
-def is_cancelled_by_recipe(task: asyncio.Task[Any]) -> bool:
-    """Return whether :func:`cancel_handler` was called for a task."""
-    return task in _cancelled_by_recipe
-
-
 def self_cancellation_error() -> RuntimeError:
     """Return the failure of a function whose task was cancelled by the application, not by its recipe."""
     return RuntimeError("the handler raised CancelledError: its task was cancelled by the application")
@@ -195,71 +176,25 @@ def self_cancellation_error() -> RuntimeError:
 
 def perform_blocking(function: Callable[..., T], *args: object) -> T:
     """Call a function on a thread with no event loop and return its result; run a coroutine to completion."""
-    result = _call(function, args)
+    result = call_checked(function, args)
     return cast(T, asyncio.run(result)) if inspect.iscoroutine(result) else result
 
 
-class Handler(Generic[T]):
-    """Wraps a handler so that ``await handler(item)`` raises an ``Exception`` for every failed attempt.
+async def perform_handler(function: Callable[..., object], *args: object) -> None:
+    """Like :func:`perform`, and raise an ``Exception`` for every failure, including ``sys.exit()``.
 
-    Failures include ``sys.exit()``, an internal CancelledError and a timeout (``TimeoutError``). Exceptions aimed at
-    the worker propagate: its cancellation, Ctrl-C, and an exit raised by a signal handler.
-
-    Args:
-        function: Handles one item. A synchronous function runs on the loop and cannot be interrupted.
-        timeout: Seconds per item, or None for no limit.
-
-    Raises:
-        TypeError: :func:`check_function` rejects the function.
+    Exceptions aimed at the worker propagate: its cancellation, Ctrl-C, and an exit raised by a signal handler.
     """
-
-    __slots__ = ("_function", "_timeout")
-
-    def __init__(self, function: Callable[[T], object], timeout: float | timedelta | None = None) -> None:
-        self._function = check_function("handler", function)
-        self._timeout = check_timeout(timeout)
-
-    def __call__(self, item: T) -> Awaitable[None]:
-        return self._attempt(item) if self._timeout is None else self._attempt_with_timeout(item, self._timeout)
-
-    async def _attempt(self, item: T) -> None:
-        try:
-            result = await perform(self._function, item)
-            if isinstance(result, concurrent.futures.Future):  # handed to an executor, and not done yet
-                await perform(asyncio.wrap_future, result)
-        except (Exception, asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
+    try:
+        result = await perform(function, *args)
+        if isinstance(result, concurrent.futures.Future):  # handed to an executor, and not done yet
+            await perform(asyncio.wrap_future, result)
+    except (Exception, asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
+        raise
+    except BaseException as error:
+        if comes_from_signal(error):
             raise
-        except BaseException as error:
-            if comes_from_signal(error):
-                raise
-            raise RuntimeError(f"{_name(self._function)} raised {error!r}: to stop the worker, call stop()") from error
-
-    async def _attempt_with_timeout(self, item: T, seconds: float) -> None:
-        # Use a separate task, so that the attempt ends even if the function ignores cancellation.
-        task = asyncio.create_task(self._attempt(item), name="recipes-handler")
-        where: BaseException | None = None
-        try:
-            finished, _ = await asyncio.wait({task}, timeout=seconds)
-        finally:
-            if not task.done():
-                where = await self._abandon(task)
-        if not finished:
-            raise TimeoutError(f"the handler timed out after {seconds:g} s") from where
-        if task.cancelled():
-            raise self_cancellation_error()
-        task.result()
-
-    async def _abandon(self, task: asyncio.Task[None]) -> BaseException | None:
-        """Cancel an attempt and return its exception, whose traceback shows where it hung."""
-        run_in_background(task).cancel(ABANDONED)
-        await asyncio.wait({task}, timeout=UNWIND_SECONDS)
-        if not task.done():
-            logger.warning("%s is still running after cancellation; abandoning it", _name(self._function))
-            return None
-        try:
-            return task.exception()
-        except asyncio.CancelledError as error:
-            return error
+        raise RuntimeError(f"{function_name(function)} raised {error!r}: to stop the worker, call stop()") from error
 
 
 def comes_from_signal(error: BaseException) -> bool:

@@ -1,91 +1,98 @@
-"""Crash isolation: run a suspect job alone in its process, so that another crash affects no other job.
+"""Crash isolation: which jobs may share a process after a crash. No I/O.
 
-A *suspect* is a job whose previous attempt ended with the death of its worker. Any of its jobs may have
-been the cause. While a process has suspects, none of its worker loops claims anything; the suspects wait for the
-running jobs and then run one at a time.
+Most crashes are deploys, lost machines and the OOM killer, so a job whose worker died is simply *redelivered*. It is a
+*suspect* after a second crash, or if its next attempt is its last. The rule is that of a read-write lock: redelivered
+jobs share a process with each other, and a suspect shares it with neither kind. Other jobs never wait.
 
-Handlers may wait for each other, and some run for hours, so both waits have a time limit.
-
-Worker loops may be on different threads. They poll, which costs nothing without suspects. A loop reports itself busy
-*before* it checks :func:`is_isolating`, and a suspect registers before it checks the loops: one always sees the other.
+A poison job is one of the two kinds from its first crash on. So it never runs beside another job's last attempt after
+a crash, and takes no neighbour with it to the dead letters.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+import _thread
+from collections.abc import Callable
+from enum import IntEnum
 
 from recipes.client.forking import after_fork_in_child
-from recipes.client.lease_clock import now
 
-POLL_SECONDS = 0.02
-
-ISOLATION_SECONDS = 60.0
-"""How long a suspect waits for running jobs, and how long other jobs then wait for it."""
-
-LAST_ISOLATION_SECONDS = 3600.0
-"""The same for a suspect's last attempt, after which it is dead-lettered."""
-
-_loops: dict[object, Callable[[], bool]] = {}
-_suspects: dict[Suspect, None] = {}  # in order of arrival
-
-after_fork_in_child(_loops.clear)
-after_fork_in_child(_suspects.clear)
+SUSPECT_CRASHES = 2
+"""The number of consecutive crashes after which a job is a suspect."""
 
 
-@contextmanager
-def worker_loop(is_busy: Callable[[], bool]) -> Iterator[None]:
-    """Make suspects wait while ``is_busy()``, which is called from any thread."""
-    key = object()
-    _loops[key] = is_busy
-    try:
-        yield
-    finally:
-        _loops.pop(key, None)
+class Suspicion(IntEnum):
+    """What a job's earlier attempts say about the next one."""
+
+    NONE = 0
+    REDELIVERED = 1
+    SUSPECT = 2
+
+    @classmethod
+    def after(cls, crashes: int, *, is_last: bool = False) -> Suspicion:
+        """Return the suspicion after consecutive crashes. ``is_last`` is about the next attempt."""
+        if not crashes:
+            return cls.NONE
+        return cls.SUSPECT if is_last or crashes >= SUSPECT_CRASHES else cls.REDELIVERED
 
 
-def is_isolating() -> bool:
-    """Return whether worker loops have to stop claiming."""
-    return bool(_suspects) and _current() is not None
+class Isolation:
+    """The redelivered jobs, or the one suspect, that a process is running. Its event loops may be on several threads.
 
-
-def isolation_seconds(*, is_last: bool) -> float:
-    """Return the limit of each of the two waits for a suspect, given whether this is its last attempt."""
-    return LAST_ISOLATION_SECONDS if is_last else ISOLATION_SECONDS
-
-
-def _current() -> Suspect | None:
-    return next((suspect for suspect in _suspects.copy() if now() < suspect.exclusive_until), None)
-
-
-class Suspect:
-    """A job's request to run alone; it is in effect until :meth:`close`.
-
-    Args:
-        is_last: Whether this is the job's last attempt.
+    A caller that is refused passes ``on_open``, which is called once, on any thread, when none of them is running.
     """
 
-    def __init__(self, *, is_last: bool) -> None:
-        self._seconds = isolation_seconds(is_last=is_last)
-        self._wait_until = now() + self._seconds
-        self.exclusive_until = math.inf
-        _suspects[self] = None
+    def __init__(self) -> None:
+        self._lock = _thread.RLock()  # native: gevent's belongs to one OS thread
+        self._running = 0
+        self._has_suspect = False
+        self._refused: set[Callable[[], None]] = set()
 
-    @property
-    def is_started(self) -> bool:
-        """Whether :meth:`try_start` has succeeded."""
-        return self.exclusive_until < math.inf
-
-    def try_start(self) -> bool:
-        """Return whether the job may start now."""
-        if _current() is not self:
+    def admits(self, suspicion: Suspicion, on_open: Callable[[], None]) -> bool:
+        """Return whether such a job could start now."""
+        with self._lock:
+            if not suspicion or not self._running:
+                return True
+            if suspicion is Suspicion.REDELIVERED and not self._has_suspect:
+                return True
+            self._refused.add(on_open)
             return False
-        if now() < self._wait_until and any(is_busy() for is_busy in _loops.copy().values()):
-            return False
-        self.exclusive_until = now() + self._seconds
-        return True
 
-    def close(self) -> None:
-        """Let other jobs run. Idempotent."""
-        _suspects.pop(self, None)
+    def enter(self, suspicion: Suspicion, on_open: Callable[[], None]) -> bool:
+        """Count a job as running until :meth:`leave`. Return False if it may not start now."""
+        if not suspicion:
+            return True
+        with self._lock:
+            if not self.admits(suspicion, on_open):
+                return False
+            self._running += 1
+            self._has_suspect = suspicion is Suspicion.SUSPECT
+            return True
+
+    def leave(self, suspicion: Suspicion) -> None:
+        """Record that a job has been settled."""
+        if not suspicion:
+            return
+        with self._lock:
+            self._running -= 1
+            if self._running:
+                return
+            refused = self._refused
+            self._refused = set()
+        for on_open in refused:
+            on_open()
+
+
+_isolation = Isolation()
+
+
+def process_isolation() -> Isolation:
+    """Return the state that all services and recipes of this process share."""
+    return _isolation
+
+
+def _after_fork() -> None:
+    global _isolation
+    _isolation = Isolation()
+
+
+after_fork_in_child(_after_fork)

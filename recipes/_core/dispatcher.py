@@ -1,99 +1,259 @@
-"""The slots in which a process runs handlers.
+"""The dispatcher: decides which attempts a process claims, starts, stops and releases. No I/O and no clock.
 
-Each queue, subscription and cron job has a :class:`Lane` with its own limit, and all lanes share the limit of their
-:class:`Dispatcher`. A loop acquires a slot before it claims work, so a process claims only what it can start.
+Each queue, subscription and cron job has a :class:`Lane`. Its methods are the events: work is available, a claim
+arrived, an attempt ended, pause, drain. Its commands are the result of :meth:`Lane.plan_claim`, ``start`` and ``stop``
+on an attempt, and the calls of its :class:`Shell`. The rules:
 
-A freed slot goes to the caller that has waited longest and whose lane has room, so a busy lane cannot starve the
-others. Everything here runs on one event loop.
+- **Limits.** An attempt needs a slot of its lane and one of the process. They are reserved before the claim, and are
+  free again when the attempt has ended. An idle lane holds none.
+- **Fairness.** A freed slot goes to the lane that has waited longest, so a busy lane cannot starve the others.
+- **Prefetch.** Only a prefetched item waits while it is claimed. :mod:`recipes._core.prefetch_policy` says how many.
+- **Pause and drain** withdraw the prefetched items, and those of a claim in flight.
+- **Crash isolation.** An item that :mod:`recipes._core.crash_isolation` does not admit is released, not kept waiting.
+
+Everything runs on one event loop, except the two methods that say otherwise.
 """
 
 from __future__ import annotations
 
-import asyncio
+import _thread
 import sys
 from collections import deque
+from collections.abc import Sequence
+from typing import Any, Generic, Protocol, TypeVar
+
+from recipes._core.crash_isolation import Isolation, Suspicion
+from recipes._core.prefetch_policy import PrefetchPolicy
+from recipes._core.stop_signal import StopReason
 
 UNLIMITED = sys.maxsize
 
 
-class Dispatcher:
-    """Hands out a process's slots to its lanes.
-
-    Args:
-        limit: How many handlers may run concurrently in all lanes together.
+class Dispatched(Protocol):
+    """An attempt, as the dispatcher sees it.
 
     Attributes:
-        running: The number of slots in use.
+        suspicion: What its job's earlier crashes imply.
+        may_follow: Whether a thread can call it without the event loop's help.
+    """
+
+    suspicion: Suspicion
+    may_follow: bool
+
+    def start(self) -> None:
+        """Run it. It reports :meth:`Lane.ended` later, never from within this call."""
+
+    def stop(self, reason: StopReason) -> None:
+        """Set its stop signal."""
+
+
+A = TypeVar("A", bound=Dispatched)
+
+
+class Shell(Protocol):
+    """The loop that does a lane's I/O."""
+
+    def wake(self) -> None:
+        """Have it look at the lane again."""
+
+    def wake_from_thread(self) -> None:
+        """Like :meth:`wake`, on any thread."""
+
+    def is_stopping(self) -> bool:
+        """Return whether it was asked to stop, even if it has not noticed yet. Called on any thread."""
+
+
+class Dispatcher:
+    """The slots of a process.
+
+    Attributes:
+        limit: How many attempts may run concurrently in all lanes together.
+        running: The slots that are reserved or in use.
+        starved: The lanes that wait for a slot, longest first.
     """
 
     def __init__(self, limit: int = UNLIMITED) -> None:
-        self._limit = limit
+        self.limit = limit
         self.running = 0
-        self._waiters: deque[tuple[Lane, asyncio.Future[None]]] = deque()
+        self.starved: dict[Lane[Any], None] = {}
 
-    def lane(self, concurrency: int = UNLIMITED) -> Lane:
-        """Return a new lane that runs at most ``concurrency`` handlers."""
-        return Lane(self, concurrency)
-
-    def room(self, lane: Lane) -> int:
-        """Return how many slots a lane can take now. No waiter can use them, since each release serves the waiters."""
-        return min(self._limit - self.running, lane.concurrency - lane.running)
-
-    def count(self, lane: Lane, slots: int) -> None:
-        """Record that a lane has taken slots, or returned them if the number is negative."""
-        lane.running += slots
-        self.running += slots
-        if slots < 0 and self._waiters:
-            self._serve_waiters()
-
-    async def wait(self, lane: Lane) -> None:
-        """Wait until one slot has been taken for a lane."""
-        granted = asyncio.get_running_loop().create_future()
-        waiter = (lane, granted)
-        self._waiters.append(waiter)
-        try:
-            await granted
-        except asyncio.CancelledError:
-            if granted.cancelled():
-                self._waiters.remove(waiter)
-            else:  # the slot arrived together with the cancellation
-                self.count(lane, -1)
-            raise
-
-    def _serve_waiters(self) -> None:
-        for waiter in list(self._waiters):
-            lane, granted = waiter
-            if self.room(lane) > 0 and not granted.cancelled():
-                self._waiters.remove(waiter)
-                self.count(lane, 1)
-                granted.set_result(None)
-
-
-class Lane:
-    """The slots of one queue, subscription or cron job. It needs no closing once its slots are released.
-
-    Attributes:
-        concurrency: The lane's own limit.
-        running: The number of slots that it holds.
-    """
-
-    def __init__(self, dispatcher: Dispatcher, concurrency: int) -> None:
-        self._dispatcher = dispatcher
-        self.concurrency = concurrency
-        self.running = 0
-
-    def try_acquire(self, wanted: int = 1) -> int:
-        """Take up to ``wanted`` slots without waiting, and return how many were taken."""
-        taken = max(0, min(wanted, self._dispatcher.room(self)))
-        self._dispatcher.count(self, taken)
+    def take(self, wanted: int) -> int:
+        """Take up to ``wanted`` slots, and return how many. No starved lane can use them: it would have got them."""
+        taken = max(0, min(wanted, self.limit - self.running))
+        self.running += taken
         return taken
 
-    async def acquire(self) -> None:
-        """Wait for one slot. A cancelled call holds none."""
-        if not self.try_acquire():
-            await self._dispatcher.wait(self)
+    def free(self, slots: int) -> None:
+        """Return slots, and grant them to the starved lanes."""
+        self.running -= slots
+        while self.starved and self.take(1):
+            lane = next(iter(self.starved))
+            del self.starved[lane]
+            lane.granted()
 
-    def release(self, slots: int = 1) -> None:
-        """Return slots."""
-        assert 0 <= slots <= self.running, "a lane releases only slots that it holds"
-        self._dispatcher.count(self, -slots)
+
+class Lane(Generic[A]):
+    """The attempts of one queue, subscription or cron job.
+
+    Attributes:
+        running: The attempts that have started and not ended.
+        prefetched: Those that are claimed and wait for a slot.
+        refused: Those that crash isolation did not admit. The shell removes and releases them.
+        claim: The claim in flight, if it prefetches. The shell sets it.
+        backlog: An estimate of the items that are free to claim. The shell updates it.
+    """
+
+    def __init__(
+        self, dispatcher: Dispatcher, isolation: Isolation, shell: Shell, concurrency: int, policy: PrefetchPolicy
+    ) -> None:
+        self.concurrency = concurrency
+        self.policy = policy
+        self.running: set[A] = set()
+        self.prefetched: deque[A] = deque()
+        self.refused: list[A] = []
+        self.backlog = 0
+        self._dispatcher = dispatcher
+        self._isolation = isolation
+        self._shell = shell
+        self._in_slots: set[A] = set()
+        self._in_use = 0  # their number, which a follower does not change even briefly
+        self._reserved = 0
+        self._reserved_as = Suspicion.NONE
+        self.claim: object = None
+        self._lock = _thread.RLock()  # for what the other threads use: prefetched, _in_slots and claim
+
+    # slots
+
+    @property
+    def is_starved(self) -> bool:
+        """Whether it waits for a slot that other lanes are using."""
+        return self in self._dispatcher.starved
+
+    def _reserve(self, wanted: int) -> int:
+        """Return how many of ``wanted`` slots are reserved. If the process has none, wait in line for one."""
+        wanted = min(wanted, self.concurrency - self._in_use)
+        self._reserved += self._dispatcher.take(wanted - self._reserved)
+        if wanted > 0 and not self._reserved:
+            self._dispatcher.starved[self] = None
+        return max(0, min(wanted, self._reserved))
+
+    def reserve(self, suspicion: Suspicion = Suspicion.NONE) -> bool:
+        """Reserve a slot for one claim, which :meth:`start` then uses. If False, the shell is woken to try again."""
+        if suspicion is not self._reserved_as:
+            self._isolation.leave(self._reserved_as)
+            self._reserved_as = Suspicion.NONE
+            if not self._isolation.admits(suspicion, self._shell.wake_from_thread):
+                self.unreserve()
+                return False
+        if not self._reserve(1):
+            return False
+        if suspicion is not self._reserved_as and not self._isolation.enter(suspicion, self._shell.wake_from_thread):
+            self.unreserve()
+            return False
+        self._reserved_as = suspicion
+        return True
+
+    def unreserve(self) -> None:
+        """Return the reserved slots, and wait for none, unless a prefetched item needs one."""
+        if not self.prefetched:
+            self._dispatcher.starved.pop(self, None)
+        self._isolation.leave(self._reserved_as)
+        self._reserved_as = Suspicion.NONE
+        reserved = self._reserved
+        self._reserved = 0
+        self._dispatcher.free(reserved)
+
+    def granted(self) -> None:
+        """Event: the slot that it waited for is reserved."""
+        self._reserved += 1
+        self._dispatch()
+        self._shell.wake()
+
+    # claims
+
+    def wanted(self) -> int:
+        """Return how many items it has room for, or 0 if they are too few to be worth a request."""
+        if self.is_starved:
+            return 0
+        size = self.policy.size(self.backlog)
+        room = self.concurrency + size - self._in_use - len(self.prefetched)
+        least = self.policy.batch(size) if self.prefetched else 1
+        return room if room >= least else 0
+
+    def plan_claim(self, most: int) -> tuple[int, int]:
+        """Reserve slots for a claim of up to ``most`` items. Return how many to claim, and how many of them start."""
+        if self.prefetched:
+            return most, 0
+        slots = self._reserve(most)
+        return min(most, slots + self.policy.size(self.backlog)), slots
+
+    def claimed(self, attempts: Sequence[A], claim: object) -> bool:
+        """Event: items arrived that start when they have a slot. Return False if their claim was withdrawn."""
+        with self._lock:
+            if claim is not self.claim:
+                return False
+            self.claim = None
+            self.prefetched.extend(attempts)
+        self._dispatch()
+        return True
+
+    def withdraw(self) -> tuple[list[A], object]:
+        """Event: a pause, a drain or a stall. Return the prefetched items and the claim in flight, to be released.
+
+        Safe on any thread: no item is both started and returned.
+        """
+        with self._lock:
+            withdrawn = [*self.prefetched], self.claim
+            self.prefetched.clear()
+            self.claim = None
+        return withdrawn
+
+    # attempts
+
+    def start(self, attempt: A) -> None:
+        """Event: an item was claimed for a reserved slot, with the suspicion that the slot was reserved for."""
+        self._reserved_as = Suspicion.NONE
+        self._reserved -= 1
+        self._in_use += 1
+        self._in_slots.add(attempt)
+        self.running.add(attempt)
+        attempt.start()
+
+    def _dispatch(self) -> None:
+        """Fill the free slots with prefetched items."""
+        while self.prefetched and not self._shell.is_stopping() and self._reserve(1):
+            with self._lock:
+                if not self.prefetched:
+                    return
+                attempt = self.prefetched.popleft()
+            if self._isolation.enter(attempt.suspicion, self._shell.wake_from_thread):
+                self.start(attempt)
+            else:
+                self.refused.append(attempt)
+
+    def follower(self, attempt: A) -> A | None:
+        """Event: a function has returned on the calling thread. Return the item that takes over its slot, if any."""
+        if self._dispatcher.starved or self._shell.is_stopping():
+            return None
+        with self._lock:
+            if not (self.prefetched and self.prefetched[0].may_follow and attempt in self._in_slots):
+                return None
+            follower = self.prefetched[0]
+            self.running.add(follower)
+            self._in_slots.add(follower)
+            self._in_slots.remove(attempt)
+            return self.prefetched.popleft()
+
+    def ended(self, attempt: A) -> None:
+        """Event: an attempt has been settled. Its slot is free, unless it has a :meth:`follower`."""
+        self.running.remove(attempt)
+        self._isolation.leave(attempt.suspicion)
+        with self._lock:
+            has_slot = attempt in self._in_slots
+            self._in_slots.discard(attempt)
+        if has_slot:
+            self._in_use -= 1
+            self._dispatcher.free(1)
+            self._dispatch()
+        if self.refused or not self.prefetched or self.wanted():
+            self._shell.wake()

@@ -1,37 +1,136 @@
-"""Runs the handlers of jobs, messages and cron runs concurrently, and drains them on shutdown.
+"""What the loops of queues, consumer groups and cron jobs share: the shell of a lane, and its drain.
 
-Each job has its own task (:func:`handle_one`), so a failure ends only that job. When its loop is cancelled, no new job
-is received, and those in flight are drained (:func:`drain_jobs`). Every recipe that settles jobs uses these two.
-
-Only the loop that receives the jobs varies. :func:`handle` takes them from an iterator, for cron jobs and ``kvctl``. A
-queue's worker has its own loop, since it claims for all free slots in one txn. A consumer group has one, since it must
-take a slot before a message, and withdraw from the group before it drains.
+:mod:`recipes._core.dispatcher` decides, and :mod:`recipes._core.attempt` runs one item. A recipe's loop adds only how
+it claims: a queue for all free slots in one txn, the others one item at a time.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
-from contextlib import AbstractAsyncContextManager
-from datetime import timedelta
-from typing import Any, Protocol, TypeVar
+from collections import deque
+from collections.abc import Callable, Coroutine
+from contextvars import Context, copy_context
+from typing import Any, Generic, Protocol, TypeVar
 
-from recipes._base.arguments import duration, whole_number
-from recipes._base.callables import DRAINED, cancel_handler, is_cancelled_by_recipe, self_cancellation_error
+from recipes._base.instruments import tracer
 from recipes._base.loggers import get_logger
-from recipes._core.telemetry import Attempt
-from recipes.errors import SessionLostError
+from recipes._core.crash_isolation import Suspicion, process_isolation
+from recipes._core.dispatcher import Dispatched, Dispatcher, Lane
+from recipes._core.prefetch_policy import PrefetchPolicy
+from recipes._core.stop_signal import StopReason
+from recipes._core.telemetry import AttemptTrace
+from recipes._core.threads import current_activity
+from recipes.client.concurrency import is_gevent_patched
+from recipes.client.cross_thread import post_unless_closed
 
 logger = get_logger("recipes._parts.handling")
 
-
-class Handled(AbstractAsyncContextManager[Any], Protocol):
-    """A job, a delivery or a cron run: leaving its context settles it."""
-
-    _attempt: Attempt
+COLLECT_SECONDS = 0.002
+"""While a thread goes from one prefetched job to the next, the loop collects their outcomes at this interval."""
 
 
-J = TypeVar("J", bound=Handled)
+class Traced(Dispatched, Protocol):
+    """An attempt, as its runner sees it."""
+
+    trace: AttemptTrace
+
+
+A = TypeVar("A", bound=Traced)
+
+
+class Runner(Generic[A]):
+    """The event loop's side of one lane. Create it in the task whose cancellation stops it.
+
+    Attributes:
+        changed: Set when the lane may want something else.
+        context: What each attempt's context is a copy of.
+        allows_followers: Whether a thread may call the next prefetched job itself. A span has to begin on the loop, and
+            a greenlet that is interrupted between two jobs would lose the second.
+    """
+
+    def __init__(self, dispatcher: Dispatcher, concurrency: int, policy: PrefetchPolicy | None = None) -> None:
+        task = asyncio.current_task()
+        assert task is not None, "a coroutine runs in a task"
+        policy = policy or PrefetchPolicy(0, concurrency, max_tries=1)
+        self.isolation = process_isolation()
+        self.lane: Lane[A] = Lane(dispatcher, self.isolation, self, concurrency, policy)
+        self.loop = asyncio.get_running_loop()
+        self.changed = asyncio.Event()
+        self.context = copy_context()
+        self.activity = current_activity.get()
+        self._task = task
+        self._cancelling = task.cancelling()
+        self._is_draining = False
+        self._posted: deque[Callable[[], None]] = deque()
+        self._collector: asyncio.TimerHandle | None = None
+
+    @property
+    def allows_followers(self) -> bool:
+        return tracer() is None and not is_gevent_patched()
+
+    def wake(self) -> None:
+        """See :class:`~recipes._core.dispatcher.Shell`, also for the next two."""
+        self.changed.set()
+
+    def wake_from_thread(self) -> None:
+        post_unless_closed(self.loop, self.changed.set)
+
+    def is_stopping(self) -> bool:
+        return self._is_draining or self._task.cancelling() > self._cancelling
+
+    def post(self, callback: Callable[[], None], *, is_urgent: bool) -> None:
+        """Call a function on the loop, from a handler's thread. Waking the loop costs more than a short job."""
+        self._posted.append(callback)
+        if is_urgent:
+            post_unless_closed(self.loop, self._collect)
+        elif self._collector is None:
+            post_unless_closed(self.loop, self._keep_collecting)
+
+    def _collect(self) -> None:
+        while self._posted:
+            self._posted.popleft()()
+
+    def _keep_collecting(self) -> None:
+        if self._collector is not None:
+            self._collector.cancel()
+        self._collector = None  # before the check: from here on, a thread wakes the loop
+        if self._posted:
+            self._collector = self.loop.call_later(COLLECT_SECONDS, self._keep_collecting, context=Context())
+            self._collect()
+
+    async def reserve(self, suspicion: Suspicion = Suspicion.NONE) -> None:
+        """Wait until the lane has reserved a slot. A cancelled call leaves none reserved."""
+        try:
+            while not self.lane.reserve(suspicion):
+                self.changed.clear()
+                await self.changed.wait()
+        except asyncio.CancelledError:
+            self.lane.unreserve()
+            raise
+
+    async def until_idle(self) -> None:
+        """Wait until no attempt is running."""
+        while self.lane.running:
+            self.changed.clear()
+            await self.changed.wait()
+
+    async def drain(self, seconds: float) -> None:
+        """Wait for the running attempts. Then, or at a cancellation, stop those that are left and wait for them."""
+        self._is_draining = True
+        self.lane.unreserve()
+        if not self.lane.running:
+            return
+        logger.info("waiting up to %g s for %d running jobs", seconds, len(self.lane.running))
+        try:
+            async with asyncio.timeout(seconds):
+                await self.until_idle()
+        except TimeoutError:
+            return
+        finally:
+            for attempt in self.lane.running.copy():
+                logger.warning("cancelling %r: the drain timeout expired", attempt, extra=attempt.trace.fields)
+                attempt.stop(StopReason.DRAIN)
+            await self.until_idle()
 
 
 class Stoppable:
@@ -72,117 +171,3 @@ class Stoppable:
             if not stopped:
                 self._stopped[task] = True
                 task.cancel()
-
-
-async def handle(
-    jobs: AsyncIterator[J],
-    handler: Callable[[J], Awaitable[None]],
-    *,
-    concurrency: int,
-    drain: float | timedelta,
-    isolation: Callable[[J], float] = lambda _: 0,
-) -> None:
-    """Run ``handler(job)`` for each job until cancelled or until ``jobs`` is exhausted.
-
-    Args:
-        jobs: The job source. Each job is a context manager that is entered around its handler.
-        handler: Handles one job; the user's function is wrapped in a :class:`~recipes._base.callables.Handler`.
-        concurrency: The maximum number of concurrent handlers.
-        drain: Seconds to wait for running handlers on shutdown before cancelling them. A second cancellation cancels
-            them immediately.
-        isolation: For a job that must run alone, returns how long it waits for other jobs, and they for it.
-
-    Raises:
-        Exception: any error from receiving the next job.
-    """
-    whole_number("concurrency", concurrency)
-    drain = duration("drain", drain, zero=True)
-    running: dict[asyncio.Task[None], J] = {}
-    is_stopping = cancellation_check()
-    try:
-        async for job in jobs:
-            if (alone := isolation(job)) and running:
-                try:
-                    await asyncio.wait(running, timeout=alone)
-                except asyncio.CancelledError:
-                    async with job:  # requeues the job
-                        raise
-            task = asyncio.create_task(handle_one(job, handler, is_stopping), name="recipes-job")
-            running[task] = job
-            task.add_done_callback(running.pop)
-            if alone:
-                await asyncio.wait({task}, timeout=alone)
-            if len(running) >= concurrency:
-                await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        await drain_jobs(running, drain)
-
-
-async def handle_one(job: J, handler: Callable[[J], Awaitable[None]], is_stopping: Callable[[], bool]) -> None:
-    """Run a handler inside its job's context, and log any failure while the attempt's span is still current.
-
-    A cancelled job is released without using an attempt. So if the application cancels the job's task while the loop
-    is not stopping, that counts as a failure: the job would otherwise be repeated forever.
-    """
-    name = ""
-    attempt = job._attempt
-    with attempt.begin():
-        try:
-            async with job:
-                try:
-                    await handler(job)
-                except Exception:
-                    name = repr(job)  # afterwards it is no longer held
-                    raise
-                except asyncio.CancelledError as error:
-                    if is_stopping() or not _undo_self_cancellation():
-                        raise
-                    name = repr(job)
-                    raise self_cancellation_error() from error
-        except SessionLostError as error:
-            attempt.failed(error)
-            logger.warning("%s", error, extra=attempt.fields)
-        except Exception as error:
-            attempt.failed(error)
-            fields = attempt.fields
-            logger.exception("%s failed on attempt %d", name or repr(job), fields["attempt"], extra=fields)
-
-
-def cancellation_check() -> Callable[[], bool]:
-    """Return a function that tells whether the calling task has been cancelled since this call."""
-    task = asyncio.current_task()
-    assert task is not None, "a coroutine runs in a task"
-    before = task.cancelling()
-    return lambda: task.cancelling() > before
-
-
-def _undo_self_cancellation() -> bool:
-    """Uncancel the calling task and return True, unless a recipe has cancelled it."""
-    task = asyncio.current_task()
-    assert task is not None, "a coroutine runs in a task"
-    if is_cancelled_by_recipe(task):
-        return False
-    while task.cancelling():
-        task.uncancel()
-    return True
-
-
-async def drain_jobs(running: Mapping[asyncio.Task[None], Handled], seconds: float) -> None:
-    """Wait for running jobs, then cancel the remaining ones and wait for them to finish.
-
-    A handler on a thread cannot be cancelled, so its outcome settles the job, however late.
-    """
-    if not running:
-        return
-    logger.info("waiting up to %g s for %d running jobs", seconds, len(running))
-    try:
-        await asyncio.wait(running, timeout=seconds)
-    finally:
-        late = {task for task in running if not task.done()}
-        for task in late:
-            logger.warning(
-                "cancelling %r: the drain timeout expired", running[task], extra=running[task]._attempt.fields
-            )
-            cancel_handler(task, DRAINED)
-        while left := {task for task in late if not task.done()}:
-            await asyncio.wait(left)

@@ -105,14 +105,14 @@ def _with_context(
     return headers
 
 
-class Attempt:
+class AttemptTrace:
     """One attempt at a job, a message or a cron run: its log fields, its span and its duration.
 
     It lasts from the first :meth:`begin` to the matching end, since a handler may enter its job again.
 
     Args:
         fields: The ``extra`` of its log records: ``attempt``, and ``queue`` with ``job_id``, or ``topic`` with
-            ``group`` and ``message_id``, or ``cron_job``.
+            ``group`` and ``message_id``, or ``cron_job``. Without any, nothing is recorded.
         message: The source of the parent span's context.
     """
 
@@ -126,9 +126,9 @@ class Attempt:
         self._span: Span | None = None
 
     def begin(self) -> Self:
-        """Start the span and make it current in this task. Leaving ``with attempt:`` ends what this call began."""
+        """Start the span and make it current in this task. Leaving ``with trace:`` calls :meth:`end`."""
         self._depth += 1
-        if self._depth == 1:
+        if self._depth == 1 and self.fields:
             self._began = perf_counter()
             if (active := tracer()) is not None:
                 self._start_span(active)
@@ -177,9 +177,12 @@ class Attempt:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self.failed(error)
+        self.failed(error).end()
+
+    def end(self) -> None:
+        """End what :meth:`begin` began."""
         self._depth -= 1
-        if self._depth:
+        if self._depth or not self.fields:
             return
         cause = self._error
         self._error = None

@@ -5,26 +5,31 @@ cost the loop as much as a request. ``ThreadPoolExecutor`` is unsuitable because
 never time out when idle.
 
 A handler inherits neither the context variables nor the locks of the previous one. ``threading.local`` state, such as a
-database connection, is kept. After a failure, which may have broken that state, the thread exits.
+database connection, is kept. After a failure, which may have broken that state, the thread exits. A thread that exits
+closes its Django connections.
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
+import inspect
 import queue
 import threading
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
-from typing import TypeVar
+from functools import partial
+from typing import Generic, TypeVar, cast
 
-from recipes._base.callables import ABANDONED, DRAINED, called_by, perform_blocking
+from recipes._base.callables import ABANDONED, called_by
 from recipes._base.loggers import get_logger
+from recipes._core.django_connections import close_connections
 from recipes._core.owner import stand_ins
+from recipes._core.stop_signal import StopSignal, current_stop
 from recipes._core.telemetry import in_current_trace
 from recipes.client.concurrency import forward_exit, new_pool_wakeups, start_thread
+from recipes.client.cross_thread import post_unless_closed
 from recipes.client.forking import after_fork_in_child
 from recipes.client.lease_clock import now
 
@@ -35,8 +40,6 @@ T = TypeVar("T")
 REMIND_SECONDS = 5.0
 """How long a handler thread may keep running after cancellation before a warning is logged."""
 
-_STILL_RUNNING = "waiting for %r to return: it should check 'revoked' or 'lost'; a second interrupt stops waiting"
-
 IDLE_SECONDS = 2.0
 """A thread exits after this much idle time, which also frees its ``threading.local`` state."""
 
@@ -46,27 +49,27 @@ _idle: dict[_Worker, bool] = {}
 after_fork_in_child(_idle.clear)
 
 
-class HandlerStopwatch:
-    """Times a handler in the current context, without its hand-offs to and from threads.
+class Activity:
+    """The handlers that run on threads for one blocking call, which waits for them when it is interrupted.
 
-    On a saturated machine those take far longer than a short handler, and say nothing about the next one.
+    Attributes:
+        running: How many are running.
+        ended_at: When the last one ended.
     """
 
+    __slots__ = ("ended_at", "running")
+
     def __init__(self) -> None:
-        self._began = now()
-        _stopwatch.set(self)
+        self.running = 0
+        self.ended_at = 0.0
 
-    def exclude(self, seconds: float) -> None:
-        """Subtract a hand-off."""
-        self._began += seconds
-
-    @property
-    def seconds(self) -> float:
-        """The time so far."""
-        return now() - self._began
+    def end(self) -> None:
+        """Record that one has ended."""
+        self.running -= 1
+        self.ended_at = now()
 
 
-_stopwatch: ContextVar[HandlerStopwatch | None] = ContextVar("recipes_stopwatch", default=None)
+current_activity: ContextVar[Activity] = ContextVar("recipes_activity", default=Activity())  # noqa: B039
 
 
 class _CallOwner(threading.Thread):
@@ -89,92 +92,110 @@ class _CallOwner(threading.Thread):
             del stand_ins[thread]
 
 
-async def call_on_thread(function: Callable[..., T], *args: object, deadline: asyncio.Future[None] | None = None) -> T:
-    """Call a blocking function on a thread of its own, and return its result.
+class ThreadCall(Generic[T]):
+    """One call of a blocking function on a pooled thread. Create it in the caller's context."""
 
-    A thread cannot be cancelled. On cancellation the recipes wait for the function to return; it should check ``lost``
-    or ``revoked`` on its argument. A handler is not notified when its drain period ends, so its outcome still counts in
-    that case. The thread is abandoned only at the handler's timeout, or if it is cancelled and ``deadline`` is done.
-    """
-    loop = asyncio.get_running_loop()
-    done: asyncio.Future[None] = loop.create_future()
-    results: list[T] = []
-    errors: list[BaseException] = []
-    origin = called_by.get()
-    run_seconds = math.inf
-    submitted_at = now()
+    __slots__ = ("_called_by", "_error", "_function", "_has_failed", "_is_done", "_result", "_stop")
 
-    def body() -> bool:
-        nonlocal run_seconds
-        if results or errors:  # resumed after an interrupt
-            return not errors
-        called_by.set(origin)
-        began = now()
+    def __init__(self, function: Callable[[], T], stop: StopSignal | None) -> None:
+        self._function = function
+        self._stop = stop
+        self._called_by = called_by.get()
+        self._is_done = False
+        self._has_failed = False
+
+    def run(self) -> bool:
+        """Call the function; the argument of :func:`run_on_thread`."""
+        if self._is_done:  # resumed after an interrupt
+            return not self._has_failed
+        called_by.set(self._called_by)
+        current_stop.set(self._stop)
         try:
-            results.append(perform_blocking(function, *args))
-            run_seconds = now() - began
+            self._result = self._function()
+            self._is_done = True
         except BaseException as error:
-            errors.append(error)
+            self._error = error
+            self._has_failed = self._is_done = True
             forward_exit(error)
-        return not errors
+        return not self._has_failed
 
-    def set_done() -> None:
-        if not done.done():  # ended() is repeated after an interrupt
-            done.set_result(None)
-
-    def ended() -> None:
+    def outcome(self) -> T:
+        """Return the result or raise the failure, once. An exception that stayed here would keep its frames alive."""
+        if not self._has_failed:
+            return self._result
         try:
-            loop.call_soon_threadsafe(set_done)
-        except RuntimeError:
-            if not loop.is_closed():
-                raise  # from a signal handler
-            logger.debug("%r returned after the event loop was closed", function)
-
-    run_on_thread(body, ended)
-    await _wait_for_thread(function, done, deadline)
-    if (stopwatch := _stopwatch.get()) is not None:
-        stopwatch.exclude(max(0.0, now() - submitted_at - run_seconds))
-    if errors:
-        if isinstance(errors[0], Exception):
-            raise errors[0]
-        # Re-raising an exit here would stop the loop and lose everything that the process holds.
-        raise RuntimeError(f"{function!r} raised {errors[0]!r}, which ends a thread, not the program") from errors[0]
-    return results[0]
+            if isinstance(self._error, Exception):
+                raise self._error
+            # Re-raising an exit here would stop the loop and lose everything that the process holds.
+            text = f"the function raised {self._error!r}, which ends a thread, not the program"
+            raise RuntimeError(text) from self._error
+        finally:
+            del self._error
 
 
-async def _wait_for_thread(function: object, done: asyncio.Future[None], deadline: asyncio.Future[None] | None) -> None:
-    """Wait for ``done``, even if cancelled. Raise the cancellation unless the thread's outcome counts."""
-    try:
-        await asyncio.wait([done])
-        return
-    except asyncio.CancelledError as error:
-        cancellations = [error]
-    is_drained = DRAINED in cancellations[0].args
-    if is_drained and deadline is None:
-        logger.warning("%r runs on a thread, which cannot be cancelled: waiting for its outcome", function)
-    ends = [done] if deadline is None else [done, deadline]
-    reminder = asyncio.get_running_loop().call_later(REMIND_SECONDS, logger.warning, _STILL_RUNNING, function)
-    if is_drained:  # the recipe has logged that it is late
-        reminder.cancel()
-    try:
-        while not done.done():
-            is_past_deadline = deadline is not None and deadline.done()
-            if ABANDONED in cancellations[-1].args or is_past_deadline:
-                logger.warning("abandoning %r; its thread keeps running until the function returns", function)
-                raise cancellations[-1]
+class OnThread(Generic[T]):
+    """A blocking function as an async one: each call runs on a thread of its own.
+
+    A thread cannot be cancelled. A cancelled call waits for the function to return, which should check ``lost`` or
+    ``revoked`` on its argument. It abandons the thread only if the cancellation says so, or once the deadline is done.
+
+    Args:
+        function: The function. If it returns a coroutine, that runs on the loop.
+        deadline: Returns the end of a service's drain period.
+    """
+
+    def __init__(
+        self, function: Callable[..., T], deadline: Callable[[], asyncio.Future[None] | None] = lambda: None
+    ) -> None:
+        self.function = function
+        self.deadline = deadline
+
+    async def __call__(self, *args: object) -> T:
+        loop = asyncio.get_running_loop()
+        done: asyncio.Future[None] = loop.create_future()
+
+        def set_done() -> None:
+            if not done.done():  # it is posted again after an interrupt
+                done.set_result(None)
+
+        call = ThreadCall(partial(self.function, *args), current_stop.get())
+        activity = current_activity.get()
+        activity.running += 1
+        try:
+            run_on_thread(call.run, partial(post_unless_closed, loop, set_done))
+            await asyncio.wait([done])
+        except asyncio.CancelledError as cancellation:
+            await self._wait_out(done, cancellation)
+            raise
+        finally:
+            activity.end()
+        result = call.outcome()
+        return cast(T, await result) if inspect.iscoroutine(result) else result
+
+    async def _wait_out(self, done: asyncio.Future[None], cancellation: asyncio.CancelledError) -> None:
+        ends = [done] if (deadline := self.deadline()) is None else [done, deadline]
+        reminder = asyncio.get_running_loop().call_later(REMIND_SECONDS, self.remind)
+        while not any(end.done() for end in ends) and ABANDONED not in cancellation.args:
             try:
                 await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            except asyncio.CancelledError as error:
-                cancellations.append(error)
-    finally:
+            except asyncio.CancelledError as again:
+                cancellation = again
         reminder.cancel()
-    task = asyncio.current_task()
-    assert task is not None, "a coroutine runs in a task"
-    others = [error for error in cancellations if DRAINED not in error.args]
-    for _ in range(len(cancellations) - len(others)):
-        task.uncancel()
-    if others:
-        raise others[-1]
+        if not done.done():
+            self.report_abandoned()
+
+    def remind(self) -> None:
+        """Warn that a call keeps running although it was stopped."""
+        logger.warning(
+            "waiting for %r to return: it should check 'revoked' or 'lost'; a second interrupt stops waiting", self
+        )
+
+    def report_abandoned(self) -> None:
+        """Warn that nothing waits for a call any longer."""
+        logger.warning("abandoning %r; its thread keeps running until the function returns", self)
+
+    def __repr__(self) -> str:
+        return repr(self.function)
 
 
 def run_on_thread(function: Callable[[], bool], ended: Callable[[], None]) -> None:
@@ -221,9 +242,10 @@ class _Worker:
                 self._wakeups.get(timeout=IDLE_SECONDS)
             except queue.Empty:
                 if _idle.pop(self, False):
-                    return
+                    break
             if self._jobs and not self._run_next():
-                return
+                break
+        close_connections()
 
     def _run_next(self) -> bool:
         job = self._jobs[0]

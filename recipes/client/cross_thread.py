@@ -75,17 +75,18 @@ def run_blocking(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop, 
 async def run_on_loop(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
     """Await ``work`` on another thread's ``loop``. A cancellation is passed on, without waiting for its effect."""
     ended = asyncio.Event()
-    task = _RemoteTask(work, partial(_post_unless_closed, asyncio.get_running_loop(), ended.set))
+    task = _RemoteTask(work, partial(post_unless_closed, asyncio.get_running_loop(), ended.set))
     loop.call_soon_threadsafe(task.start)
     try:
         await ended.wait()
     except asyncio.CancelledError:
-        _post_unless_closed(loop, task.cancel)
+        post_unless_closed(loop, task.cancel)
         raise
     return task.result()
 
 
-def _post_unless_closed(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
+def post_unless_closed(loop: asyncio.AbstractEventLoop, function: Callable[[], object]) -> None:
+    """Call a function on a loop, from any thread. A closed loop has nothing left to notify."""
     try:
         loop.call_soon_threadsafe(function)
     except RuntimeError:

@@ -17,12 +17,12 @@ from typing import Unpack
 
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import check_client
-from recipes._base.callables import Handler, self_cancellation_error
+from recipes._base.callables import check_function, perform_handler, self_cancellation_error
 from recipes._base.lifecycle import Condition, undone_by
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
 from recipes._core.handler_runner import Stoppable
-from recipes._core.host import STANDALONE, Host
+from recipes._core.host import Host
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes._core.session_source import SessionSource
 from recipes.client.client import Client
@@ -236,15 +236,13 @@ class Election:
             ClientError: A permanent error, such as a missing permission.
             SessionLostError: The ``session`` that the election was given has ended.
         """
-        await self._run_on(STANDALONE, handler, value)
+        await self._run_on(Host(), handler, value)
 
-    async def _run_on(
-        self, host: Host, handler: Callable[[Leadership], Awaitable[None] | None], value: Storable | None = None
-    ) -> None:
+    async def _run_on(self, host: Host, handler: Callable[[Leadership], object], value: Storable | None = None) -> None:
         """Like :meth:`run`, with the session of ``host``. The entry point for a service."""
         sessions = host.session(self._client, self._ttl, to_text(self._prefix))
         try:
-            await self._runs.run(self._lead_repeatedly(sessions, Handler(handler), value))
+            await self._runs.run(self._lead_repeatedly(sessions, check_function("handler", handler), value))
         finally:
             await sessions.close()
 
@@ -256,7 +254,7 @@ class Election:
         self._runs.stop()
 
     async def _lead_repeatedly(
-        self, sessions: SessionSource, handler: Handler[Leadership], value: Storable | None
+        self, sessions: SessionSource, handler: Callable[[Leadership], object], value: Storable | None
     ) -> None:
         outages = Retry(logger, repr(self), level=logging.WARNING)
         failures = Retry(logger, repr(self), max_backoff=RECAMPAIGN_SECONDS_MAX)
@@ -318,10 +316,10 @@ class Election:
         return f"Election({self.name!r})"
 
 
-async def _serve_term(handler: Handler[Leadership], leadership: Leadership) -> BaseException:
+async def _serve_term(handler: Callable[[Leadership], object], leadership: Leadership) -> BaseException:
     """Run a leader's handler, and return its error if it fails. Otherwise this ends only by cancellation."""
     # A task of its own, so that `revoked` is set before the cancellation waits for a handler on a thread.
-    work = asyncio.ensure_future(handler(leadership))
+    work = asyncio.ensure_future(perform_handler(handler, leadership))
     try:
         await asyncio.wait({work})
         if work.cancelled():
@@ -409,6 +407,6 @@ def _created(raw: kv_pb2.KeyValue) -> int:
     return raw.create_revision
 
 
-async def lead_on_host(election: Election, host: Host, handler: Callable[[Leadership], Awaitable[None] | None]) -> None:
+async def lead_on_host(election: Election, host: Host, handler: Callable[[Leadership], object]) -> None:
     """Like :meth:`Election.run`, with the session of ``host``. Internal API, for services."""
     await election._run_on(host, handler)

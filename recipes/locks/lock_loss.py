@@ -14,7 +14,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Literal, Protocol, TypeAlias
 
-from recipes._base.callables import cancel_handler
 from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import LostEvent, Session
@@ -121,7 +120,7 @@ class LossScope:
     def _cancel(self) -> None:
         if not self._over and not self._held._given_up and self._task is not None:
             self._cancelled = True
-            cancel_handler(self._task)
+            self._task.cancel()
 
     async def leave(self, kind: type[BaseException] | None) -> None:
         """Exit the scope. ``kind`` is the type of the body's exception, or None.

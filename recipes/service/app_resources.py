@@ -22,7 +22,7 @@ from typing import Any
 from recipes._base.callables import ABANDONED, run_in_background
 from recipes._base.lifecycle import first_of, start_detached
 from recipes._base.loggers import get_logger
-from recipes._core.threads import call_on_thread
+from recipes._core.threads import OnThread
 from recipes.client.concurrency import Wakeups, new_pool_wakeups
 from recipes.service.declaration_site import DeclarationSite
 
@@ -120,7 +120,7 @@ async def _on_own_thread(create: Callable[[], AbstractContextManager[object]]) -
     def let_go(_: object = None) -> None:
         entered.result().put(None)
 
-    holding = run_in_background(start_detached(call_on_thread(hold), name="recipes-resource"))
+    holding = run_in_background(start_detached(OnThread(hold)(), name="recipes-resource"))
     either: set[asyncio.Future[Any]] = {entered, holding}
     try:
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)

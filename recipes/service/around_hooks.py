@@ -8,7 +8,15 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+)
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
@@ -16,6 +24,8 @@ from recipes.service.declaration_site import DeclarationSite
 from recipes.service.handler_signature import HandlerSignature
 
 CallKind = Literal["task", "subscription", "cron", "leader", "dead_letter"]
+
+_NO_HOOKS: nullcontext[None] = nullcontext()
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,9 +99,16 @@ class AroundHooks:
                 raise _mismatch(hook.label, handler.label)
         self._plain_handler = handler.label
 
+    def on_thread(self, call: HandlerCall | None) -> AbstractContextManager[None]:
+        """Wrap the call of a plain handler, unless it is None."""
+        return _NO_HOOKS if call is None else self._on_thread(call)
+
+    def on_loop(self, call: HandlerCall | None) -> AbstractAsyncContextManager[None]:
+        """Wrap the call of an async handler, unless it is None."""
+        return _NO_HOOKS if call is None else self._on_loop(call)
+
     @contextmanager
-    def on_thread(self, call: HandlerCall) -> Iterator[None]:
-        """Wrap the call of a plain handler."""
+    def _on_thread(self, call: HandlerCall) -> Iterator[None]:
         with ExitStack() as stack:
             for hook in self._hooks:
                 with _expecting_yield(hook):
@@ -99,8 +116,7 @@ class AroundHooks:
             yield
 
     @asynccontextmanager
-    async def on_loop(self, call: HandlerCall) -> AsyncIterator[None]:
-        """Wrap the call of an async handler."""
+    async def _on_loop(self, call: HandlerCall) -> AsyncIterator[None]:
         async with AsyncExitStack() as stack:
             for hook in self._hooks:
                 with _expecting_yield(hook):

@@ -464,7 +464,7 @@ class BaseService(Generic[Enqueued]):
             raise ValueError('register() needs port=8000 or address="10.0.0.5:8000"')
         if callable(check):
             signature = HandlerSignature(check, "register")
-            check = cast(Check, partial(invoker(self._runtime, check, signature, None, self.name), None, dict))
+            check = cast(Check, partial(invoker(self._runtime, check, signature, None, self.name).handler(), None))
         create = partial(
             SharedRegistration.of,
             self.name,

@@ -11,12 +11,17 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
+from typing import TypeVar
 
 from recipes._base.arguments import plain_name
-from recipes._base.callables import ABANDONED, UNWIND_SECONDS, Handler, perform_in_task
+from recipes._base.callables import UNWIND_SECONDS
 from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
-from recipes._core.telemetry import Attempt
+from recipes._core.attempt import Attempt, Handler
+from recipes._core.dispatcher import Dispatcher
+from recipes._core.handler_runner import Runner
+from recipes._core.stop_signal import StopReason
+from recipes._core.telemetry import AttemptTrace
 from recipes.client.client import Client
 from recipes.client.retry import Retry
 from recipes.pubsub.keys import TopicKeys
@@ -25,8 +30,43 @@ from recipes.service.supervisor import Supervisor
 
 logger = get_logger(__name__)
 
+T = TypeVar("T")
+
 START_SECONDS = 2.0
 """How long a start waits for the subscriptions. One that begins later reports a gap."""
+
+
+class _Call(Attempt[T]):
+    """An attempt that has nothing to settle, and a slot of its own."""
+
+    def __init__(self, handler: Handler[T], item: T, trace: AttemptTrace, failure_text: str) -> None:
+        super().__init__(Runner(Dispatcher(), 1), handler, item, trace)
+        self._failure_text = failure_text
+        self._has_failed = False
+
+    async def run(self) -> bool:
+        """Return whether the function succeeded. A cancellation abandons a plain one."""
+        await self._runner.reserve()
+        self._runner.lane.start(self)
+        try:
+            await self._runner.until_idle()
+        except asyncio.CancelledError:
+            self.stop(StopReason.DRAIN)
+            if self._thread is not None:
+                self.abandon()
+            await self._runner.until_idle()
+            raise
+        return not self._has_failed
+
+    def _ack_later(self) -> bool:
+        return True
+
+    async def _settle(self, failure: BaseException | None) -> None:
+        self._has_failed = True
+
+    def _report(self, name: str, error: Exception) -> None:
+        self.trace.failed(error)
+        logger.error("%s", self._failure_text, exc_info=error, extra=self.trace.fields)
 
 
 class Broadcast:
@@ -54,8 +94,8 @@ class Broadcast:
         timeout: float | timedelta | None,
     ) -> None:
         self._client = client
-        self._handle = Handler(handle, timeout)
-        self._on_gap = Handler(on_gap, timeout)
+        self._handle = Handler.checked(handle, timeout)
+        self._on_gap = Handler.checked(on_gap, timeout)
         self._has_missed_start = False
         self._began = asyncio.Event()
         self._stop = asyncio.Event()
@@ -110,14 +150,9 @@ class Broadcast:
     async def _deliver(self, message: Message) -> None:
         """Call the handler once. A retry would hold up the messages behind it, so a failure counts as a gap."""
         fields = {"topic": message.topic, "group": "", "message_id": message.id, "attempt": 1}
-        with (attempt := Attempt(fields, message)).begin():
-            try:
-                await perform_in_task(self._handle, message)
-            except Exception as error:
-                attempt.failed(error)
-                logger.exception("topic %s: a broadcast handler failed on %s", message.topic, message.id, extra=fields)
-            else:
-                return
+        what = f"topic {message.topic}: a broadcast handler failed on {message.id}"
+        if await _Call(self._handle, message, AttemptTrace(fields, message), what).run():
+            return
         self.failures += 1
         await self._call_on_gap(Resync(after=self.position or 0, trimmed=message.offset))
 
@@ -126,11 +161,8 @@ class Broadcast:
         await self._call_on_gap(gap)
 
     async def _call_on_gap(self, gap: Resync) -> None:
-        try:
-            await perform_in_task(self._on_gap, gap)
-        except Exception:
+        if not await _Call(self._on_gap, gap, AttemptTrace({}), f"topic {self.keys.name}: on_gap failed").run():
             self.failures += 1
-            logger.exception("topic %s: on_gap failed", self.keys.name)
 
 
 class BroadcastLoops:
@@ -183,5 +215,5 @@ class BroadcastLoops:
             await first_of(asyncio.wait(self._tasks.values(), timeout=self._drain), self._hurried.wait())
         finally:
             for task in self._tasks.values():
-                task.cancel(ABANDONED)
+                task.cancel()
         await asyncio.wait(self._tasks.values(), timeout=UNWIND_SECONDS)

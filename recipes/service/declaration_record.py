@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta, tzinfo
 from types import FunctionType, MethodType
-from typing import Any, Literal, Protocol
+from typing import Literal
 
 from recipes.jobs.schedules.store import ScheduleStore
 from recipes.service.declaration_site import DeclarationSite
+from recipes.service.handler_signature import Invoke
 
 Kind = Literal["task", "subscription", "broadcast", "cron", "leader"]
 
@@ -31,14 +32,6 @@ _DUPLICATE_FIXES: dict[Kind, str] = {
 
 class Undeclared(int):
     """A default that can be distinguished from the same number passed explicitly."""
-
-
-class WrappableInvoke(Protocol):
-    """Calls a handler, to which ``@svc.locked`` may still be applied after its declaration."""
-
-    def wrap(self, decorator: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None: ...
-
-    async def __call__(self, context: object, values: Callable[[], Mapping[str, Any]]) -> object: ...
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -65,7 +58,7 @@ class Declaration:
     kind: Kind
     name: str
     function: Callable[..., object]
-    invoke: WrappableInvoke
+    invoke: Invoke
     run: Callable[[], Awaitable[None]]
     resolve: Callable[[], object] | None = None
     concurrency: int | None = 1

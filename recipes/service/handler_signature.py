@@ -34,11 +34,13 @@ _PROVIDERS.update(dict.fromkeys(("Held", "HeldLock", "HeldPermit"), "locked"))
 _UNRESOLVED = (NameError, AttributeError, TypeError, SyntaxError)
 """What evaluating an annotation raises too early, or if only a type checker understands it."""
 
-Invoke = Callable[[object, Callable[[], Mapping[str, Any]]], Awaitable[object]]
-"""Calls a handler, given its context object and a function that returns its arguments by name.
 
-That function runs where the handler does: validators may block, and a second thread hop would cost a fifth of a task.
-"""
+class Invoke(Protocol):
+    """Calls a handler; see :class:`recipes.service.handler_invocation.Invoker`."""
+
+    def wrap(self, decorator: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None: ...
+
+    def handler(self, parse: Callable[[Any], Mapping[str, Any]] = ...) -> Callable[[Any], Awaitable[object]]: ...
 
 
 class InvalidPayloadError(Exception):

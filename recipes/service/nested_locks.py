@@ -18,11 +18,15 @@ from typing import Any, TypeVar
 
 from recipes._base.loggers import get_logger
 from recipes._core.owner import current_caller
+from recipes._core.stop_signal import current_stop
 from recipes.client.loop_bypass import on_calling_thread
 
 logger = get_logger(__name__)
 
 T = TypeVar("T")
+
+LOCKED = "_recipes_locked"
+"""An attribute of each locked function. An attempt has not begun while it waits for that function's lock."""
 
 _enclosing: ContextVar[tuple[LockedCall, ...]] = ContextVar("recipes_locked_calls", default=())
 
@@ -93,7 +97,11 @@ class LockedCall:
         return self.limit == 1 and self.keyspace == outer.keyspace and f"{outer.name}/".startswith(f"{self.name}/")
 
     def begin(self, held: object) -> None:
-        """Record that the lock is held."""
+        """Record that the lock is held. A thread cannot be cancelled, so it checks whether its attempt was stopped."""
+        if (signal := current_stop.get()) is not None:
+            if self.is_blocking:
+                signal.check()
+            signal.has_begun = True
         self.has_begun = True
         self.held = held
         _enclosing.set((*_holding(), self))

@@ -21,7 +21,7 @@ from typing import Protocol
 
 from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import first_of, result_of, start_detached
-from recipes._core.host import STANDALONE, Host
+from recipes._core.host import Host
 from recipes._core.owner import current_caller
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
@@ -140,7 +140,7 @@ class Runtime:
     @property
     def host(self) -> Host:
         """The session and the slots that the handlers share while the service runs."""
-        return STANDALONE if self._run.loops is None else self._run.loops.host
+        return Host() if self._run.loops is None else self._run.loops.host
 
     @property
     def is_claiming(self) -> bool:

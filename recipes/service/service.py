@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, cast
 
 from recipes._base.serialization import Storable
 from recipes._core.handoff import Handoff
+from recipes._core.stop_signal import unless_stopped
 from recipes.client.background import background_loop
 from recipes.client.client import Client
 from recipes.client.cross_thread import run_blocking
@@ -281,7 +282,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
             nonlocal acquiring
             acquiring = asyncio.current_task()
             try:
-                return await lock.acquire(timeout=with_statement_timeout(lock))
+                return await unless_stopped(lambda: lock.acquire(timeout=with_statement_timeout(lock)))
             finally:
                 acquiring = None
 

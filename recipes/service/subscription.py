@@ -4,25 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from inspect import Parameter
 
 from recipes._base.serialization import validation_summary
 from recipes.pubsub.consumer_group.group_subscriber import Delivery
 from recipes.pubsub.subscriber import Message
-from recipes.service.handler_signature import HandlerSignature, InvalidPayloadError, Invoke, UnresolvedAnnotationError
+from recipes.service.handler_signature import HandlerSignature, InvalidPayloadError, UnresolvedAnnotationError
 
 
-class MessageHandler:
-    """Parses each delivery and calls a ``@subscribe`` function with it.
+class MessageParser:
+    """Turns each message into the argument of a ``@subscribe`` function.
 
     Raises:
         TypeError: The function does not take exactly one message, or its annotation cannot be read from JSON.
     """
 
-    def __init__(self, signature: HandlerSignature, invoke: Invoke) -> None:
+    def __init__(self, signature: HandlerSignature) -> None:
         self._signature = signature
-        self._invoke = invoke
         required = [one for one in signature.arguments() if one.default is one.empty]
         receives_nothing = not required and not signature.context
         if len(required) > 1 or receives_nothing:
@@ -49,19 +47,16 @@ class MessageHandler:
         adapter = self._signature.adapter(parameter)
         return lambda message: adapter.validate_json(message.value)
 
-    def _parse(self, message: Message) -> dict[str, object]:
+    def parse(self, message: Message) -> dict[str, object]:
+        """Return the arguments by name, or raise ``InvalidPayloadError``."""
         try:
             return {name: parse(message) for name, parse in self.resolve().items()}
         except ValueError as error:
             raise InvalidPayloadError(validation_summary(error)) from None
 
-    async def handle_broadcast(self, message: Message) -> None:
-        """Handle a message that has no delivery to settle."""
-        await self._invoke(None, partial(self._parse, message))
 
-    async def handle(self, delivery: Delivery) -> None:
-        """Handle one delivery. An invalid message is dead-lettered immediately, since a retry cannot succeed."""
-        try:
-            await self._invoke(delivery, partial(self._parse, delivery.message))
-        except InvalidPayloadError as error:
-            await delivery.reject(f"invalid message: {error}")
+async def reject_invalid(delivery: Delivery, error: Exception) -> bool:
+    """Dead-letter an invalid message immediately, since a retry cannot succeed. Return whether it was one."""
+    if isinstance(error, InvalidPayloadError):
+        await delivery.reject(f"invalid message: {error}")
+    return isinstance(error, InvalidPayloadError)

@@ -18,13 +18,14 @@ from typing import (
 )
 
 from recipes._base.callables import mark_coroutine_function
+from recipes._core.attempt import Handler
 from recipes._core.handoff import Handoff
 from recipes.client.loop_bypass import to_loop
 from recipes.jobs.queue.cancel import CancelResult, cancel_job
 from recipes.jobs.queue.capacity import split_into_batches
 from recipes.jobs.queue.debounce import check_debounce_key, is_debounced, put_debounced, take_turn
 from recipes.jobs.queue.due_time import check_due_time, seconds_until_due
-from recipes.jobs.queue.internals import set_retry_filter, store_of
+from recipes.jobs.queue.internals import fail_job, store_of
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.listing import BATCH_JOBS, check_state, read_page
 from recipes.jobs.queue.queue import Queue
@@ -300,17 +301,23 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         """
         return self._submit(lambda: cancel_job(self._store(), job_id))
 
-    async def _handle(self, job: Job) -> None:
-        """Run one job. Invalid arguments use no retries, since a retry on this worker cannot succeed."""
-        if is_debounced(job.id) and not await take_turn(self._store(), job):
-            return
-        set_retry_filter(job, self._retry_filter)
-        try:
-            await self._invoke(job, partial(self._arguments.decode, job.value))
-        except SignatureMismatchError as error:
+    def _handler(self, timeout: float | None) -> Handler[Job]:
+        """Return how a worker runs this task's jobs."""
+        function = self._invoke.handler(lambda job: self._arguments.decode(job.value))
+        return Handler(function, timeout, self._turn_taking, self._settle_without_retry)
+
+    def _turn_taking(self, job: Job) -> Callable[[], Awaitable[bool]] | None:
+        return partial(take_turn, self._store(), job) if is_debounced(job.id) else None
+
+    async def _settle_without_retry(self, job: Job, error: Exception) -> bool:
+        """Invalid arguments use no retries, since a retry on this worker cannot succeed."""
+        if isinstance(error, SignatureMismatchError):
             await self._deferral.defer_or_reject(self.name, job, f"invalid arguments: {error}")
-        except InvalidPayloadError as error:
+        elif isinstance(error, InvalidPayloadError):
             await job.reject(f"invalid arguments: {error}")
+        elif self._retry_filter is not None and not self._retry_filter(error) and not job.lost.is_set():
+            await fail_job(job, error)
+        return isinstance(error, SignatureMismatchError | InvalidPayloadError)
 
     def __repr__(self) -> str:
         return f"Task({self.name!r})"

@@ -29,18 +29,19 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, copy_context
 from datetime import timedelta
+from functools import wraps
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeAlias, TypeVar, cast
 
 from recipes._base.arguments import in_seconds
-from recipes._base.callables import call_inline, check_plain
+from recipes._base.callables import call_inline, check_plain, perform_blocking
 from recipes._base.loggers import get_logger
 from recipes._base.wrapper import Wrapper
 from recipes._core.owner import blocking_caller, caller
-from recipes._core.telemetry import Attempt
-from recipes._core.threads import call_on_thread
+from recipes._core.telemetry import AttemptTrace
+from recipes._core.threads import Activity, OnThread, current_activity
 from recipes.client.background import background_loop, is_process_exiting, on_background_thread, post
 from recipes.client.cancellation import past_deadline
 from recipes.client.client import Client
@@ -144,15 +145,14 @@ _proxies: dict[type, type[BlockingProxy] | None] = {}
 class _Call(Generic[T]):
     """One call running on the loop, on which a thread is blocked."""
 
-    __slots__ = ("_done", "_error", "_loop", "_result", "functions", "has_failed", "task", "worked_at")
+    __slots__ = ("_done", "_error", "_loop", "_result", "activity", "has_failed", "task")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._done = new_latch()
         self.task: asyncio.Task[T] | None = None
         self.has_failed = False
-        self.functions = 0  # user handlers currently running for this call
-        self.worked_at = 0.0  # when the last one ended
+        self.activity = Activity()
         self._result: list[T] = []
         self._error: BaseException | None = None
 
@@ -186,7 +186,7 @@ class _Call(Generic[T]):
     def wait_for_cleanup(self, cleaned: Latch) -> None:
         """Wait for running user handlers to return, and then briefly for the cleanup."""
         while not cleaned.acquire(timeout=CLEANUP_SECONDS):
-            if not self.functions and now() - self.worked_at >= CLEANUP_SECONDS:
+            if not self.activity.running and now() - self.activity.ended_at >= CLEANUP_SECONDS:
                 return
 
     def outcome(self) -> T:
@@ -199,9 +199,6 @@ class _Call(Generic[T]):
         finally:
             self._error = None  # its traceback refers to this frame
 
-
-_served: ContextVar[_Call[Any] | None] = ContextVar("recipes_served_call", default=None)
-"""The call for which a task on the loop runs."""
 
 _running: set[asyncio.Task[None]] = set()
 
@@ -256,7 +253,7 @@ class Call(Generic[T]):
         self._context: Context = copy_context()
         self._context.run(caller.set, self.owner)
         self._context.run(blocking_call.set, self._identity)
-        self._context.run(_served.set, waiting)
+        self._context.run(current_activity.set, waiting.activity)
         self._waiting = waiting  # last, because it shows that the other attributes are set
         return waiting
 
@@ -415,7 +412,7 @@ class Entry(Call[T]):
     __slots__ = ("_is_body_begun", "_manager", "_process", "_statement")
 
     def __init__(self, manager: AbstractAsyncContextManager[T], statement: WithStatement | None) -> None:
-        is_held_already = _attempt_of(manager) is not None  # a job or a message, which only its block gives back
+        is_held_already = _trace_of(manager) is not None  # a job or a message, which only its block gives back
         super().__init__(manager.__aenter__(), self._undo_entry, must_start=is_held_already)
         self._is_body_begun = False
         self._manager = manager
@@ -426,8 +423,8 @@ class Entry(Call[T]):
         entered = super().run()
         if self._statement is not None:
             self._statement.watch(self._leave, self._on_exit_skipped)
-        if (attempt := _attempt_of(self._manager)) is not None:
-            attempt.enter_thread()
+        if (trace := _trace_of(self._manager)) is not None:
+            trace.enter_thread()
         return entered
 
     def abandon(self) -> None:
@@ -449,8 +446,8 @@ class Entry(Call[T]):
             self._unwatch()
             return await _exit(self._manager, kind, error, traceback)
 
-        if (attempt := _attempt_of(self._manager)) is not None:
-            attempt.leave_thread()
+        if (trace := _trace_of(self._manager)) is not None:
+            trace.leave_thread()
         return finish(work(), self.owner)  # a generator may have moved to another thread
 
     def _on_exit_skipped(self, _: object) -> None:
@@ -481,8 +478,8 @@ def leave(
     traceback: TracebackType | None,
 ) -> bool:
     """Exit an asynchronous context manager and return whether it suppressed the exception."""
-    if (attempt := _attempt_of(manager)) is not None:
-        attempt.leave_thread()
+    if (trace := _trace_of(manager)) is not None:
+        trace.leave_thread()
     return finish(_exit(manager, kind, error, traceback))
 
 
@@ -497,9 +494,9 @@ async def _exit(
         return bool(await manager.__aexit__(kind, error, traceback))
 
 
-def _attempt_of(manager: object) -> Attempt | None:
-    attempt = getattr(manager, "_attempt", None)
-    return attempt if isinstance(attempt, Attempt) else None
+def _trace_of(manager: object) -> AttemptTrace | None:
+    trace = getattr(manager, "_trace", None)
+    return trace if isinstance(trace, AttemptTrace) else None
 
 
 class Within(Generic[T]):
@@ -662,18 +659,11 @@ def as_handler(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
     """Adapt a blocking function for use as an async handler. Each call runs on its own thread."""
     check_plain("function", function, _NOT_ASYNC)
 
-    async def work(*args: object) -> T:
-        served = _served.get()
-        if served is not None:
-            served.functions += 1
-        try:
-            return await call_on_thread(function, *map(wrap, args))
-        finally:
-            if served is not None:
-                served.functions -= 1
-                served.worked_at = now()
+    @wraps(function, updated=())  # warnings about a thread name the function that it runs
+    def on_thread(*args: object) -> T:
+        return perform_blocking(function, *map(wrap, args))
 
-    return work
+    return OnThread(on_thread)
 
 
 F = TypeVar("F", bound=Callable[..., object])

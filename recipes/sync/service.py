@@ -8,10 +8,12 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
+from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar, Unpack, cast
 
 from recipes._base.serialization import Storable
 from recipes._core.handoff import Handoff
+from recipes._core.stop_signal import unless_stopped
 from recipes.client.concurrency import in_gevent_hub
 from recipes.client.forking import Origin
 from recipes.config.binding import Model
@@ -232,5 +234,20 @@ class Service(BaseService[str]):
         return wrap(context)
 
     def _hold_blocking(self, lock: Lock | Semaphore, body: Callable[[object], T]) -> T:
-        with Within(cast("AbstractAsyncContextManager[object]", lock)) as held:
+        with Within(_UnlessStopped(cast("AbstractAsyncContextManager[object]", lock))) as held:
             return body(held)
+
+
+class _UnlessStopped:
+    """The lock of a ``@locked`` function. The wait for it ends when the caller's attempt is stopped."""
+
+    def __init__(self, lock: AbstractAsyncContextManager[object]) -> None:
+        self._lock = lock
+
+    async def __aenter__(self) -> object:
+        return await unless_stopped(self._lock.__aenter__)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> bool | None:
+        return await self._lock.__aexit__(kind, error, traceback)

@@ -163,9 +163,9 @@ class ServiceHarness:
         if not declared:
             raise ValueError(f"{job!r} is not a cron job of {self._service!r}: pass the @svc.cron function")
         name = declared[-1].name
-        invoke = declared[-1].invoke
+        invoke = declared[-1].invoke.handler()
         async with Lock(self._client, f"harness/{name}") as held:  # supplies a real guard and fencing token
-            await invoke(Fire(name, (at or datetime.now(UTC)).astimezone(UTC), held.fencing_token, held.guard()), dict)
+            await invoke(Fire(name, (at or datetime.now(UTC)).astimezone(UTC), held.fencing_token, held.guard()))
 
     async def _fire_schedule(self, task: Task[Any, Any, Any], name: str) -> str:
         schedules = ScheduleStore(self._client, task.name)

@@ -113,7 +113,7 @@ async def test_worker_loop_stop_waits_for_running_handlers(kv: Client, kind: str
 
 
 @pytest.mark.parametrize("how", ["drain", "twice"])
-async def test_hung_handlers_are_cancelled_and_their_items_released(kv: Client, how: str) -> None:
+async def test_hung_handlers_are_cancelled_and_their_items_retried_without_backoff(kv: Client, how: str) -> None:
     queue = Queue(kv, "mail")
     await queue.put("x")
     under_way = asyncio.Event()
@@ -132,7 +132,7 @@ async def test_hung_handlers_are_cancelled_and_their_items_released(kv: Client, 
         await asyncio.wait_for(running, SECONDS)
     async with queue.consumer() as jobs:
         job = await jobs.claim(timeout=SECONDS)
-        assert job.tries == 1  # the cancelled try does not count
+        assert (job.tries, job.item.error) == (2, "the attempt was stopped: the drain period ended")
         await job.ack()
 
 

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, Queue, WatchEvent
-from recipes.jobs.queue.prefetch_policy import ADAPTIVE_ITEMS_MAX
+from recipes._core.prefetch_policy import ADAPTIVE_ITEMS_MAX
 from tests.released.checkout import FOURTH, ROOT, SECOND, THIRD, checkout
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess

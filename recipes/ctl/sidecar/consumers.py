@@ -2,18 +2,17 @@
 
 The exit code counts only if the program exited on its own. A stopped program may exit with 0 halfway through.
 
-The programs are started and drained by :func:`recipes._core.handler_runner.handle`.
+Each program is an attempt in the one lane of a dispatcher (:mod:`recipes._core.dispatcher`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
-import itertools
 import os
 import shutil
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
@@ -21,9 +20,11 @@ from typing import TypeVar
 from recipes._base.arguments import plain_name, whole_number
 from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
-from recipes._core.crash_isolation import isolation_seconds
-from recipes._core.handler_runner import handle
+from recipes._core.attempt import Handler
+from recipes._core.dispatcher import UNLIMITED, Dispatcher
+from recipes._core.host import Host
 from recipes._core.redelivery import retry_seconds
+from recipes._core.stop_signal import AttemptStoppedError, StopReason
 from recipes.client.client import Client
 from recipes.ctl.core.arguments import seconds_of, split_program
 from recipes.ctl.core.exit_codes import CommandError, bad_args
@@ -32,12 +33,13 @@ from recipes.ctl.process.child import EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, Progr
 from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import SIGHUP, SIGQUIT, Supervisor
 from recipes.errors import ClientError
-from recipes.jobs.queue.internals import is_suspect
+from recipes.jobs.queue import internals
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
+from recipes.jobs.queue.worker_loop import RunOptions
 from recipes.locks.fencing import Held
 from recipes.primitives.partitioner.partitioner import Partition
-from recipes.pubsub.consumer_group.group_subscriber import Delivery
+from recipes.pubsub.consumer_group.group_subscriber import Delivery, run_on_host
 from recipes.pubsub.consumer_group.program_subscriber import ProgramSubscriber
 from recipes.pubsub.keys import TopicKeys
 
@@ -50,8 +52,8 @@ J = TypeVar("J", Job, Delivery)
 
 
 @dataclass(frozen=True, slots=True)
-class _Attempt:
-    """One attempt at a job or delivery, numbered from 1, with the four ways to settle it."""
+class _Item:
+    """A job or a delivery with its attempt number, and the ways to settle it."""
 
     id: str
     number: int
@@ -106,7 +108,9 @@ class _ProgramWorker:
         flags = invocation.flags
         self._flags = flags
         self._jobs = whole_number("--jobs", flags.number("jobs"))
-        self._count = whole_number("--count", flags.number("count")) if "count" in flags.given else None
+        count = whole_number("--count", flags.number("count")) if "count" in flags.given else UNLIMITED
+        self._host = Host(dispatcher=Dispatcher(count))
+        self._has_counted = asyncio.Event()
         self._tries = whole_number("--max-tries", flags.number("max-tries"))
         self._retry_delay = seconds_of(invocation, "retry-delay")
         self._timeout = seconds_of(invocation, "timeout") or None
@@ -121,16 +125,16 @@ class _ProgramWorker:
     async def work(self, client: Client) -> None:
         """Process items from the queue until shutdown."""
         queue = Queue(client, self._name, max_tries=self._tries, retry_delay=self._retry_delay, keep=self._keep)
-        jobs = queue.consumer(ttl=self._flags.number("ttl"))
-        try:
-            await first_of(self._handle(jobs, self._job_attempt), self._programs.stopping.wait())
-        finally:
-            await jobs.close()
+        options = RunOptions(self._jobs, prefetch=0, ttl=self._flags.number("ttl"), drain=self._drain)
+        await self._until_stopped(internals.run_on_host(queue, self._host, self._handler(self._job_item), options))
 
-    def _job_attempt(self, job: Job) -> _Attempt:
+    async def _until_stopped(self, work: Awaitable[None]) -> None:
+        await first_of(work, self._programs.stopping.wait(), self._has_counted.wait())
+
+    def _job_item(self, job: Job) -> _Item:
         fail = partial(job.nack, delay=retry_seconds(self._retry_delay, job.tries))
         environ = {"KVCTL_QUEUE": self._name}
-        return _Attempt(job.id, job.tries, job.value, environ, job, job.ack, fail, job.reject, job.release)
+        return _Item(job.id, job.tries, job.value, environ, job, job.ack, fail, job.reject, job.release)
 
     async def consume(self, client: Client) -> None:
         """Process messages from the topic until shutdown."""
@@ -148,47 +152,36 @@ class _ProgramWorker:
 
         async def join_and_handle() -> None:
             await deliveries.join()
-            await self._handle(deliveries, lambda taken: self._delivery_attempt(taken, deliveries.claim_of(taken)))
+            handler = self._handler(partial(self._delivery_item, deliveries))
+            await run_on_host(deliveries, self._host, handler, self._jobs, self._drain)
 
         try:
-            await first_of(join_and_handle(), self._programs.stopping.wait())
+            await self._until_stopped(join_and_handle())
         finally:
             await deliveries.close()
 
-    def _delivery_attempt(self, delivery: Delivery, claim: Partition) -> _Attempt:
+    def _delivery_item(self, member: ProgramSubscriber, delivery: Delivery) -> _Item:
+        claim = member.claim_of(delivery)
         message = delivery.message
         environ = {"KVCTL_TOPIC": self._name, "KVCTL_OFFSET": str(message.offset)}
         ends = delivery.ack, delivery.nack, delivery.reject, delivery.release
-        return _Attempt(message.id, delivery.tries + 1, message.value, environ, claim, *ends)
+        return _Item(message.id, delivery.tries + 1, message.value, environ, claim, *ends)
 
-    async def _handle(self, source: AsyncIterator[J], attempt_of: Callable[[J], _Attempt]) -> None:
-        ended = asyncio.Semaphore(0)
-
-        async def counted() -> AsyncIterator[J]:
-            turns = itertools.count() if self._count is None else range(self._count)
-            for _ in turns:
-                yield await anext(source)
-            for _ in turns:  # wait here, so that --drain does not limit the last runs
-                await ended.acquire()
-
-        async def handler(taken: J) -> None:
-            item = attempt_of(taken)
+    def _handler(self, item_of: Callable[[J], _Item]) -> Handler[J]:
+        async def handle(taken: J) -> None:
+            item = item_of(taken)
             try:
                 await self._run(item)
             except ClientError as error:
                 logger.warning("%s/%s may be redelivered: %s", self._name, item.id, error)
             finally:
-                ended.release()
+                self._host.dispatcher.limit -= 1  # the slot is not used again, so --count items start in all
+                if not self._host.dispatcher.limit:
+                    self._has_counted.set()
 
-        await handle(counted(), handler, concurrency=self._jobs, drain=self._drain, isolation=self._isolation)
+        return Handler(handle)
 
-    def _isolation(self, taken: Job | Delivery) -> float:
-        """Run an item alone if its last worker died: a program that runs out of memory can kill its container."""
-        if isinstance(taken, Job) and is_suspect(taken):
-            return isolation_seconds(is_last=taken.tries >= self._tries)
-        return 0
-
-    async def _run(self, item: _Attempt) -> None:
+    async def _run(self, item: _Item) -> None:
         program = self._words[0]
         if "\0" in item.id:  # it would stop every worker in turn
             return await item.reject("its id has a null character, which no environment can hold")
@@ -205,7 +198,7 @@ class _ProgramWorker:
             logger.warning("%s/%s may be redelivered: its claim was lost or may have expired", self._name, item.id)
             await item.release()
         elif ended.stopped or is_stopped_with_kvctl:
-            await item.release()
+            raise AttemptStoppedError(StopReason.DRAIN)
         elif ended.code == 0:
             if ended.cut_off:  # a retry would end the same way, and they may be helpers such as a tunnel
                 logger.warning(
@@ -220,7 +213,7 @@ class _ProgramWorker:
             await self._fail(item, reason)
         return None
 
-    async def _run_program(self, item: _Attempt) -> ProgramExit:
+    async def _run_program(self, item: _Item) -> ProgramExit:
         """Return the program's exit status, or raise ``TimeoutError``. Either way, all its processes have exited."""
         environ = {**item.environ, "KVCTL_ITEM_ID": item.id, "KVCTL_TRY": str(item.number)}
         child = await self._programs.start(
@@ -242,11 +235,11 @@ class _ProgramWorker:
         await asyncio.sleep(self._drain)
         logger.warning("stopping %s/%s: it did not finish in time for the handover of its shard", self._name, item_id)
 
-    async def _fail(self, item: _Attempt, reason: str) -> None:
+    async def _fail(self, item: _Item, reason: str) -> None:
         logger.warning("%s/%s failed on attempt %d of %d: %s", self._name, item.id, item.number, self._tries, reason)
         await item.fail(reason)
 
-    async def _stop_worker(self, item: _Attempt, error: CommandError) -> None:
+    async def _stop_worker(self, item: _Item, error: CommandError) -> None:
         """Stop the worker: the fault is local to this machine, and would exhaust every item's attempts."""
         self.failure = self.failure or error
         self._programs.stopping.set()

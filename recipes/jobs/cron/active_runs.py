@@ -22,7 +22,7 @@ import asyncio
 import json
 import math
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -42,6 +42,7 @@ from recipes.client.types import KeyValue
 from recipes.errors import ClientError
 from recipes.jobs.cron.changes import wait_for_change
 from recipes.jobs.cron.keys import OPEN_RUNS, RUN_CLAIMS, RUNS
+from recipes.jobs.cron.missed_runs import is_missed
 from recipes.jobs.cron.run_claim import ClaimTxn, RunClaim
 from recipes.jobs.cron.run_report import RunError, RunReport
 
@@ -49,6 +50,9 @@ logger = get_logger("recipes.cron.begun_runs")
 
 TRIES_MAX = 5
 """Maximum attempts per run, so that a run that crashes its process cannot keep crashing all of them."""
+
+RECENT_RUNS = 8
+"""How many history records are searched for crashes. A job that waits for crash isolation misses at most as many."""
 
 ENDED = "ended"
 FAILED = "failed"
@@ -89,6 +93,11 @@ class Orphan:
     record: KeyValue | None
     not_before: float
     revision: int
+
+    @property
+    def has_crashed(self) -> bool:
+        """Whether the process of the run's last attempt died. One that fails records when to retry."""
+        return self.record is not None and "not_before" not in json.loads(self.record.value)
 
 
 class ActiveRuns:
@@ -325,6 +334,22 @@ class ActiveRuns:
         """Reset in a forked child: the runs belong to the parent."""
         self._name = name
         self._mine = {}
+
+
+def recent_crashes(newest_first: Iterable[KeyValue], claims: Iterable[KeyValue]) -> int:
+    """Return how many of the latest runs in a row have neither an outcome nor a claim, or were abandoned."""
+    active = {_time_of(claim) for claim in claims}
+    crashes = 0
+    for record in newest_first:
+        words = record.value.decode(errors="replace").split(" ", 3)  # the owner has two words
+        state = words[2] if len(words) > 2 else ""
+        if is_missed(record) or state == SKIPPED or _time_of(record) in active:
+            continue
+        has_error = len(words) > 3
+        if state not in ("", GIVEN_UP) or has_error:
+            break
+        crashes += 1
+    return crashes
 
 
 def parse_open_run(item: KeyValue) -> tuple[str, int]:

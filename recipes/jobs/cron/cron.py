@@ -24,21 +24,21 @@ import random
 import secrets
 import warnings
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta, tzinfo
 from types import TracebackType
-from typing import Literal, get_args
+from typing import Literal, TypeVar, get_args
 from zoneinfo import ZoneInfo
 
 from recipes._base.arguments import TimeLimit, default_owner, duration, in_seconds, plain_name
-from recipes._base.callables import Handler
 from recipes._base.lifecycle import Reader, first_of
 from recipes._base.loggers import get_logger
 from recipes._base.time_zones import standard_zone
-from recipes._core.dispatcher import UNLIMITED
-from recipes._core.handler_runner import Stoppable, handle
-from recipes._core.host import STANDALONE, Host
+from recipes._core.attempt import Handler
+from recipes._core.crash_isolation import Suspicion
+from recipes._core.handler_runner import Stoppable
+from recipes._core.host import Host
 from recipes._core.redelivery import is_store_full, retry_seconds
 from recipes.client.client import Client
 from recipes.client.forking import register_after_fork
@@ -49,8 +49,8 @@ from recipes.client.session import check_ttl
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Put
 from recipes.client.types import TxnResult
 from recipes.errors import ClientError
-from recipes.jobs.cron.active_runs import SKIPPED, ActiveRuns, Orphan, Run
-from recipes.jobs.cron.held_run import HeldRun
+from recipes.jobs.cron.active_runs import RECENT_RUNS, SKIPPED, ActiveRuns, Orphan, Run, recent_crashes
+from recipes.jobs.cron.held_run import HeldRun, RunAttempt
 from recipes.jobs.cron.history import delete_job, trim
 from recipes.jobs.cron.job_declaration import JobDeclaration, store_declaration
 from recipes.jobs.cron.keys import LAST_RUN, RUNS, workers_prefix
@@ -72,6 +72,8 @@ from recipes.jobs.cron.schedule import (
 from recipes.jobs.cron.schedule_change import ScheduleChange, owner_suffix
 from recipes.jobs.cron.worker_list import ON_DUTY, WorkerList
 from recipes.jobs.cron.workers import HandlerWorker, Idle, Overlap, Worker
+
+T = TypeVar("T")
 
 logger = get_logger("recipes.cron")
 
@@ -242,37 +244,44 @@ class Cron(Reader):
         Raises:
             ClientError: a permanent error occurred, such as permission denied.
         """
-        await self._run_on(STANDALONE, handler, overlap=overlap, timeout=timeout, retry_delay=retry_delay, drain=drain)
+        check_overlap(overlap)
+        checked = Handler.checked(handler, timeout)
+        delay = duration("retry_delay", retry_delay, zero=True)
+        seconds = duration("drain", drain, zero=True)
+        await self._loops.run(self._run_on(Host(), checked, self._fire_of, overlap, seconds, delay))
 
     async def _run_on(
         self,
         host: Host,
-        handler: Callable[[Fire], Awaitable[None] | None],
-        *,
+        handler: Handler[T],
+        argument: Callable[[HeldRun], T],
         overlap: Overlap,
-        timeout: float | timedelta | None,
-        drain: float | timedelta,
-        retry_delay: float | timedelta = 5.0,
+        drain: float,
+        retry_delay: float = 5.0,
+        *,
+        finishes_runs: bool = False,
     ) -> None:
-        check_overlap(overlap)
-        work = Handler(handler, timeout)
-        delay = duration("retry_delay", retry_delay, zero=True)
+        """Like :meth:`run`, until cancelled or closed. With ``finishes_runs``, closing sets the runs no deadline."""
 
-        async def serve() -> None:
-            async with self._worker(overlap, host) as worker:
-                runs = self._held_runs(worker, delay)
-                # The worker's lane limits the runs.
-                await handle(runs, lambda held: work(self._fire(held.run)), concurrency=UNLIMITED, drain=drain)
+        def retry_at(tries: int) -> float:
+            return self._clock.estimate() + retry_seconds(retry_delay, tries)
 
-        await self._loops.run(serve())
+        def start(run: Run, suspicion: Suspicion) -> None:
+            held = HeldRun(self.name, self._runs, run, retry_at)
+            worker.runner.lane.start(RunAttempt(worker.runner, handler, argument(held), held, suspicion))
 
-    def _worker(self, overlap: Overlap, host: Host) -> HandlerWorker:
         # A worker can rely only on those that would do the same in its place.
         duties = f"{self._schedule.text} {self._late} {overlap} {self._runs.retry} {self._runs.detects_crashes}"
         list_name = digest(duties)
         prefix = workers_prefix(self.name, list_name)
         workers = WorkerList(self._client, prefix, self._ttl, host, what=f"job {self.name!r}", fields=self._fields)
-        return HandlerWorker(overlap, host, list_name, workers)
+        async with HandlerWorker(overlap, host, list_name, workers, start) as worker:
+            try:
+                await self._claim_runs(worker)
+                if finishes_runs:
+                    await worker.runner.until_idle()
+            finally:
+                await worker.runner.drain(drain)
 
     def stop(self) -> None:
         """Stop every :meth:`run` call gracefully: start no new runs and wait for the active ones.
@@ -281,27 +290,18 @@ class Cron(Reader):
         """
         self._loops.stop()
 
-    async def _held_runs(self, worker: HandlerWorker, retry_delay: float) -> AsyncIterator[HeldRun]:
-        def retry_at(tries: int) -> float:
-            return self._clock.estimate() + retry_seconds(retry_delay, tries)
-
+    async def _claim_runs(self, worker: HandlerWorker) -> None:
         retry = Retry(logger, f"job {self.name!r}", level=logging.WARNING, stop=self._closed, extra=self._fields)
         manual = ManualRuns(self._client, self.name, self._clock, self._runs, self._late.total_seconds(), HISTORY_FIRES)
         try:
             await worker.wait_for_rank(self._closed)
             while not self._closed.is_set():
                 try:
-                    run = await self._next(worker, manual)
+                    await self._next(worker, manual)
                 except ClientError as error:
                     await retry.after(error)
                     continue
                 retry.reset()
-                if isinstance(run, Run):
-                    yield HeldRun(self.name, self._runs, run, retry_at, worker.lane)
-        except asyncio.CancelledError:
-            if worker.unstarted is not None:
-                yield HeldRun(self.name, self._runs, worker.unstarted, retry_at, worker.lane)
-            raise
         finally:
             manual.close()
             worker.leave()  # before the active runs are drained, so that the next worker moves up
@@ -519,7 +519,8 @@ class Cron(Reader):
                         Get(self._prefix + text),
                         Get(self._last),
                         Get(self._prefix, prefix=True, limit=TRIMMED_MAX, keys_only=True),
-                        *([self._runs.claims()] if alone else []),
+                        self._runs.claims(),
+                        Get(self._prefix, prefix=True, limit=RECENT_RUNS, descending=True),
                     ]
                 )
                 taken = seen.range(0).first
@@ -545,6 +546,7 @@ class Cron(Reader):
                     self._missed.checked = due
                     return None
                 busy = alone and any(not claim.key.endswith(text) for claim in seen.range(3))
+                suspicion = Suspicion.after(recent_crashes(seen.range(4), seen.range(3)))
                 if busy and current < patience:
                     worker.cancel_reservation()
                     sleep = self._sleep(worker, current, patience.timestamp())
@@ -559,8 +561,9 @@ class Cron(Reader):
                     if await self._skip(text, seen):
                         return None
                     has_waited = in_vain  # another process wrote a record first, possibly "missed"
-                elif not worker.try_reserve_slot():
-                    if not await worker.wait_for_slot((due + self._late - current).total_seconds(), self._closed):
+                elif not worker.try_reserve_slot(suspicion):
+                    seconds = (due + self._late - current).total_seconds()
+                    if not await worker.wait_for_slot(seconds, self._closed, suspicion):
                         return None
                 elif (begun := await self._begin(due, seen, worker)) is not None:
                     if others_had_their_turn:
@@ -635,8 +638,9 @@ class Cron(Reader):
                 orphan = await self._runs.find_orphan(current, alone=alone)
                 if orphan.record is None or orphan.not_before > current:
                     return orphan
-                if not worker.try_reserve_slot():
-                    if await worker.wait_for_slot(self.next_time().timestamp() - current, self._closed):
+                suspicion = Suspicion.SUSPECT if orphan.has_crashed else Suspicion.NONE
+                if not worker.try_reserve_slot(suspicion):
+                    if await worker.wait_for_slot(self.next_time().timestamp() - current, self._closed, suspicion):
                         continue
                     return orphan
                 when = [self._runs.none_began(orphan.revision)] if alone else []
@@ -646,6 +650,9 @@ class Cron(Reader):
         except ClientError as error:
             self._postpone(error, "checking for orphaned runs")
             return Orphan(None, self._clock.estimate() + RECHECK_SECONDS, revision=0)
+
+    def _fire_of(self, held: HeldRun) -> Fire:
+        return self._fire(held.run)
 
     def _fire(self, run: Run) -> Fire:
         guard = fence(self._client, run.claim.key, run.token)
@@ -691,17 +698,9 @@ class Cron(Reader):
         return f"Cron({self.name!r}, next_time={self.next_time().isoformat()})"
 
 
-async def run_on_host(
-    job: Cron,
-    host: Host,
-    handler: Callable[[Fire], Awaitable[None] | None],
-    *,
-    overlap: Overlap,
-    timeout: float | timedelta | None,
-    drain: float | timedelta,
-) -> None:
-    """Like :meth:`Cron.run`, with the session and the slots of ``host``."""
-    await job._run_on(host, handler, overlap=overlap, timeout=timeout, drain=drain)
+async def run_on_host(job: Cron, host: Host, handler: Handler[Fire], overlap: Overlap, drain: float) -> None:
+    """Like :meth:`Cron.run`, until cancelled, with the session and the slots of ``host``."""
+    await job._run_on(host, handler, job._fire_of, overlap, drain)
 
 
 def _unique_name(schedule: Schedule) -> str:

@@ -13,6 +13,7 @@ from datetime import datetime
 
 from kvserver.errors import Code
 from recipes._base.loggers import get_logger
+from recipes._core.crash_isolation import Suspicion
 from recipes.client.client import Client
 from recipes.client.retry import Retry
 from recipes.client.server_clock import ServersClock
@@ -103,8 +104,8 @@ class ManualRuns:
                     return Idle(until, seen.revision)
                 await self._skip(time, self._record(request, f"{self._runs.owner} {SKIPPED}", seen))
                 continue
-            if not worker.try_reserve_slot():
-                if await worker.wait_for_slot(SLOT_SECONDS, closed):
+            if not worker.try_reserve_slot(Suspicion.NONE):
+                if await worker.wait_for_slot(SLOT_SECONDS, closed, Suspicion.NONE):
                     continue
                 return Idle(0)
             txn = self._record(request, self._runs.owner, seen)

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 
-from recipes._core.dispatcher import UNLIMITED
-from recipes._core.handler_runner import handle
-from recipes._core.host import STANDALONE
+from recipes._core.attempt import Handler
+from recipes._core.host import Host
 from recipes.jobs.cron.cron import Cron
 from recipes.jobs.cron.held_run import HeldRun
 from recipes.jobs.cron.schedule import from_timestamp, time_text
@@ -25,24 +23,7 @@ class ProgramCron(Cron):
     ) -> None:
         """Like :meth:`run`, until cancelled. After :meth:`close`, active runs finish without a deadline."""
         self._runs.detects_crashes = True
-        running: set[asyncio.Task[object]] = set()
-
-        async def tracked(held: HeldRun) -> None:
-            task = asyncio.current_task()
-            assert task is not None, "a coroutine runs in a task"
-            running.add(task)
-            task.add_done_callback(running.remove)
-            await handler(held)
-
-        async def held_runs() -> AsyncIterator[HeldRun]:
-            async for held in self._held_runs(worker, retry_delay):
-                yield held
-            await asyncio.sleep(0)  # the task of the last run may not have started yet
-            if running:
-                await asyncio.wait(running)
-
-        async with self._worker(overlap, STANDALONE) as worker:
-            await handle(held_runs(), tracked, concurrency=UNLIMITED, drain=drain)
+        await self._run_on(Host(), Handler(handler), lambda held: held, overlap, drain, retry_delay, finishes_runs=True)
 
     def time_text(self) -> str:
         """Return the server time in the format of run keys."""

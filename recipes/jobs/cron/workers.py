@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, Literal, Self, TypeAlias
 
 from recipes._base.lifecycle import first_of, start_detached
-from recipes._core.host import STANDALONE, Host
+from recipes._core.crash_isolation import Suspicion
+from recipes._core.handler_runner import Runner
+from recipes._core.host import Host
 from recipes.jobs.cron.active_runs import Run
 from recipes.jobs.cron.job_declaration import ITERATORS
 from recipes.jobs.cron.worker_list import ON_DUTY, WorkerList
@@ -52,10 +54,10 @@ class Worker:
         changed: Set when :attr:`is_on_duty` or :meth:`turn` has changed.
     """
 
-    def __init__(self, overlap: Overlap | None, host: Host = STANDALONE, list_name: str = ITERATORS) -> None:
+    def __init__(self, overlap: Overlap | None, host: Host | None = None, list_name: str = ITERATORS) -> None:
         self.list_name = list_name
         self.overlap = overlap
-        self.host = host
+        self.host = host or Host()
         self.changed = asyncio.Event()
 
     @property
@@ -70,11 +72,11 @@ class Worker:
     def stepped_in(self) -> None:
         """Record that it claimed a time which the workers before it have left unclaimed."""
 
-    def try_reserve_slot(self) -> bool:
+    def try_reserve_slot(self, suspicion: Suspicion) -> bool:
         """Reserve a slot for the next claim, and return whether there is one."""
         return True
 
-    async def wait_for_slot(self, seconds: float, closed: asyncio.Event) -> bool:
+    async def wait_for_slot(self, seconds: float, closed: asyncio.Event, suspicion: Suspicion) -> bool:
         """Wait until a slot is reserved, ``seconds`` elapse or ``closed`` is set. Return whether there is one."""
         return True
 
@@ -82,25 +84,29 @@ class Worker:
         """Release the reserved slot, if no claim has used it."""
 
     async def claim(self, begin: Coroutine[Any, Any, Run | None]) -> Run | None:
-        """Await a claim. If it succeeds, the reserved slot belongs to the run."""
+        """Await a claim. If it succeeds, a worker with a handler starts the run in the reserved slot."""
         return await begin
 
 
 class HandlerWorker(Worker):
     """The loop of ``Cron.run``. Inside ``async with``, it takes turns with the other workers of its list.
 
+    Args:
+        start: Starts a claimed run in the slot that was reserved with a suspicion.
+
     Attributes:
-        lane: Its slots. Each run releases one when it ends.
-        unstarted: A run whose claim succeeded while the loop was being cancelled.
+        runner: Its slots and attempts.
     """
 
-    def __init__(self, overlap: Overlap, host: Host, list_name: str, workers: WorkerList) -> None:
+    def __init__(
+        self, overlap: Overlap, host: Host, list_name: str, workers: WorkerList, start: Callable[[Run, Suspicion], None]
+    ) -> None:
         super().__init__(overlap, host, list_name)
         self.changed = workers.changed
-        self.lane = host.lane(RUNS_MAX)
-        self.unstarted: Run | None = None
+        self.runner: Runner[Any] = Runner(host.dispatcher, RUNS_MAX)
+        self._start_run = start
         self._list = workers
-        self._has_slot = False
+        self._suspicion = Suspicion.NONE
         self._listed: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -149,32 +155,25 @@ class HandlerWorker(Worker):
         if self._list.rank > 0:
             self._start(self._list.evict_unresponsive())
 
-    def try_reserve_slot(self) -> bool:
-        if not self._has_slot:
-            self._has_slot = self.lane.try_acquire() > 0
-        return self._has_slot
+    def try_reserve_slot(self, suspicion: Suspicion) -> bool:
+        self._suspicion = suspicion
+        return self.runner.lane.reserve(suspicion)
 
-    async def wait_for_slot(self, seconds: float, closed: asyncio.Event) -> bool:
+    async def wait_for_slot(self, seconds: float, closed: asyncio.Event, suspicion: Suspicion) -> bool:
         step_aside = asyncio.get_running_loop().call_later(STEP_ASIDE_SECONDS, self.leave)
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
-                    await first_of(self._reserve_slot(), closed.wait())
+                    await first_of(self.runner.reserve(suspicion), closed.wait())
         finally:
             step_aside.cancel()
         if closed.is_set():
             return False
         self._join()
-        return self._has_slot
-
-    async def _reserve_slot(self) -> None:
-        await self.lane.acquire()
-        self._has_slot = True
+        return self.try_reserve_slot(suspicion)
 
     def cancel_reservation(self) -> None:
-        if self._has_slot:
-            self._has_slot = False
-            self.lane.release()
+        self.runner.lane.unreserve()
 
     async def claim(self, begin: Coroutine[Any, Any, Run | None]) -> Run | None:
         claiming = asyncio.ensure_future(begin)
@@ -185,13 +184,13 @@ class HandlerWorker(Worker):
             self.leave()
             await _finish_or_cancel(claiming)
             if not claiming.cancelled() and claiming.exception() is None:
-                self.unstarted = self._with_slot(claiming.result())
+                self._started(claiming.result())
             raise
-        return self._with_slot(claiming.result())
+        return self._started(claiming.result())
 
-    def _with_slot(self, run: Run | None) -> Run | None:
+    def _started(self, run: Run | None) -> Run | None:
         if run is not None:
-            self._has_slot = False
+            self._start_run(run, self._suspicion)
         return run
 
 

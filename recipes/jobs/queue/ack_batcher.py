@@ -6,9 +6,8 @@ An acknowledgement that no request picks up soon, or whose batch fails, is sent 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextvars import Context
-from typing import Any
 
 from kvserver.proto.rpc_pb2 import ResponseOp, TxnRequest
 from recipes._base.loggers import get_logger
@@ -20,6 +19,9 @@ from recipes.errors import ClientError, OutcomeUnknownError, SessionLostError, m
 from recipes.jobs.queue.job import Job
 
 logger = get_logger("recipes.queue.slots")
+
+LINGER_SECONDS = 0.1
+"""While prefetched jobs are waiting, acknowledgements wait this long after a request for the next claim."""
 
 ACK_WAIT_SECONDS = 0.5
 """How long an acknowledgement waits for a request before it is sent separately."""
@@ -33,31 +35,45 @@ class AckBatcher:
 
     Args:
         client: The client.
-        start: Runs a job's separate acknowledgement as a task.
+        on_change: Called when a separate acknowledgement has ended, or acknowledgements have lingered long enough.
         on_lost: Called when a response shows that a claim is gone.
 
     Attributes:
         finished: The jobs that wait for a request.
         counts: Txns that count the attempts of running jobs, which started without that. They are sent only once.
         request: The batch that :meth:`load` has built.
+        alone: The separate acknowledgements in flight.
     """
 
-    def __init__(
-        self, client: Client, start: Callable[[Job, Coroutine[Any, Any, None]], object], on_lost: Callable[[], None]
-    ) -> None:
+    def __init__(self, client: Client, on_change: Callable[[], None], on_lost: Callable[[], None]) -> None:
         self._client = client
-        self._start = start
+        self._on_change = on_change
         self._on_lost = on_lost
         self.finished: list[Job] = []
         self.counts: dict[Job, Callable[[], Txn]] = {}
         self.request = TxnRequest()
+        self.alone: set[asyncio.Task[None]] = set()
         self._loaded: list[Job] = []
+        self._linger: asyncio.TimerHandle | None = None
         self._has_counts = False
         self._timer: asyncio.TimerHandle | None = None
         self._finished_at = 0.0
 
-    def __len__(self) -> int:
-        return len(self.finished) + len(self._loaded)
+    @property
+    def is_lingering(self) -> bool:
+        """Whether the last request is so recent that a claim will probably follow."""
+        return self._linger is not None
+
+    def linger(self) -> None:
+        """Record that a request was sent while prefetched jobs are waiting."""
+
+        def end() -> None:
+            self._linger = None
+            self._on_change()
+
+        if self._linger is not None:
+            self._linger.cancel()
+        self._linger = asyncio.get_running_loop().call_later(LINGER_SECONDS, end)
 
     def add(self, job: Job) -> None:
         """Acknowledge a job with the next request."""
@@ -125,6 +141,17 @@ class AckBatcher:
         self.failed(error)
         self._send_alone(self.finished)
 
+    async def wait_for_separate(self, deadline: float) -> None:
+        """Wait for the separate acknowledgements. After the deadline they continue in the background."""
+        try:
+            if self.alone:
+                await asyncio.wait(self.alone, timeout=max(0, deadline - now()))
+        finally:
+            for task in self.alone:
+                task.cancel()
+            if self.alone:
+                await asyncio.wait(self.alone)
+
     def _send_overdue(self) -> None:
         self._timer = None
         if (left := self._finished_at + ACK_WAIT_SECONDS - now()) <= 0:
@@ -135,14 +162,20 @@ class AckBatcher:
     def _send_alone(self, jobs: list[Job], doubt: OutcomeUnknownError | None = None) -> None:
         """Acknowledge each job in its own task, and clear the list."""
         for job in jobs:
-            self._start(job, _ack(job, doubt))
+            task = asyncio.create_task(self._ack(job, doubt), name="recipes-job")
+            self.alone.add(task)
+            task.add_done_callback(self._sent_alone)
         jobs.clear()
 
+    def _sent_alone(self, task: asyncio.Task[None]) -> None:
+        self.alone.remove(task)
+        self._on_change()
 
-async def _ack(job: Job, doubt: OutcomeUnknownError | None) -> None:
-    try:
-        await job._ack_alone(doubt)
-    except SessionLostError as error:
-        logger.warning("%s", error, extra=job._attempt.fields)
-    except ClientError:
-        logger.exception("%r failed", job, extra=job._attempt.fields)
+    async def _ack(self, job: Job, doubt: OutcomeUnknownError | None) -> None:
+        try:
+            await job._ack_alone(doubt)
+        except SessionLostError as error:
+            logger.warning("%s", error, extra=job._trace.fields)
+            self._on_lost()
+        except ClientError:
+            logger.exception("%r failed", job, extra=job._trace.fields)

@@ -14,25 +14,16 @@ A full store has no room for either. The job is then cancelled without them, and
 from __future__ import annotations
 
 import secrets
-from collections.abc import Awaitable, Callable
 from enum import StrEnum
-from typing import Self
 
-from recipes._base.loggers import get_logger
 from recipes._core.handoff import receipt_lease
-from recipes._core.prefix_mirror import Change, Mirror
 from recipes._core.redelivery import is_store_full
-from recipes.client.client import Client
 from recipes.client.idempotent_writes import commit_once
-from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Operation, Put
 from recipes.errors import ClientError, OutcomeUnknownError
-from recipes.jobs.queue.job import Job
-from recipes.jobs.queue.keys import CANCELLED, RECEIPTS, cancelled_key, queue_base
+from recipes.jobs.queue.keys import RECEIPTS, cancelled_key
 from recipes.jobs.queue.status import StoredJob, find_job
 from recipes.jobs.queue.store import ID_BYTES, QueueStore
-
-logger = get_logger("recipes.service.calls.cancel")
 
 
 class CancelResult(StrEnum):
@@ -92,62 +83,3 @@ async def _remove(job: StoredJob, receipt: str, result: CancelResult) -> bool:
         if isinstance(error, OutcomeUnknownError) or not is_store_full(error):
             raise
     return await job.remove()
-
-
-class CancellationListener:
-    """Stops the cancelled jobs of one worker loop. It opens its watch with the first job, and needs no request per job.
-
-    Args:
-        client: The client.
-        queue: The queue's name.
-        handler: Runs a job.
-    """
-
-    def __init__(self, client: Client, queue: str, handler: Callable[[Job], Awaitable[None]]) -> None:
-        self._client = client
-        self._queue = queue
-        self._handler = handler
-        self._notices: Mirror | None = None
-        self._running: dict[bytes, Job] = {}  # by the key of the notice that would cancel it
-
-    async def handle(self, job: Job) -> None:
-        """Run a job until it ends or is cancelled."""
-        notices = self._notices or self._start_watching()
-        notice = self._client.namespace + to_bytes(cancelled_key(self._queue, job.id, job.fencing_token))
-        if notice in notices.state:  # while it was prefetched
-            self._stop(job)
-            return
-        self._running[notice] = job
-        try:
-            await self._handler(job)
-        finally:
-            del self._running[notice]
-
-    def _start_watching(self) -> Mirror:
-        prefix = to_bytes(queue_base(self._queue) + CANCELLED)
-        self._notices = Mirror(self._client, prefix, on_change=self._changed, on_failed=self._failed, resumes=False)
-        self._notices.relist()
-        return self._notices
-
-    def _changed(self, changes: list[Change]) -> None:
-        for change in changes:
-            if (job := self._running.get(change.key)) is not None:
-                self._stop(job)
-
-    def _failed(self, error: ClientError) -> None:
-        """Leave the report to the worker loop, which needs the same permission. The next job watches again."""
-        logger.info("queue %r: cannot watch for cancellations: %s", self._queue, error, extra={"queue": self._queue})
-        self._notices = None
-
-    def _stop(self, job: Job) -> None:
-        logger.info(
-            "job %s of queue %r was cancelled", job.id, self._queue, extra={"queue": self._queue, "job_id": job.id}
-        )
-        job.lost.set()
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        if self._notices is not None:
-            await self._notices.close()

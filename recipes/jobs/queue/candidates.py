@@ -12,12 +12,10 @@ from __future__ import annotations
 
 import random
 
+from recipes._core.prefetch_policy import JOBS_MAX
 from recipes.client.lease_clock import now
 from recipes.jobs.queue.scan import FREE_ITEMS, QueueScan
 from recipes.jobs.queue.store import ItemPosition
-
-JOBS_MAX = 32
-"""Maximum jobs claimed, and acknowledged, per txn. With nesting, this uses about 100 of etcd's 128 operations."""
 
 CHOICES = 32
 """Competing consumers choose among this many leading free items."""
@@ -50,7 +48,6 @@ class Candidates:
         revision: The revision of the scan.
         untried: Whether no claim was attempted since the scan.
         prefetch: The size that the consumer's buffer has, or is growing to.
-        is_paused: Whether the scan found the queue paused.
     """
 
     def __init__(self) -> None:
@@ -58,7 +55,6 @@ class Candidates:
         self.revision = 0
         self.untried = False
         self.prefetch = 0
-        self.is_paused = False
         self._unlisted = 0
         self._until = 0.0
         self._is_contended = False
@@ -100,7 +96,6 @@ class Candidates:
         self.free = scan.free[:]
         self.revision = scan.revision
         self.untried = True
-        self.is_paused = scan.is_paused
         self._unlisted = scan.unlisted
         self._is_contended = scan.claimed_at > self._won_at
         seconds = FRESH_SECONDS if self._is_contended else SCAN_TTL_SECONDS
@@ -120,7 +115,7 @@ class Candidates:
             spares = [place for place in rest if place.priority == rest[0].priority]
             chosen += sorted(random.sample(spares, min(len(spares), wanted * (links - 1))))
         if len({place.id for place in chosen}) < len(chosen):
-            chosen = sorted({place.id: place for place in reversed(chosen)}.values())
+            chosen = [*reversed({place.id: place for place in reversed(chosen)}.values())]
         return [chosen[start::wanted] for start in range(min(wanted, len(chosen)))]
 
     def record_txn(self, chains: list[list[ItemPosition]], won: set[ItemPosition], revision: int) -> None:

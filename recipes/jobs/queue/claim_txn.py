@@ -29,10 +29,10 @@ from recipes.client.types import KeyValue, RangeResult
 from recipes.jobs.queue.keys import CLAIMS, TRIES
 from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries
 
-FIRST_ATTEMPT = Tries(1, running=True)
+FIRST_ATTEMPT = Tries(1, running=1)
 
 _FIRST_ATTEMPT_RECORD = FIRST_ATTEMPT.encode().encode()
-_PREFETCHED_RECORD = Tries(running=True).encode().encode()
+_PREFETCHED_RECORD = Tries(running=1).encode().encode()
 _BLANK_RECORD = Tries().encode().encode()
 
 _CREATE = Compare.CREATE
@@ -110,12 +110,8 @@ class ClaimTxn:
     def _compose_flat(self, txn: TxnRequest) -> None:
         when, then, places = txn.compare.add, txn.success.add, [chain[0] for chain in self.chains]
         keys, claims, tries = zip(*map(self._keys, places), strict=True)
-        if (
-            places[0].undelayed
-            and places[0][:2] == places[-1][:2]
-            and claims == tuple(sorted(claims))
-            and len(keys) > 1
-        ):
+        is_one_run = {place[:2] for place in places} == {(places[0].priority, True)}
+        if is_one_run and len(keys) > 1 and claims == tuple(sorted(claims)):
             for run in (claims, tries):
                 when(key=run[0], range_end=run[-1] + b"\0", target=_CREATE, create_revision=0)
             newest = max([place.create_revision for place in places])

@@ -10,8 +10,8 @@ forever. So the first time that an item is prefetched, its record is only *marke
 and the worker's next one counts the attempt. A new record is marked as running, with no attempts. One that the producer
 wrote for the headers is marked by raising its version. Any other prefetched item is counted just before it starts.
 
-If a txn that prefetches nothing finds a record, a second txn counts the attempt before the job is delivered. A suspect
-(:mod:`recipes._core.crash_isolation`) may have to wait for its turn, and its attempt is counted only then.
+If a txn that prefetches nothing finds a record, a second txn counts the attempt before the job is delivered. A worker
+counts that of a crashed job only when :mod:`recipes._core.crash_isolation` has admitted it.
 
 A txn whose response was lost is not retried: a retry would claim other items, and the original may still arrive. The
 consumer writes ``voided/<lease>``, which fences all txns based on its earlier scans, and then reads back its claims.
@@ -23,14 +23,15 @@ whichever items are free, and an expired claim needs no recovery because its ite
 from __future__ import annotations
 
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import replace
 from functools import partial
-from typing import Literal, TypeVar
+from typing import TypeVar
 
 from kvserver.errors import TooManyOperationsError
 from kvserver.proto.rpc_pb2 import Compare, TxnRequest
 from recipes._base.loggers import get_logger
+from recipes._core.prefetch_policy import JOBS_MAX
 from recipes._core.redelivery import is_store_full, is_too_large
 from recipes._core.session_share import fenced_by
 from recipes.client.idempotent_writes import fence
@@ -41,13 +42,12 @@ from recipes.client.txn import Put, Txn
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError, SessionLostError, may_have_written
 from recipes.jobs.queue.ack_batcher import AckBatcher
-from recipes.jobs.queue.candidates import JOBS_MAX, Candidates
+from recipes.jobs.queue.candidates import Candidates
 from recipes.jobs.queue.claim_txn import FIRST_ATTEMPT, ClaimTxn, Won
-from recipes.jobs.queue.job import Job, QueueItem
+from recipes.jobs.queue.job import Claimed, Job
 from recipes.jobs.queue.keys import HONOURS_PAUSE, PAUSED, READY, segment_end
 from recipes.jobs.queue.scan import QueueLike
-from recipes.jobs.queue.store import ItemPosition, Tries
-from recipes.locks.fencing import Claim
+from recipes.jobs.queue.store import Tries
 
 logger = get_logger("recipes.queue.claims")
 
@@ -57,48 +57,18 @@ UNIQUE_BYTES = 6
 """Random bytes in a claim's value, by which an attempt recognises its own claims."""
 
 
-@dataclass(slots=True)
-class Claimed:
-    """A claimed item.
-
-    Attributes:
-        claimer: The claimer of its queue.
-        session: The session that holds the claim.
-        name: The value of the claim.
-        place: The item's position in the queue.
-        value: The payload.
-        token: The create revision of the claim.
-        tries: The item's attempt record, including this attempt.
-        to_count: When the worker has to store that record, unless it is stored already.
-        was_running: Whether the item's previous consumer died, before or after starting it.
-    """
-
-    claimer: Claimer
-    session: Session
-    name: bytes
-    place: ItemPosition
-    value: bytes
-    token: int
-    tries: Tries
-    to_count: Literal["before start", "after start"] | None = None
-    was_running: bool = False
-
-    @property
-    def is_suspect(self) -> bool:
-        """Whether a consumer died during the item's previous attempt."""
-        return self.was_running and self.tries.count > 1
-
-
 class Claimer:
     """Claims items from one queue. Not safe for concurrent tasks.
+
+    Args:
+        isolates: Whether the caller counts the attempts of crashed jobs itself, with :meth:`start`.
 
     Attributes:
         store: The queue.
         candidates: The items to try next.
-        isolates: Whether the caller counts the attempts of suspects itself, with :meth:`start`.
     """
 
-    def __init__(self, queue: QueueLike, owner: str, kind: type[Job]) -> None:
+    def __init__(self, queue: QueueLike, owner: str, kind: type[Job], *, isolates: bool = False) -> None:
         self.store = queue._store
         self._kind = kind
         self._queue = queue
@@ -106,7 +76,7 @@ class Claimer:
         self._owner = owner
         self._base = self._client.namespace + to_bytes(self.store.base)
         self.candidates = Candidates()
-        self.isolates = False
+        self._isolates = isolates
         self._jobs_allowed = JOBS_MAX
         self._store_is_full = False
         self._needs_chains = False
@@ -116,9 +86,9 @@ class Claimer:
         """The maximum number of jobs that the next txn may claim."""
         return 1 if self._store_is_full else self._jobs_allowed  # the quota reserve may have room for only one claim
 
-    async def scan(self, wanted: int) -> None:
-        """Scan the queue for candidates for ``wanted`` jobs."""
-        self.candidates.learn(await self._queue._scanner.scan(self.candidates.to_read(wanted)))
+    async def scan(self, wanted: int, hidden: Collection[str] = ()) -> None:
+        """Scan the queue for candidates for ``wanted`` jobs, except the ``hidden`` ids."""
+        self.candidates.learn(await self._queue._scanner.scan(self.candidates.to_read(wanted), hidden=hidden))
 
     async def claim(
         self,
@@ -128,7 +98,7 @@ class Claimer:
         rather: Sequence[Claimer] = (),
         slots: int = JOBS_MAX,
         on_prefetch: Callable[[ClaimTxn], None] | None = None,
-    ) -> list[Claimed] | None:
+    ) -> list[Job] | None:
         """Make one attempt to claim candidates. Requires at least one candidate, and must not be cancelled.
 
         Args:
@@ -242,43 +212,32 @@ class Claimer:
                 claimed.append((Won(place, item.value, is_prefetched, None if is_counted else record), token))
         return claimed
 
-    async def _count(self, session: Session, name: bytes, won: list[tuple[Won, int]]) -> list[Claimed]:
-        """Write the records that the claim txn could not. Return the items that have attempts left, in order."""
-        left, writes = [], []
-        for (place, value, is_prefetched, record), token in sorted(won):
-            one = Claimed(
-                self, session, name, place, value, token, FIRST_ATTEMPT, "after start" if is_prefetched else None
+    async def _count(self, session: Session, name: bytes, won: list[tuple[Won, int]]) -> list[Job]:
+        """Write the records that the claim txn could not. Return the jobs that have attempts left, in order."""
+        jobs, writes = [], []
+        for (place, value, is_prefetched, record), token in sorted(won, key=lambda one: one[0].place.priority):
+            claimed = Claimed(
+                session, name, token, place, value, FIRST_ATTEMPT, "after start" if is_prefetched else None
             )
             remembered = self.store.recall_tries(place.key)
             if record is not None or remembered:
                 stored = Tries.decode(record)
-                one.tries = stored = replace(stored, count=max(stored.count, remembered))
+                stored = replace(stored, count=max(stored.count, remembered))
                 if stored.count >= self.store.max_tries:
-                    await self._dead_letter(one)
+                    await self._dead_letter(claimed._replace(tries=stored))
                     continue
-                one.was_running = stored.running
-                one.tries = replace(stored, count=stored.count + 1, running=True)
+                unsettled = stored.running + 1 if stored.count else 1  # a mark is no attempt
+                tries = replace(stored, count=stored.count + 1, running=unsettled)
+                claimed = claimed._replace(tries=tries, crashes=stored.running)
                 is_from_producer = record is not None and record.version == 1 and not (stored.count or stored.running)
-                if is_prefetched and is_from_producer:
-                    one.to_count = "after start"
-                elif is_prefetched or (one.is_suspect and self.isolates):
-                    one.to_count = "before start"
-                else:
-                    writes.append(self.counting(one))
-            left.append(one)
+                if (is_prefetched and not is_from_producer) or (stored.running and self._isolates):
+                    claimed = claimed._replace(to_count="before start")
+                elif not is_prefetched:
+                    writes.append(self.counting(claimed))
+            jobs.append(claimed)
         if writes:
             await self._retry_call(session, partial(self._client.txn, then=writes))
-        return left
-
-    def job(self, claimed: Claimed) -> Job:
-        """Return the job for a claimed item."""
-        place = claimed.place
-        claim = Claim(self._client, self.store.claim_key(place.id), claimed.token)
-        item = QueueItem._of(place.id, claimed.value, place.priority, claimed.tries)
-        job = self._kind(self._queue, claim, claimed.session, place, item)
-        job._was_running = claimed.was_running
-        job._is_suspect = claimed.is_suspect
-        return job
+        return [self._kind(self.store, claimed) for claimed in jobs]
 
     async def start(self, claimed: Claimed) -> bool:
         """Count the attempt of a job that is about to run. Return whether its claim still exists."""
@@ -304,7 +263,7 @@ class Claimer:
         elif not (error or claimed.tries.running):
             error = f"no error was recorded: the store was full, or {died}"
         try:
-            await self.job(claimed).reject(error or died)
+            await self._kind(self.store, claimed).reject(error or died)
         except SessionLostError:
             claimed.session.check()  # otherwise only this claim was deleted, and the others are still held
         except ClientError:

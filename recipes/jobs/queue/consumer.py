@@ -126,8 +126,8 @@ class Consumer(Openable):
 
     # claiming
 
-    def _new_claimer(self) -> Claimer:
-        return Claimer(self._queue, self._owner, self._kind)
+    def _new_claimer(self, *, isolates: bool = False) -> Claimer:
+        return Claimer(self._queue, self._owner, self._kind, isolates=isolates)
 
     async def _take(self, *, waits: bool) -> Job | None:
         """Claim the next item. If there is none, join the wait list or return None."""
@@ -138,8 +138,7 @@ class Consumer(Openable):
 
         async def attempt() -> None:
             nonlocal job
-            for claimed in await claimer.claim(session, 1) or ():
-                job = claimer.job(claimed)
+            job = next(iter(await claimer.claim(session, 1) or ()), None)
 
         async def compete(*, insists: bool) -> None:
             while candidates.free:
@@ -211,6 +210,6 @@ async def release_jobs(*jobs: Job | None) -> None:
         try:
             await job.release()
         except (SessionLostError, ClientError) as error:
-            logger.info("%s; the job is released when its lease expires", error, extra=job._attempt.fields)
+            logger.info("%s; the job is released when its lease expires", error, extra=job._trace.fields)
 
     await asyncio.gather(*[release(job) for job in jobs if job is not None and not job._settled])

@@ -13,9 +13,10 @@ from datetime import timedelta
 from typing import Generic, TypeVar, cast
 
 from recipes._base.arguments import in_seconds
-from recipes._base.callables import Handler, check_function
+from recipes._base.callables import check_function, perform_handler
 from recipes._base.lifecycle import first_of
-from recipes._core.host import STANDALONE, Host
+from recipes._core.attempt import Handler
+from recipes._core.host import Host
 from recipes._core.telemetry import HasHeaders, continuing
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
@@ -57,7 +58,8 @@ class DeadLetterHook(Generic[L]):
         keep: float | timedelta | None,
         timeout: float | timedelta | None,
     ) -> None:
-        self._function = Handler(check_function("on_dead_letter", function), timeout)
+        self._function = check_function("on_dead_letter", function)
+        self._handler = Handler.checked(self._handle, timeout)
         self._read = read
         self._store = QueueStore(
             client, HOOK_QUEUE + name, max_tries=HOOK_TRIES, retry_delay=HOOK_RETRY_SECONDS, keep=in_seconds(keep)
@@ -69,26 +71,24 @@ class DeadLetterHook(Generic[L]):
         return Put(self._store.ready_key(0, revision, secrets.token_hex(ID_BYTES)), key)
 
     async def run_beside(
-        self,
-        work: Callable[[], Awaitable[None]],
-        *,
-        concurrency: int,
-        ttl: int | timedelta,
-        drain: float,
-        host: Host = STANDALONE,
+        self, work: Callable[[], Awaitable[None]], host: Host, concurrency: int, ttl: int | timedelta, drain: float
     ) -> None:
         """Run ``work`` and the pending calls, until either fails or the caller is cancelled."""
         client = self._store.client
         calls = Consumer(self, client, ttl=ttl, owner=None, sessions=host.session(client, ttl, *self._store.in_use))
+
+        async def call_hooks() -> None:
+            await WorkerLoop([calls], self._handler, host.dispatcher, concurrency).run(drain)
+
         try:
-            await first_of(work(), WorkerLoop([calls], self._handle, host.lane(concurrency)).run(drain))
+            await first_of(work(), call_hooks())
         finally:
             await calls.close()
 
     async def _handle(self, job: Job) -> None:
         if (letter := await self._read(to_text(job.value))) is not None:
             with continuing("on_dead_letter", cast(HasHeaders, getattr(letter, "message", letter))):
-                await self._function(letter)
+                await perform_handler(self._function, letter)
 
 
 async def read_dead_item(client: Client, key: str) -> QueueItem | None:

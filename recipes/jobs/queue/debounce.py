@@ -157,7 +157,7 @@ class _DebouncedPut:
     async def _replacing(self, job: StoredJob, origin: Origin) -> Txn:
         """Return the txn that gives a waiting job the new arguments and new attempts. It only ever moves it forward."""
         priority = job.to_item().priority
-        # A delayed job that is due goes before the backlog, so it would lose by a move to the end of that.
+        # A delayed job that is due has its place in the backlog, and would lose by a move to the end of that.
         is_delayed = job.due_ms > 0 and job.due_ms > await self._store.due_ms(0)
         due_ms = job.due_ms if is_delayed else 0
         if origin.due_ms < due_ms or origin.priority < priority:

@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
+from functools import partial
 
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
@@ -77,9 +78,12 @@ class IdleConsumers:
         finally:
             await place.abandon(end_session=False)
 
-    async def until_free(self, session: Session, to_read: int, pause: float = 0) -> QueueScan:
-        """Watch the queue until an item is free."""
-        return await QueueWatcher(self._store).until_free(self._scanner, session, to_read, pause)
+    async def until_free(
+        self, session: Session, to_read: int, pause: float = 0, hidden: Collection[str] = ()
+    ) -> QueueScan:
+        """Watch the queue until an item is free whose id is not ``hidden``."""
+        scan = partial(self._scanner.scan, to_read, hidden=hidden)
+        return await QueueWatcher(self._store).until_free(scan, session, pause)
 
     async def _check_first(self, rule: Standby, session: Session) -> None:
         async with self._checking:

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from copy import copy
-from datetime import timedelta
-
+from recipes._core.attempt import Handler
 from recipes._core.host import Host
 from recipes.jobs.queue.consumer import Consumer
-from recipes.jobs.queue.dead_letter_hook import DeadLetterHook
-from recipes.jobs.queue.job import Job, QueueItem
+from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.store import QueueStore
+from recipes.jobs.queue.worker_loop import RunOptions
 
 
 def store_of(queue: Queue | Consumer) -> QueueStore:
@@ -19,28 +16,14 @@ def store_of(queue: Queue | Consumer) -> QueueStore:
     return queue._store
 
 
-def hosted_on(queue: Queue, host: Host) -> Queue:
-    """Return a copy of the queue whose ``run()`` uses the session and the slots of ``host``."""
-    hosted = copy(queue)
-    hosted._host = host
-    return hosted
+async def run_on_host(queue: Queue, host: Host, handler: Handler[Job], options: RunOptions) -> None:
+    """Like :meth:`Queue.run`, until cancelled, with the session and the slots of ``host``."""
+    await queue._run_on(host, handler, options)
 
 
-def hook_for(
-    queue: Queue, function: Callable[[QueueItem], object] | None, timeout: float | timedelta | None
-) -> DeadLetterHook[QueueItem] | None:
-    """Return what calls an ``on_dead_letter`` function for the queue's dead letters, or None without a function."""
-    return queue._hook(function, timeout)
-
-
-def is_suspect(job: Job) -> bool:
-    """Return whether a consumer died during the job's previous attempt."""
-    return job._is_suspect
-
-
-def set_retry_filter(job: Job, is_retryable: Callable[[Exception], bool] | None) -> None:
-    """Dead-letter the job immediately if it fails with an error that ``is_retryable`` rejects."""
-    job._is_retryable = is_retryable
+async def fail_job(job: Job, error: Exception) -> None:
+    """Dead-letter a job whose handler has raised, without further retries."""
+    await job._exit(error, is_retried=False)
 
 
 async def defer_job(job: Job, error: str, delay: float) -> None:

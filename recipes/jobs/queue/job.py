@@ -20,20 +20,22 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Literal, NamedTuple, Self, TypeVar
 
 from kvserver.proto.rpc_pb2 import Compare as CompareMessage
 from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.loggers import get_logger
+from recipes._core.crash_isolation import Suspicion
 from recipes._core.metadata import headers_in, time_in, to_datetime
 from recipes._core.redelivery import SHORT_ERROR_CHARS, describe_error, fits, is_store_full, is_too_large, retry_seconds
-from recipes._core.telemetry import Attempt
+from recipes._core.stop_signal import AttemptStoppedError
+from recipes._core.telemetry import AttemptTrace
 from recipes._core.tracebacks import format_traceback
 from recipes.client.cancellation import closing, opening
 from recipes.client.idempotent_writes import shielded
@@ -52,8 +54,7 @@ from recipes.errors import (
     may_have_written,
 )
 from recipes.jobs.queue.keys import cancelled_key
-from recipes.jobs.queue.scan import QueueLike
-from recipes.jobs.queue.store import ItemPosition, Tries, time_ms_in
+from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries, time_ms_in
 from recipes.locks.fencing import Claim, Held
 from recipes.locks.lock_loss import LossScope
 
@@ -114,6 +115,30 @@ class QueueItem(Payload):
         return to_datetime(time_ms) if (time_ms := time_ms_in(self.id)) else time_in(self._metadata)
 
 
+class Claimed(NamedTuple):
+    """What a claim txn has won.
+
+    Attributes:
+        session: The session that holds the claim.
+        name: The value of the claim.
+        token: The create revision of the claim.
+        place: The item's position in the queue.
+        value: The payload.
+        tries: The item's attempt record, including this attempt.
+        to_count: When the worker has to store that record, unless it is stored already.
+        crashes: How many consumers in a row have died while they held the item.
+    """
+
+    session: Session
+    name: bytes
+    token: int
+    place: ItemPosition
+    value: bytes
+    tries: Tries
+    to_count: Literal["before start", "after start"] | None = None
+    crashes: int = 0
+
+
 class Job(Held, Payload):
     """A claimed queue item. Created by :class:`~recipes.jobs.queue.consumer.Consumer`.
 
@@ -126,20 +151,19 @@ class Job(Held, Payload):
     """
 
     _contender: Claim
-    _is_retryable: Callable[[Exception], bool] | None = None  # set by a task with ``retry_on``
 
-    def __init__(self, queue: QueueLike, claim: Claim, session: Session, place: ItemPosition, item: QueueItem) -> None:
-        super().__init__(claim, session, what=f"job {item.id} of queue {queue._store.name!r}")
-        self.item = item
-        self._client = session.client
-        self._store = queue._store
-        self._attempt = Attempt({"queue": self._store.name, "job_id": item.id, "attempt": item.tries}, item)
+    def __init__(self, store: QueueStore, claimed: Claimed) -> None:
+        place = claimed.place
+        claim = Claim(store.client, store.claim_key(place.id), claimed.token)
+        super().__init__(claim, claimed.session, what=f"job {place.id} of queue {store.name!r}")
+        self.item = item = QueueItem._of(place.id, claimed.value, place.priority, claimed.tries)
+        self._client = store.client
+        self._store = store
+        self._claimed = claimed
         self._place = place
+        self._trace = AttemptTrace({"queue": store.name, "job_id": item.id, "attempt": item.tries}, item)
         self._settled = ""
-        self._was_running = False  # for this and the next, see recipes.jobs.queue.claims.Claimed
-        self._is_suspect = False
         self._body: LossScope | None = None
-        self._batch_ack: Callable[[Job], bool] | None = None  # set by a worker loop
         self._doubt: OutcomeUnknownError | None = None
 
     @property
@@ -207,7 +231,7 @@ class Job(Held, Payload):
             try:
                 await self._requeue(self._record(cause), self._retry_seconds if self._has_tries_left else None)
             except (SessionLostError, ClientError) as late:
-                logger.warning(_NOT_RETURNED, self._what, late, extra=self._attempt.fields)
+                logger.warning(_NOT_RETURNED, self._what, late, extra=self._trace.fields)
             raise
 
     @property
@@ -220,9 +244,24 @@ class Job(Held, Payload):
         return self._contender.deleted
 
     @property
+    def _suspicion(self) -> Suspicion:
+        """What crashes imply for this attempt. An item that was only prefetched has lost none, but may have begun."""
+        if self._claimed.crashes and self.tries == 1:
+            return Suspicion.REDELIVERED
+        return Suspicion.after(self._claimed.crashes, is_last=not self._has_tries_left)
+
+    @property
     def _may_share_ack(self) -> bool:
         """Whether the next job may start before this one is acknowledged, and so could crash the worker first."""
-        return self.tries == 1 or (self._has_tries_left and not self._is_suspect)
+        return not self._claimed.crashes and (self.tries == 1 or self._has_tries_left)
+
+    def _begin_shared_ack(self) -> bool:
+        """Mark a job as acknowledged by a later batch. Return False if it needs a request of its own, or none."""
+        if self._settled or not (self._may_share_ack and self._is_light()):
+            return False
+        self._settled = _ACKNOWLEDGED
+        self._dismiss()
+        return True
 
     async def _compose_ack(self, txn: TxnRequest) -> None:
         """Add this job's acknowledgement to a batch. Hot path: builds the messages in place."""
@@ -251,7 +290,7 @@ class Job(Held, Payload):
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
         delay = duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)
-        self._attempt.failed("nack")
+        self._trace.failed("nack")
         await self._settle(self._record(error), delay if self._has_tries_left else None)
 
     async def reject(self, error: str = "") -> None:
@@ -263,14 +302,17 @@ class Job(Held, Payload):
         Raises:
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
-        self._attempt.failed("reject")
+        self._trace.failed("reject")
         await self._settle(self._record(error), None)
 
-    async def _fail(self, error: Exception) -> None:
-        """Retry or dead-letter the item after its handler has raised."""
-        is_retried = self._has_tries_left and (self._is_retryable is None or self._is_retryable(error))
-        record = replace(self._record(describe_error(error)), traceback=format_traceback(error))
-        await self._settle(record, self._retry_seconds if is_retried else None)
+    async def _fail(self, error: Exception, is_retried: bool) -> None:
+        """Retry or dead-letter the item after its handler has raised. After a drain, another worker need not wait."""
+        if isinstance(error, AttemptStoppedError):
+            record, delay = self._record(str(error)), 0.0
+        else:
+            record = replace(self._record(describe_error(error)), traceback=format_traceback(error))
+            delay = self._retry_seconds
+        await self._settle(record, delay if is_retried and self._has_tries_left else None)
 
     async def release(self) -> None:
         """Return the item to the queue without counting this attempt.
@@ -282,7 +324,7 @@ class Job(Held, Payload):
 
     async def _defer(self, error: str, delay: float) -> None:
         """Return the item for redelivery after ``delay`` seconds, without counting this attempt."""
-        await self._settle(replace(self._record(error), count=self.tries - 1, running=self._was_running), delay)
+        await self._settle(replace(self._record(error), count=self.tries - 1, running=self._claimed.crashes), delay)
 
     @property
     def _has_tries_left(self) -> bool:
@@ -318,7 +360,7 @@ class Job(Held, Payload):
         """End the claim and record the attempt; retry the item after ``delay``, or dead-letter it if that is None."""
         if delay is None:
             tries = replace(tries, dead_at=int(time.time()))
-        attempts = Attempts(self.session, f"{self._what} cannot be {self._settled} now", extra=self._attempt.fields)
+        attempts = Attempts(self.session, f"{self._what} cannot be {self._settled} now", extra=self._trace.fields)
         while True:
             try:
                 await (self._put_back if tries.traceback else self._requeue_as_space_allows)(tries, delay)
@@ -374,7 +416,7 @@ class Job(Held, Payload):
                 self._what,
                 tries.count,
                 tries.error,
-                extra=self._attempt.fields,
+                extra=self._trace.fields,
             )
             return
         if is_bare:
@@ -406,9 +448,7 @@ class Job(Held, Payload):
         except ClientError as error:
             if is_store_full(cause):
                 return False
-            logger.info(
-                "%s cannot be parked, and is free immediately: %s", self._what, error, extra=self._attempt.fields
-            )
+            logger.info("%s cannot be parked, and is free immediately: %s", self._what, error, extra=self._trace.fields)
             await self._end([record])
             return True
         if is_store_full(cause):  # the grant may have succeeded because there is room again
@@ -425,7 +465,7 @@ class Job(Held, Payload):
             self._what,
             seconds,
             cause,
-            extra=self._attempt.fields,
+            extra=self._trace.fields,
         )
         await self._commit([record, Put(self._contender.key, "parked", lease=lease), *self._ending()])
         return True
@@ -451,7 +491,7 @@ class Job(Held, Payload):
         self, then: Sequence[Operation], *, ends_claim: bool = False, waits_for_space: bool = True
     ) -> int:
         """Write under the claim's guard, retrying while the session lives. Must be idempotent or delete the claim."""
-        attempts = Attempts(self.session, f"{self._what} cannot be {self._settled} now", extra=self._attempt.fields)
+        attempts = Attempts(self.session, f"{self._what} cannot be {self._settled} now", extra=self._trace.fields)
         unknown = self._doubt
         while self.session.state is not SessionState.LOST:
             try:
@@ -505,32 +545,28 @@ class Job(Held, Payload):
 
     async def __aenter__(self) -> Self:
         self._body = LossScope(self)
-        self._attempt.begin()
+        self._trace.begin()
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        with self._attempt.failed(error):
-            await self._exit(kind, error)
+        with self._trace.failed(error):
+            if self._body is not None:
+                await self._body.leave(kind)
+            await self._exit(error)
 
-    async def _exit(self, kind: type[BaseException] | None, error: BaseException | None) -> None:
-        if self._body is not None:
-            await self._body.leave(kind)
+    async def _exit(self, error: BaseException | None, *, is_retried: bool = True) -> None:
+        """Settle the job with the outcome of its handler, unless the handler has."""
         if self._settled:
             return
         if error is None:
-            may_share = self._may_share_ack and self._is_light()
-            if may_share and self._batch_ack is not None and self._batch_ack(self):
-                self._settled = _ACKNOWLEDGED
-                self._dismiss()
-            else:
-                await self.ack()
+            await self.ack()
             return
         try:
             if isinstance(error, Exception):
-                await closing(self._client, self._fail(error))
+                await closing(self._client, self._fail(error, is_retried))
             else:
                 await closing(self._client, self.release())
         except (SessionLostError, ClientError) as late:
-            logger.warning(_NOT_RETURNED, self._what, late, extra=self._attempt.fields)
+            logger.warning(_NOT_RETURNED, self._what, late, extra=self._trace.fields)

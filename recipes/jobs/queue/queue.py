@@ -12,13 +12,14 @@ from datetime import timedelta
 from functools import partial
 
 from recipes._base.arguments import duration, in_seconds, plain_name, whole_number
-from recipes._base.callables import Handler
 from recipes._base.serialization import Storable, to_value
+from recipes._core.attempt import Handler
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handler_runner import Stoppable
 from recipes._core.handoff import Handoff
-from recipes._core.host import STANDALONE
+from recipes._core.host import Host
 from recipes._core.live_scan import live_scan
+from recipes._core.prefetch_policy import check_prefetch
 from recipes._core.redelivery import is_too_large
 from recipes._core.telemetry import Sending, destination_of
 from recipes.client.client import Client
@@ -34,12 +35,11 @@ from recipes.jobs.queue.group_commit import GroupCommit
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX, Job, QueueItem
 from recipes.jobs.queue.keys import DEAD, hook_base, id_in
 from recipes.jobs.queue.pause import pause_queue, resume_queue
-from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.producer import Enqueue
 from recipes.jobs.queue.scan import QueueScanner
 from recipes.jobs.queue.status import find_job, read_counts
 from recipes.jobs.queue.store import QueueStore, Tries
-from recipes.jobs.queue.worker_loop import WorkerLoop
+from recipes.jobs.queue.worker_loop import RunOptions, WorkerLoop
 
 __all__ = ["Queue", "QueueItem", "QueueStats"]
 
@@ -116,7 +116,6 @@ class Queue:
         self._client = client
         self._keep = keep
         self._runs = Stoppable()
-        self._host = STANDALONE  # see recipes.jobs.queue.internals.hosted_on
         self._store = QueueStore(
             client, name, max_tries=max_tries, retry_delay=retry_delay, keep=in_seconds(keep), max_items=max_items
         )
@@ -285,7 +284,7 @@ class Queue:
             retry_delay: Overrides the queue's ``retry_delay``.
             ttl: Seconds until claimed items are redelivered if this process dies.
             owner: An informational name stored in claims. Defaults to the host name and process id.
-            drain: Seconds to wait for running handlers on shutdown.
+            drain: Seconds to wait for running handlers on shutdown. One that is then cancelled has used an attempt.
             timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps
                 running, but can no longer settle its job. Defaults to no limit.
             on_dead_letter: Called at least once with each item that these workers dead-letter, also after a crash, and
@@ -301,23 +300,32 @@ class Queue:
 
             await queue.run(send, concurrency=10)
         """
-        host = self._host
-        checked = Handler(handler, timeout)
+        checked = Handler.checked(handler, timeout)
         whole_number("concurrency", concurrency)
         check_prefetch(prefetch)
-        drain_seconds = duration("drain", drain, zero=True)
-        queue, hook = self, self._hook(on_dead_letter, timeout)
+        options = RunOptions(concurrency, prefetch, ttl, duration("drain", drain, zero=True), owner, on_dead_letter)
+        await self._runs.run(self._run_on(Host(), checked, options, retry_delay))
+
+    async def _run_on(
+        self, host: Host, handler: Handler[Job], options: RunOptions, retry_delay: float | timedelta | None = None
+    ) -> None:
+        """Like :meth:`run`, until cancelled, with the session and the slots of ``host``."""
+        queue, hook = self, self._hook(options.on_dead_letter, handler.timeout)
         if retry_delay is not None or hook is not None:
             retry_delay = self._store.retry_delay if retry_delay is None else retry_delay
             queue = Queue(self._client, self.name, max_tries=self.max_tries, retry_delay=retry_delay, keep=self._keep)
-        sessions = host.session(self._client, ttl, *self._store.in_use)
-        jobs = Consumer(queue, self._client, ttl=ttl, owner=owner, sessions=sessions)
-        loop = partial(WorkerLoop([jobs], checked, host.lane(concurrency), prefetch=prefetch).run, drain_seconds)
-        if hook is not None:
-            queue._store.hook_call = hook.call
-            loop = partial(hook.run_beside, loop, concurrency=concurrency, ttl=ttl, drain=drain_seconds, host=host)
+        sessions = host.session(self._client, options.ttl, *self._store.in_use)
+        jobs = Consumer(queue, self._client, ttl=options.ttl, owner=options.owner, sessions=sessions)
+
+        async def work() -> None:
+            await WorkerLoop([jobs], handler, host.dispatcher, options.concurrency, options.prefetch).run(options.drain)
+
         try:
-            await self._runs.run(loop())
+            if hook is None:
+                await work()
+            else:
+                queue._store.hook_call = hook.call
+                await hook.run_beside(work, host, options.concurrency, options.ttl, options.drain)
         finally:
             await jobs.close()
 

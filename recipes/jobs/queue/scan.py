@@ -10,6 +10,7 @@ released, its consumer died or a more urgent one has arrived, they differ and th
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import NamedTuple, Protocol
@@ -20,6 +21,7 @@ from recipes.client.txn import Get
 from recipes.client.types import RangeResult
 from recipes.jobs.queue.delayed_items import DelayedItemIndex
 from recipes.jobs.queue.keys import DELAYED, READY, id_in, segment_end
+from recipes.jobs.queue.ready_order import ReadyOrder
 from recipes.jobs.queue.store import ItemPosition, QueueStore
 
 FREE_ITEMS = 16
@@ -81,17 +83,26 @@ class QueueScanner:
         self._store = store
         self._bookmark: Bookmark | None = None
         self._overdue = DelayedItemIndex(store)
+        self._order = ReadyOrder()
         self._claims_listed = 0
         self._horizon = ""
 
-    async def scan(self, wanted: int = FREE_ITEMS, *, timeout: float | None = None, paused: bool = False) -> QueueScan:
-        """Find about ``wanted`` items that are due and free, if there are any. A paused queue needs ``paused``."""
+    async def scan(
+        self,
+        wanted: int = FREE_ITEMS,
+        *,
+        timeout: float | None = None,
+        paused: bool = False,
+        hidden: Collection[str] = (),
+    ) -> QueueScan:
+        """Find about ``wanted`` items that are due, free and not ``hidden``. A paused queue needs ``paused``."""
         bookmark, horizon = self._bookmark, self._horizon
         limit = wanted + self._claims_listed
         while True:
             if bookmark is not None and horizon <= bookmark.key:
                 horizon = ""
             result = await self._store.client.txn(then=self._reads(bookmark, horizon, limit), timeout=timeout)
+            self._order.observe(result.revision, now())
             if result.range(-1) and not paused:
                 return QueueScan([], False, None, result.revision, now(), 0, 0, is_paused=True)
             delayed, ready = result.range(1), result.range(2)
@@ -103,6 +114,7 @@ class QueueScanner:
                 if marked + len(claimed) != total:
                     bookmark, limit = None, total + wanted
                     continue
+            claimed.update(hidden)
             keys = create_revisions(ready)
             free, more, due_seconds = await self._collect(delayed, keys, ready.more or bool(horizon), claimed, timeout)
             if more and len(free) <= wanted // 2:
@@ -145,11 +157,11 @@ class QueueScanner:
         if delayed.more and later is None:
             due = await self._overdue.most_urgent(due, delayed, claimed, time_ms, timeout)
             unfinished.append(due)
-        free = sorted(ready + due) if due else ready
+        free = self._order.merge(ready, due, time_ms, now()) if due else ready
         if not all(unfinished):
             free = []
         elif unfinished and due:
-            free = free[: free.index(min(map(max, unfinished))) + 1]
+            free = free[: min(free.index(max(part)) for part in unfinished) + 1]
         return free, bool(unfinished), later
 
     def _free(self, keys: dict[str, int], claimed: set[str]) -> list[ItemPosition]:

@@ -20,7 +20,8 @@ Keys, under ``queues/<name>/``:
 - ``voided/puts``: the fence of producers that lost a put's response (:mod:`recipes.jobs.queue.producer`).
 
 A claimed item stays in place, so no background process has to requeue it when its consumer dies: consumers scan for
-items that are due and unclaimed. Delivery is by lowest priority number, then delayed items by due time, then FIFO.
+items that are due and unclaimed. Delivery is by lowest priority number, then in the order in which the items became
+ready (:mod:`recipes.jobs.queue.ready_order`).
 """
 
 from __future__ import annotations
@@ -98,11 +99,11 @@ def time_ms_in(item_id: str) -> int:
 
 
 class ItemPosition(NamedTuple):
-    """An item's position in the queue. Positions sort in delivery order.
+    """An item's position in the queue. Positions of one kind, delayed or not, sort in delivery order.
 
     Attributes:
         priority: The item's priority.
-        undelayed: Whether the item had no delay. Delayed items that are due go first.
+        undelayed: Whether the item had no delay.
         position: The due time, or the revision at which the item was enqueued.
         id: The item's id.
         key: The item's key, relative to the client's namespace.
@@ -125,8 +126,8 @@ class Tries:
         count: The number of deliveries.
         error: The last error.
         mod_revision: The record's mod revision, or 0 if none is stored.
-        running: Whether the last attempt is unsettled. Without a claim, this means that its consumer died. With no
-            attempts, it marks an item that was prefetched (:mod:`recipes.jobs.queue.claims`).
+        running: How many attempts in a row are unsettled, up to two. Without a claim, their consumers died. With no
+            attempts, it marks an item that was prefetched (:mod:`recipes.jobs.queue.claims`). Stored as ``true`` or 2.
         dead_at: When the item was dead-lettered, in Unix seconds on the consumer's clock, or 0 if unknown.
         metadata: The item's headers; see :mod:`recipes._core.metadata`. Earlier releases drop them when they claim it.
         place: The result of :meth:`QueueStore.place_hint`. It may be missing or stale: earlier releases ignore it.
@@ -136,7 +137,7 @@ class Tries:
     count: int = 0
     error: str = ""
     mod_revision: int = 0
-    running: bool = False
+    running: int = 0
     dead_at: int = 0
     metadata: str = ""
     place: str = ""
@@ -151,7 +152,7 @@ class Tries:
         """Return the record as JSON."""
         record = {"tries": self.count, "error": self.error[:ERROR_CHARS_MAX]}
         optional = {"dead_at": self.dead_at, "metadata": self.metadata, "place": self.place}
-        last = {"running": True} if self.running else {"traceback": self.traceback}
+        last = {"running": 2 if self.running > 1 else True} if self.running else {"traceback": self.traceback}
         text = json.dumps(record | {name: value for name, value in (*optional.items(), *last.items()) if value})
         if not (self.metadata or self.error or self.place):
             return text
@@ -168,7 +169,8 @@ class Tries:
             record = json.loads(item.value)
             count, error_text = int(record["tries"]), str(record["error"])
             texts = [str(record.get(name, "")) for name in ("metadata", "place", "traceback")]
-            return cls(count, error_text, item.mod_revision, "running" in record, int(record.get("dead_at", 0)), *texts)
+            running = 2 if record.get("running") == 2 else int("running" in record)
+            return cls(count, error_text, item.mod_revision, running, int(record.get("dead_at", 0)), *texts)
         except (ValueError, KeyError, TypeError, OverflowError) as error:
             logger.warning("invalid attempt record %s, resetting the attempt count: %r", item.key, error)
             return cls(mod_revision=item.mod_revision)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from kvserver.proto import kv_pb2
@@ -13,7 +13,7 @@ from recipes.client.session import Session
 from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
 from recipes.jobs.queue.keys import CLAIMS, DELAYED, PAUSED, READY, segment_end
-from recipes.jobs.queue.scan import QueueScan, QueueScanner
+from recipes.jobs.queue.scan import QueueScan
 from recipes.jobs.queue.store import QueueStore
 
 RESCAN_SECONDS_MAX = 60.0
@@ -40,7 +40,7 @@ class QueueWatcher(WatchSink):
         self._error: ClientError | None = None
         self._is_paused = False
 
-    async def until_free(self, scanner: QueueScanner, session: Session, to_read: int, pause: float) -> QueueScan:
+    async def until_free(self, read: Callable[[], Awaitable[QueueScan]], session: Session, pause: float) -> QueueScan:
         """Return a scan with a free item. After a change, wait ``pause`` seconds for another consumer to claim it."""
         session.lost.add_callback(self._changed.set)
         try:
@@ -48,7 +48,7 @@ class QueueWatcher(WatchSink):
                 session.check()
                 self._changed.clear()
                 self._is_paused = False  # an item may arrive just after a scan that finds the queue resumed
-                scan = await scanner.scan(to_read)
+                scan = await read()
                 self._is_paused = scan.is_paused
                 if scan.free:
                     return scan

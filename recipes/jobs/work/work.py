@@ -22,13 +22,14 @@ from datetime import timedelta
 from typing import Self
 
 from recipes._base.arguments import TimeLimit, duration, in_seconds, number, plain_name, unique_owner, whole_number
-from recipes._base.callables import Handler
 from recipes._base.lifecycle import Openable, undone_by
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
+from recipes._core.attempt import Handler
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handler_runner import Stoppable
-from recipes._core.host import STANDALONE
+from recipes._core.host import Host
+from recipes._core.prefetch_policy import check_prefetch
 from recipes._core.wait_until import wait_until
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -40,10 +41,9 @@ from recipes.client.txn import Delete, Operation, Put
 from recipes.client.types import KeyValue
 from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
 from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
-from recipes.jobs.queue.internals import hook_for, store_of
+from recipes.jobs.queue.internals import store_of
 from recipes.jobs.queue.job import Job, QueueItem
 from recipes.jobs.queue.keys import hook_base
-from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.queue import RETRY_DELAY_SECONDS, Queue
 from recipes.jobs.queue.worker_loop import WorkerLoop
 from recipes.jobs.work.keys import POOLS, PROGRESS, WORKERS, inboxes_range, results_prefix
@@ -292,7 +292,7 @@ class Work:
             concurrency: The maximum number of jobs processed concurrently.
             prefetch: The number of jobs to claim in advance. Adaptive by default; see ``Queue.run``.
             retry_delay: Overrides the pool's ``retry_delay``.
-            drain: Seconds to wait for running handlers on shutdown.
+            drain: Seconds to wait for running handlers on shutdown. One that is then cancelled has used an attempt.
             timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps
                 running, but can no longer settle its job. Defaults to no limit.
             on_dead_letter: Called at least once with each job that these workers dead-letter, also after a crash, and
@@ -301,12 +301,12 @@ class Work:
         Raises:
             ClientError: a permanent error occurred, such as permission denied.
         """
-        checked = Handler(handler, timeout)
+        checked = Handler.checked(handler, timeout)
         whole_number("concurrency", concurrency)
         check_prefetch(prefetch)
         drain_seconds = duration("drain", drain, zero=True)
-        work = self
-        hook = hook_for(self.queue, on_dead_letter, timeout)
+        work, host = self, Host()
+        hook = self.queue._hook(on_dead_letter, timeout)
         if retry_delay is not None or hook is not None:
             retry_delay = self._retry_delay if retry_delay is None else retry_delay
             work = Work(self._client, self.name, max_tries=self.max_tries, retry_delay=retry_delay, keep=self._keep)
@@ -318,14 +318,12 @@ class Work:
                 store_of(worker._shared).hook_call = hook.call
             try:
                 consumers = [worker._inbox, worker._shared]
-                lane = STANDALONE.lane(concurrency)
-                await WorkerLoop(consumers, checked, lane, worker._announce, prefetch).run(drain_seconds)
+                jobs = WorkerLoop(consumers, checked, host.dispatcher, concurrency, prefetch, worker._announce)
+                await jobs.run(drain_seconds)
             finally:
                 await worker.close()
 
-        await self._runs.run(
-            loop() if hook is None else hook.run_beside(loop, concurrency=concurrency, ttl=ttl, drain=drain_seconds)
-        )
+        await self._runs.run(loop() if hook is None else hook.run_beside(loop, host, concurrency, ttl, drain_seconds))
 
     async def _join(self, name: str, data: str, ttl: int | timedelta) -> Worker:
         """Return an open worker, retrying while the cluster is unreachable."""

@@ -26,20 +26,20 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from contextvars import Context
 from datetime import timedelta
+from operator import attrgetter
 from types import TracebackType
-from typing import Self
+from typing import Self, TypeVar
 
 from recipes._base.arguments import TimeLimit, duration, plain_name, whole_number
-from recipes._base.callables import Handler
 from recipes._base.lifecycle import Condition, Openable, start_detached, undone_by
 from recipes._base.loggers import get_logger
-from recipes._core.crash_isolation import POLL_SECONDS, is_isolating, worker_loop
+from recipes._core.attempt import Attempt, Handler
 from recipes._core.deletion import delete_unless_in_use
-from recipes._core.dispatcher import Lane
 from recipes._core.first_write import create_key
-from recipes._core.handler_runner import Stoppable, cancellation_check, drain_jobs, handle_one
-from recipes._core.host import STANDALONE
-from recipes._core.telemetry import Attempt
+from recipes._core.handler_runner import Runner, Stoppable
+from recipes._core.host import Host
+from recipes._core.stop_signal import AttemptStoppedError
+from recipes._core.telemetry import AttemptTrace
 from recipes._core.tracebacks import format_traceback
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
@@ -47,7 +47,7 @@ from recipes.client.forking import Origin
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, Put
 from recipes.client.types import TxnResult
-from recipes.errors import ClientError, RecipeError
+from recipes.errors import ClientError, RecipeError, SessionLostError
 from recipes.jobs.queue.dead_letter_hook import DeadLetterHook
 from recipes.jobs.queue.keys import hook_base
 from recipes.primitives.keys import MEMBERS
@@ -58,6 +58,8 @@ from recipes.pubsub.keys import BEGIN, TopicKeys
 from recipes.pubsub.subscriber import Message, Resync
 
 logger = get_logger("recipes.groupsubscriber")
+
+T = TypeVar("T")
 
 RETRY_SECONDS_MIN = 1.0
 """Backoff before a failed message is first redelivered. It quadruples after each further failure."""
@@ -110,7 +112,7 @@ class Delivery:
         self.message = message
         self.tries = tries
         self._shard = shard
-        self._attempt = Attempt({**shard.fields, "message_id": message.id, "attempt": tries + 1}, message)
+        self._trace = AttemptTrace({**shard.fields, "message_id": message.id, "attempt": tries + 1}, message)
         self._settled = False
 
     def guard(self) -> Compare:
@@ -165,7 +167,7 @@ class Delivery:
     async def _fail(self, error: str, *, delay: float | None = None, final: bool = False, traceback: str = "") -> None:
         if not self._settled:
             self._settled = True
-            self._attempt.failed("reject" if final else "nack")
+            self._trace.failed("reject" if final else "nack")
             self._shard.failed(self.message, _text(str, error), delay=delay, final=final, traceback=traceback)
             await self._shard.stored()
 
@@ -176,31 +178,62 @@ class Delivery:
             self._shard.requeue(self.message)
 
     async def __aenter__(self) -> Message:
-        self._attempt.begin()
+        self._trace.begin()
         return self.message
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        with self._attempt.failed(error):
+        with self._trace.failed(error):
             await self._exit(error)
 
-    async def _exit(self, error: BaseException | None) -> None:
-        if self._settled:
-            return
-        if error is None:
+    def _succeed(self) -> None:
+        if not self._settled:
             self._settled = True
             self._shard.done(self.message)
+
+    async def _exit(self, error: BaseException | None) -> None:
+        if error is None:
+            self._succeed()
         elif isinstance(error, Exception):
             try:
-                await self._fail(_text(repr, error), traceback=format_traceback(error))
+                if isinstance(error, AttemptStoppedError):  # by a drain: the next owner need not wait
+                    await closing(self._shard.partition.session.client, self._fail(str(error), delay=0))
+                else:
+                    await self._fail(_text(repr, error), traceback=format_traceback(error))
             except RecipeError as failure:
-                logger.info("%s", failure, extra=self._attempt.fields)  # the body's exception is more useful
+                logger.info("%s", failure, extra=self._trace.fields)  # the body's exception is more useful
         else:  # cancelled: it neither succeeded nor failed
             await self.release()
 
     def __repr__(self) -> str:
         return f"Delivery({self.message.topic}/{self.message.id}, tries={self.tries})"
+
+
+class _DeliveryAttempt(Attempt[T]):
+    """An attempt at a message. Its shard takes care of crash isolation, which iterators need too."""
+
+    def __init__(self, runner: Runner[_DeliveryAttempt[T]], handler: Handler[T], item: T, delivery: Delivery) -> None:
+        super().__init__(runner, handler, item, delivery._trace)
+        self._delivery = delivery
+        delivery._shard.add_attempt(self)
+
+    async def _settle(self, failure: BaseException | None) -> None:
+        await self._delivery._exit(failure)
+
+    def _ack_later(self) -> bool:
+        try:
+            self._delivery._succeed()
+        except SessionLostError as error:
+            self._report(repr(self), error)
+        return True
+
+    def _finish(self) -> None:
+        self._delivery._shard.remove_attempt(self)
+        super()._finish()
+
+    def __repr__(self) -> str:
+        return repr(self._delivery)
 
 
 class GroupSubscriber(Openable):
@@ -220,8 +253,6 @@ class GroupSubscriber(Openable):
                 async with delivery as message:
                     await charge(message.json())
     """
-
-    _host = STANDALONE
 
     def __init__(
         self,
@@ -251,7 +282,7 @@ class GroupSubscriber(Openable):
         self.max_tries = _max_tries(max_tries, tries)
         self._replay = replay
         self._ttl = ttl
-        self._partitioner = self._new_partitioner()
+        self._partitioner = self._new_partitioner(Host())
         self._retry_delay = RETRY_SECONDS_MIN
         if retry_delay is not None:
             self._retry_delay = duration("retry_delay", retry_delay, zero=True)
@@ -263,9 +294,6 @@ class GroupSubscriber(Openable):
         self._is_withdrawn = False
         self._joining = asyncio.Lock()
         self._opened_by_run = False
-        self._turn = asyncio.Lock()
-        self._taking = False
-        self._poll: asyncio.TimerHandle | None = None
         self._ready: deque[Shard] = deque()
         self._working: set[Shard] = set()
         self._condition = Condition()
@@ -273,9 +301,9 @@ class GroupSubscriber(Openable):
         self._origin: Origin | None = None
         self._closed = False
 
-    def _new_partitioner(self) -> HostedPartitioner:
+    def _new_partitioner(self, host: Host) -> HostedPartitioner:
         name = self._keys.partitioner(self.group)
-        return HostedPartitioner(self._host, self._client, name, self._shards, ttl=self._ttl)
+        return HostedPartitioner(host, self._client, name, self._shards, ttl=self._ttl)
 
     @undone_by(lambda _, delivery: delivery.release())
     async def next(self, *, timeout: float | timedelta | None = None) -> Delivery:
@@ -311,36 +339,13 @@ class GroupSubscriber(Openable):
             raise StopAsyncIteration
         if self._origin is not None:
             self._origin.check(f"the subscription of group {self.group!r}")
-        self._taking = True  # set before checking for suspects: see recipes._core.crash_isolation
-        delivery = self._take_suspect() if self._is_worker and is_isolating() else self._take()
-        self._taking = False
-        if delivery is not None:
+        if (delivery := self._take()) is not None:
             return delivery
         if self._task is None:
             raise RuntimeError("the subscription is not open: enter it as a context manager first")
         if self._task.done():
             self._task.result()
             raise StopAsyncIteration
-        return None
-
-    @property
-    def _is_worker(self) -> bool:
-        """Whether this member takes part in crash isolation. An application's own loop may hold a message while waiting
-        for something else, so it takes part only for its own suspects.
-        """
-        return bool(self._drains) or self._turn.locked()
-
-    def _is_busy(self) -> bool:
-        return self._is_worker and (self._taking or any(shard.is_busy for shard in self._working.copy()))
-
-    def _take_suspect(self) -> Delivery | None:
-        """Return this member's suspect if it may run now; otherwise schedule another poll."""
-        for shard in self._working:
-            if shard.is_isolating and (message := shard.take()) is not None:
-                return Delivery(shard, message, shard.tries(message))
-        if self._poll is not None:
-            self._poll.cancel()
-        self._poll = asyncio.get_running_loop().call_later(POLL_SECONDS, self._condition.notify_all)
         return None
 
     def _take(self) -> Delivery | None:
@@ -403,7 +408,7 @@ class GroupSubscriber(Openable):
             concurrency: The maximum number of messages processed concurrently.
             retry_delay: Overrides the ``retry_delay`` of ``Topic.consume``.
             drain: Seconds to wait for running handlers on shutdown or when their shard is reassigned. They are then
-                cancelled; a blocking handler is waited for, and its outcome counts.
+                cancelled, which uses an attempt; a blocking handler is waited for, and its outcome counts.
             timeout: Seconds after which the attempt fails and the handler is abandoned. Defaults to no limit.
             on_dead_letter: Called at least once with each :class:`DeadLetter` that this member writes, also after a
                 crash, and retried if it raises. Pass it to every member.
@@ -422,11 +427,9 @@ class GroupSubscriber(Openable):
         if retry_delay is not None:
             self._retry_delay = duration("retry_delay", retry_delay, zero=True)
 
-        work = Handler(handler, timeout)
+        work = Handler.checked(handler, timeout)
         seconds = duration("drain", drain, zero=True)
-        await self._run_deliveries(
-            lambda delivery: work(delivery.message), concurrency, seconds, self._hook(on_dead_letter, timeout)
-        )
+        await self._run_on(Host(), work, attrgetter("message"), concurrency, seconds, on_dead_letter)
 
     def _hook(
         self, function: Callable[[DeadLetter], object] | None, timeout: float | timedelta | None
@@ -436,18 +439,21 @@ class GroupSubscriber(Openable):
         name = self._keys.partitioner(self.group)
         return DeadLetterHook(self._client, name, function, self._letters.get, keep=self._keep, timeout=timeout)
 
-    async def _run_deliveries(
+    async def _run_on(
         self,
-        work: Callable[[Delivery], Awaitable[None]],
+        host: Host,
+        handler: Handler[T],
+        argument: Callable[[Delivery], T],
         concurrency: int,
         seconds: float,
-        hook: DeadLetterHook[DeadLetter] | None = None,
+        on_dead_letter: Callable[[DeadLetter], object] | None,
     ) -> None:
-        """Do what :meth:`run` does, with a handler that takes the delivery and a drain period in seconds."""
+        """Like :meth:`run`, with the session and the slots of ``host``, and a drain period in seconds."""
         if self._closed and not self._opened_by_run:
             raise RuntimeError(f"{self!r} was closed: open it again, or create a new one with Topic.consume")
 
-        lane = self._host.lane(whole_number("concurrency", concurrency))
+        whole_number("concurrency", concurrency)
+        hook = self._hook(on_dead_letter, handler.timeout)
         after_run = AsyncExitStack()  # outside the part that stop() cancels
 
         async def consume() -> None:
@@ -455,58 +461,41 @@ class GroupSubscriber(Openable):
                 await self._condition.wait()
             self._drains.append(seconds)
             after_run.push_async_callback(self._end_run, seconds)
-            await self._consume(work, lane, seconds)
+            await self._consume(host, handler, argument, concurrency, seconds)
 
         async with after_run:
             if hook is None:
                 await self._runs.run(consume())
             else:
                 self._letters.hook_call = hook.call
-                both = hook.run_beside(consume, concurrency=concurrency, ttl=self._ttl, drain=seconds, host=self._host)
-                await self._runs.run(both)
+                await self._runs.run(hook.run_beside(consume, host, concurrency, self._ttl, seconds))
 
-    async def _consume(self, work: Callable[[Delivery], Awaitable[None]], lane: Lane, drain: float) -> None:
-        """Join the group if necessary, and start a handler for each delivery. In the end, wait for the handlers."""
-        running: dict[asyncio.Task[None], Delivery] = {}
-        is_stopping = cancellation_check()
-
-        def finished(task: asyncio.Task[None]) -> None:
-            running.pop(task)._shard.handlers.discard(task)
-            lane.release()
-
+    async def _consume(
+        self, host: Host, handler: Handler[T], argument: Callable[[Delivery], T], concurrency: int, drain: float
+    ) -> None:
+        """Join the group if necessary, and start an attempt for each delivery. An idle member holds no slot."""
+        runner: Runner[_DeliveryAttempt[T]] = Runner(host.dispatcher, concurrency)
         self._consumers += 1
         try:
             async with self._joining:
                 if self._task is None or self._closed:
                     self._opened_by_run = True
-                    await self._open_when_possible()
-            while (delivery := await self._next_with_slot(lane)) is not None:
-                task = asyncio.create_task(handle_one(delivery, work, is_stopping), name="recipes-job")
-                running[task] = delivery
-                delivery._shard.handlers.add(task)
-                task.add_done_callback(finished)
+                    await self._open_when_possible(host)
+            while True:
+                await runner.reserve()
+                if (delivery := self._next_if_ready()) is not None:
+                    runner.lane.start(_DeliveryAttempt(runner, handler, argument(delivery), delivery))
+                else:
+                    runner.lane.unreserve()
+                    await self._condition.wait()
+        except StopAsyncIteration:  # closed
+            return
         finally:
             self._consumers -= 1
             if self._opened_by_run and not self._consumers:
                 self._is_withdrawn = True
                 self._partitioner.withdraw()
-            await drain_jobs(running, drain)
-
-    async def _next_with_slot(self, lane: Lane) -> Delivery | None:
-        """Wait for a slot and a delivery, or return None once closed. An idle member holds no slot."""
-        while True:
-            await lane.acquire()
-            delivery = None
-            try:
-                delivery = self._next_if_ready()
-            except StopAsyncIteration:
-                return None
-            finally:
-                if delivery is None:
-                    lane.release()
-            if delivery is not None:
-                return delivery
-            await self._condition.wait()
+            await runner.drain(drain)
 
     async def _end_run(self, drain: float) -> None:
         self._drains.remove(drain)
@@ -521,16 +510,15 @@ class GroupSubscriber(Openable):
         """
         self._runs.stop()
 
-    async def _open_when_possible(self) -> None:
+    async def _open_when_possible(self, host: Host) -> None:
         retry = Retry(
             logger, f"group {self.group!r} of topic {self._keys.name!r}", level=logging.WARNING, extra=self._fields
         )
         while True:
             try:
-                await self._open()
+                await self._open(host)
                 return
             except ClientError as error:
-                self._partitioner = self._new_partitioner()  # a partitioner cannot be reopened
                 await retry.after(error)
 
     async def dead_letters(self, *, limit: int = 100, timeout: float | timedelta | None = None) -> list[DeadLetter]:
@@ -590,15 +578,16 @@ class GroupSubscriber(Openable):
             ClientError: a request was rejected or the cluster is unreachable.
         """
         self._opened_by_run = False
-        await self._open()
+        await self._open(Host())
         return self
 
-    async def _open(self) -> None:
+    async def _open(self, host: Host) -> None:
         if self._closed:
             self._closed = False
             self._task = None
             self._working = set()
-            self._partitioner = self._new_partitioner()
+        if self._task is None:
+            self._partitioner = self._new_partitioner(host)  # a partitioner cannot be reopened
         self._origin = Origin()
         await opening(self._client, self._join(), lambda _: self._partitioner.close())
         self._replay = True  # if the store is reset, all its messages are newer than this
@@ -642,8 +631,7 @@ class GroupSubscriber(Openable):
 
     async def _run(self) -> None:
         try:
-            with worker_loop(self._is_busy):
-                await self._partitioner.run(self._work, drain=sys.maxsize)  # each shard limits its own hand-over
+            await self._partitioner.run(self._work, drain=sys.maxsize)  # each shard limits its own hand-over
         except Exception as error:
             if not self._closed:
                 raise
@@ -672,7 +660,6 @@ class GroupSubscriber(Openable):
             begin=self._find_begin,
             retry_delay=lambda: self._retry_delay,
             drain=self._hand_over_seconds,
-            turn=self._turn,
             on_ready=self._offered,
             on_gap=self._missed,
         )
@@ -712,6 +699,18 @@ class GroupSubscriber(Openable):
 
     def __repr__(self) -> str:
         return f"GroupSubscriber({self._keys.name!r}, {self.group!r})"
+
+
+async def run_on_host(
+    subscriber: GroupSubscriber,
+    host: Host,
+    handler: Handler[Delivery],
+    concurrency: int,
+    drain: float,
+    on_dead_letter: Callable[[DeadLetter], object] | None = None,
+) -> None:
+    """Like :meth:`GroupSubscriber.run`, with the session and the slots of ``host``. The handler takes the delivery."""
+    await subscriber._run_on(host, handler, lambda delivery: delivery, concurrency, drain, on_dead_letter)
 
 
 def shard_count(subscriber: GroupSubscriber) -> int:

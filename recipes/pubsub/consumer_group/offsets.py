@@ -8,10 +8,10 @@ The record is human-readable JSON:
 - ``far``, if the last delivered revision is more than :data:`SPAN_MAX` after the offset, as after a restore: the bitmap
   then ends early, and this field continues it. Base64 of varints: the distance to each further pending revision, and
   finally to the last delivered one;
-- ``tries``: the number of failed attempts, by message id;
+- ``tries``: the number of failed attempts, and of those that are counted in advance, by message id;
 - ``owner``: the fencing token of the shard's owner, removed when the owner releases the shard;
 - ``ahead``: how many messages the owner may deliver before it commits again;
-- ``alone``: the message that is in flight in isolation, see below.
+- ``alone``, from members before 0.6.0: a message whose attempt is counted if the owner dies.
 
 Set bits mark *pending* revisions, not processed ones. Most revisions belong to other shards or programs, and at most
 :data:`LEFT_MAX` messages are pending, so the bitmap stays below 4 KiB. If more are pending, the shard pauses:
@@ -23,9 +23,9 @@ understand, which is allowed; none is lost.
 Ordering: messages with the same key share their first 8 hexadecimal digits and are delivered sequentially, in order. No
 other message waits for a slow message or a retry.
 
-A member may have been killed by a poison message, so every message it may have had in flight is a suspect. Suspects run
-alone in the process, and the record names each one beforehand. A second crash therefore identifies the message, and
-counts as a failed attempt.
+A member may have been killed by a poison message, and any message that it may have had in flight could be the one. The
+next attempt of each is counted in the record before it is delivered, and needs the consent of
+:mod:`recipes._core.crash_isolation`. The shard's other messages do not wait for that.
 
 This module must not use the event loop, the clock or the store.
 """
@@ -36,7 +36,7 @@ import json
 from base64 import b64decode, b64encode
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
 from types import MappingProxyType
@@ -45,6 +45,7 @@ from typing import NamedTuple
 from bitarray.util import sc_decode, sc_encode, zeros
 
 from kvserver.proto.conventions import varint
+from recipes._core.crash_isolation import Suspicion
 from recipes.pubsub.keys import KEY_DIGITS
 from recipes.pubsub.subscriber import Message
 
@@ -92,7 +93,7 @@ class ShardProgress:
         through: The last delivered revision, or the offset if nothing after it was delivered.
         tries: The number of failed attempts, by message id.
         owner: The fencing token of the shard's owner, or 0 if it has none.
-        alone: The id of the message that runs in isolation, or empty.
+        alone: The id of the message that an earlier release was running in isolation, or empty.
         ahead: How many messages beyond ``through`` the owner may have delivered.
         failure: The latest failure, while its message is pending. Only one, because every commit repeats it.
     """
@@ -124,8 +125,6 @@ class ShardProgress:
             record["ahead"] = self.ahead
         if self.left:
             record |= self._pending_fields()
-        if self.alone:
-            record["alone"] = self.alone
         if self.failure is not None:
             record["failure"] = self.failure
         return json.dumps(record).encode()
@@ -254,12 +253,15 @@ class Backlog:
             self._tries[progress.alone] = self._tries.get(progress.alone, 0) + 1
         self._suspects_ahead = progress.ahead
         self._ahead = AHEAD_MIN
-        self._suspects: set[str] = set()
-        self._alone = ""
+        self._after_crash = set(self._tries) if self._died else set()
+        self._suspects: dict[str, bool] = {}
+        """The messages whose next attempt is counted in advance, and whether they may have been in a crash."""
+        self._uncounted: deque[Message] = deque()
         self._isolated: Message | None = None
-        """The suspect named in the record, until it is delivered."""
-        self._alone_stored = ""
-        self._written = ("", 0, AHEAD_MIN)
+        """The suspect whose attempt is being counted, until it is delivered."""
+        self._counted: frozenset[str] = frozenset()
+        self._counted_stored = self._counted
+        self._written = (self._counted, 0, AHEAD_MIN)
         self._unseen = set(self._tries)
 
     def taken_over(self, revision: int) -> None:
@@ -294,7 +296,7 @@ class Backlog:
     def revive(self, messages: Iterable[Message], *, are_all: bool) -> None:
         """Add revived dead letters, skipping those that are already known.
 
-        Each runs in isolation, because it may have crashed its handlers.
+        Their attempts are counted in advance, because the record does not show them as pending.
 
         Args:
             messages: The messages.
@@ -305,7 +307,7 @@ class Backlog:
                 continue
             self._revived.add((message.id, message.offset))
             self._unseen.discard(message.id)
-            if self._may_be_handed_out(message):
+            if self._may_be_handed_out(message, has_crashed=message.id in self._after_crash):
                 self._enqueue(message)
         self._knows_revived = are_all
 
@@ -320,46 +322,54 @@ class Backlog:
 
     # delivery
 
-    def take(self) -> Message | None:
-        """Return the next message to process, or None if there is none or the shard is paused."""
-        while not self._free and self._read:
-            self._forget_before(self._read[0][0].offset)
-            if not self._may_go_on():
-                break
-            self._admit(self._read.popleft())
-        if self._alone != self._alone_stored:
+    def take(self, admit: Callable[[Message, Suspicion], bool]) -> Message | None:
+        """Return the next message to process, or None if there is none or the shard waits for a commit.
+
+        Args:
+            admit: Returns whether a suspect may start. If so, it is delivered after the next commit.
+        """
+        if self._isolated is not None and self._isolated.id not in self._counted_stored:
             return None
-        message = self._isolated
+        message = self._isolated or self._next_free(admit)
+        if message is None or (message is not self._isolated and message.id in self._suspects):
+            self._isolated = message
+            return None
         self._isolated = None
-        has_ordinary_message = self._free and self._free[0].id not in self._suspects
-        if not self._alone and has_ordinary_message:
-            message = self._free.popleft()
-        if message is not None:
-            self.in_flight[message.id] = message
+        self.in_flight[message.id] = message
         return message
 
-    @property
-    def suspect(self) -> Message | None:
-        """The next message, if it waits for :meth:`isolate`."""
-        waits = self._free and self._free[0].id in self._suspects and not (self.in_flight or self._alone)
-        return self._free[0] if waits else None
+    def _next_free(self, admit: Callable[[Message, Suspicion], bool]) -> Message | None:
+        while True:
+            if self._uncounted and admit(self._uncounted[0], self._suspicion(self._uncounted[0])):
+                self._counted |= {self._uncounted[0].id}
+                return self._uncounted.popleft()
+            if self._free and self._free[0].id not in self._suspects:
+                return self._free.popleft()
+            if self._free:
+                self._uncounted.append(self._free.popleft())
+                continue
+            if not self._read:
+                return None
+            self._forget_before(self._read[0][0].offset)
+            if not self._may_go_on():
+                return None
+            self._admit(self._read.popleft())
 
-    def isolate(self) -> None:
-        """Name the :attr:`suspect` in the next record and deliver it after the commit. Call when nothing else runs."""
-        if self.suspect is not None:
-            self._isolated = self._free.popleft()
-            self._alone = self._isolated.id
+    def _suspicion(self, message: Message) -> Suspicion:
+        if not self._suspects[message.id]:
+            return Suspicion.NONE
+        tries = self.tries(message)
+        return Suspicion.after(max(1, tries), is_last=tries + 1 >= self._tries_max)
 
-    @property
-    def is_isolating(self) -> bool:
-        """Whether a crash would be attributed to a message of this shard."""
-        return bool(self._alone or self._alone_stored)
+    def is_counted(self, message_id: str) -> bool:
+        """Return whether a crash would cost a message an attempt that was counted in advance."""
+        return message_id in self._counted or message_id in self._counted_stored
 
     @property
     def must_be_stored(self) -> bool:
         """Whether messages are waiting for a commit."""
         ahead = self._admitted - self._admitted_stored
-        return ahead >= self._ahead // 2 or self._alone != self._alone_stored or self.has_more
+        return ahead >= self._ahead // 2 or self._counted != self._counted_stored or self.has_more
 
     @property
     def has_more(self) -> bool:
@@ -403,7 +413,7 @@ class Backlog:
 
     def _examine(self, message: Message) -> bool:
         """Check a message that may have crashed the previous owner. Return whether to redeliver it."""
-        if not self._may_be_handed_out(message):
+        if not self._may_be_handed_out(message, has_crashed=True):
             return False
         if self._guessing:
             self._guessing = False
@@ -412,11 +422,11 @@ class Backlog:
                 self._tries[message.id] = 1
         return True
 
-    def _may_be_handed_out(self, message: Message) -> bool:
+    def _may_be_handed_out(self, message: Message, *, has_crashed: bool) -> bool:
         """Mark a message as a suspect. Dead-letter it and return False if it has no attempts left."""
-        self._suspects.add(message.id)
         tries = self._tries.get(message.id, 0)
         if tries < self._tries_max:
+            self._suspects[message.id] = has_crashed
             return True
         self.dead.append(PendingLetter(message, tries, "the members that handled it died"))
         return False
@@ -484,9 +494,8 @@ class Backlog:
 
     def _let_go(self, message: Message) -> None:
         del self.in_flight[message.id]
-        self._suspects.discard(message.id)
-        if self._alone == message.id:
-            self._alone = ""
+        if self._suspects.pop(message.id, None) is not None:
+            self._counted -= {message.id}
 
     def _settle(self, message: Message) -> None:
         self._tries.pop(message.id, None)
@@ -523,14 +532,15 @@ class Backlog:
             ahead = min(2 * ahead, AHEAD_MAX)
         elif used < ahead // 8:
             ahead = max(ahead // 2, AHEAD_MIN)
-        alone = self._alone if owner else ""  # a member that releases the shard has not crashed
-        self._written = (alone, self._admitted, ahead)
+        counted = self._counted if owner else frozenset()  # a member that releases the shard has not crashed
+        tries = self._tries | {message_id: self._tries.get(message_id, 0) + 1 for message_id in counted}
+        self._written = (counted, self._admitted, ahead)
         left = tuple(self._left)
         offset = left[0] - 1 if left else self._through
         if self._failure is not None and self._failure.id not in self._tries:
             self._failure = None
         ahead = ahead if owner else 0
-        return ShardProgress(offset, left, self._through, dict(self._tries), owner, alone, ahead, self._failure)
+        return ShardProgress(offset, left, self._through, tries, owner, ahead=ahead, failure=self._failure)
 
     def forget_failure(self) -> None:
         """Omit the latest failure from the record, because the store has no room for it."""
@@ -538,4 +548,4 @@ class Backlog:
 
     def stored(self) -> None:
         """Record that the last result of :meth:`progress` was committed."""
-        self._alone_stored, self._admitted_stored, self._ahead = self._written
+        self._counted_stored, self._admitted_stored, self._ahead = self._written

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 
+from recipes._core.host import Host
 from recipes.primitives.partitioner.partitioner import Partition
 from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber
 
@@ -16,7 +17,7 @@ class ProgramSubscriber(GroupSubscriber):
 
     async def join(self) -> None:
         """Join the group, retrying while the cluster is unreachable."""
-        await self._open_when_possible()
+        await self._open_when_possible(Host())
 
     def claim_of(self, delivery: Delivery) -> Partition:
         """Return the claim on a message's shard. The program must not outlive it."""

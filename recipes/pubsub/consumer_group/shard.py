@@ -21,17 +21,20 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass, replace
+from functools import partial
 
-from recipes._base.callables import DRAINED, cancel_handler
 from recipes._base.lifecycle import Condition, start_detached
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import to_value
-from recipes._core.crash_isolation import POLL_SECONDS, Suspect
+from recipes._core.crash_isolation import Suspicion, process_isolation
+from recipes._core.dispatcher import Dispatched
 from recipes._core.first_write import create_key
 from recipes._core.redelivery import SHORT_ERROR_CHARS, is_store_full, is_too_large, retry_seconds
+from recipes._core.stop_signal import StopReason
 from recipes.client.background_cleanup import CUT_OFF
 from recipes.client.cancellation import closing
 from recipes.client.client import Client
+from recipes.client.cross_thread import post_unless_closed
 from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry, is_outage, is_transient
 from recipes.client.txn import Get, ModRevision, Put
@@ -77,7 +80,6 @@ class ShardSettings:
         begin: Returns the group's start offset, for a shard that has no record yet.
         retry_delay: Returns the seconds before the first retry.
         drain: Returns the seconds that in-flight messages may take once their shard is revoked.
-        turn: Held by the shard whose suspect runs in isolation next.
         on_ready: Called when the shard may have messages to deliver.
         on_gap: Called when messages were trimmed before they were processed.
     """
@@ -91,7 +93,6 @@ class ShardSettings:
     begin: Callable[[], Awaitable[int]]
     retry_delay: Callable[[], float]
     drain: Callable[[], float]
-    turn: asyncio.Lock
     on_ready: Callable[[Shard], None]
     on_gap: Callable[[Resync], None]
 
@@ -103,14 +104,12 @@ class Shard:
         partition: The claim on the shard.
         is_working: Whether the takeover is complete and the shard delivers messages.
         offered: Whether the shard is in the member's ready list. Maintained by the member.
-        handlers: The tasks in which ``run`` processes this shard's messages. Maintained by the member.
     """
 
     def __init__(self, settings: ShardSettings, partition: Partition) -> None:
         self.partition = partition
         self.offered = False
         self.is_working = False
-        self.handlers: set[asyncio.Task[object]] = set()
         self._settings = settings
         self.fields = {"topic": settings.keys.name, "group": settings.group}  # for log records
         self._client = settings.client
@@ -128,8 +127,10 @@ class Shard:
         self._changed = asyncio.Event()
         self._urgent = asyncio.Event()
         self._room = asyncio.Event()
-        self._suspected = asyncio.Event()
-        self._written = Condition()
+        self._attempts: set[Dispatched] = set()
+        self._isolation = process_isolation()
+        self._isolated: dict[str, Suspicion] = {}  # until their outcomes are committed
+        self._offer_from_thread = partial(post_unless_closed, asyncio.get_running_loop(), self._offer)
         self._settled = Condition()
         self._loaded = False
         self._over = False
@@ -142,24 +143,32 @@ class Shard:
         """Return the next message to process, or None if none is available."""
         if not self.is_working:
             return None
-        message = self._backlog.take()
+        message = self._backlog.take(self._admit)
         if self._backlog.must_be_stored:
             self._store_now()
         if not self._backlog.is_full:
             self._room.set()
-        if message is None and self._backlog.suspect is not None:
-            self._suspected.set()
         return message
 
-    @property
-    def is_busy(self) -> bool:
-        """Whether messages are in flight."""
-        return bool(self._backlog.in_flight)
+    def _admit(self, message: Message, suspicion: Suspicion) -> bool:
+        is_admitted = self._isolation.enter(suspicion, self._offer_from_thread)
+        if is_admitted:
+            self._isolated[message.id] = suspicion
+        return is_admitted
 
-    @property
-    def is_isolating(self) -> bool:
-        """Whether this shard's suspect is running in isolation."""
-        return self._backlog.is_isolating
+    def _leave_isolation(self) -> None:
+        has_ended = self._ending is not None and self._ending.done()
+        for message_id in [one for one in self._isolated if has_ended or not self._backlog.is_counted(one)]:
+            self._isolation.leave(self._isolated.pop(message_id))
+
+    def add_attempt(self, attempt: Dispatched) -> None:
+        """Record an attempt that the end of a handover has to stop, until :meth:`remove_attempt`."""
+        self._attempts.add(attempt)
+
+    def remove_attempt(self, attempt: Dispatched) -> None:
+        """Record that an attempt has ended."""
+        self._attempts.remove(attempt)
+        self._settled.notify_all()
 
     def tries(self, message: Message) -> int:
         """Return the number of failed attempts of a message."""
@@ -217,7 +226,7 @@ class Shard:
         self._offer()
 
     def _offer(self) -> None:
-        if self.is_working and (not self.offered or self.is_isolating):
+        if self.is_working and not self.offered:
             self._settings.on_ready(self)
 
     async def stored(self) -> None:
@@ -253,7 +262,7 @@ class Shard:
             writer = loop.create_task(self._write())
             reviver = loop.create_task(self._read_revived())
             revoked = loop.create_task(self.partition.revoked.wait())
-            self._tasks = [reader, writer, reviver, revoked, loop.create_task(self._isolate())]
+            self._tasks = [reader, writer, reviver, revoked]
             self.is_working = True
             await asyncio.wait([reader, writer, revoked], return_when=asyncio.FIRST_COMPLETED)
             if not revoked.done() and not self._over:
@@ -280,33 +289,10 @@ class Shard:
                 seconds,
                 extra=self.fields,
             )
-            for task in self.handlers:
-                cancel_handler(task, DRAINED)
-            if self.handlers:
-                await asyncio.wait(self.handlers)
-
-    async def _isolate(self) -> None:
-        """Run each suspect while no other job of this process is running."""
-        backlog = self._backlog
-        while True:
-            await self._suspected.wait()
-            async with self._settings.turn:
-                self._suspected.clear()
-                if (message := backlog.suspect) is None:
-                    continue
-                suspect = Suspect(is_last=backlog.tries(message) + 1 >= self._settings.tries)
-                try:
-                    while not suspect.try_start():  # noqa: ASYNC110 - worker loops may be on other threads
-                        await asyncio.sleep(POLL_SECONDS)
-                    backlog.isolate()
-                    self._store_now()
-                    while backlog.is_isolating:
-                        await self._written.wait()
-                finally:
-                    suspect.close()
-            if backlog.suspect is not None:
-                self._suspected.set()
-            self._settings.on_ready(self)
+            for attempt in self._attempts.copy():
+                attempt.stop(StopReason.DRAIN)
+            while self._attempts:
+                await self._settled.wait()
 
     async def close(self) -> None:
         """Commit the final progress and give up ownership of the shard. Idempotent."""
@@ -314,6 +300,7 @@ class Shard:
         self._over = True
         if self._ending is None:
             self._ending = start_detached(self._end())
+            self._ending.add_done_callback(lambda _: self._leave_isolation())
         try:
             await asyncio.wait({self._ending})
         except asyncio.CancelledError as error:
@@ -501,7 +488,7 @@ class Shard:
         self._pending.clear()
         self._ended.clear()
         self._backlog.stored()
-        self._written.notify_all()
+        self._leave_isolation()
         if self._backlog.must_be_stored:
             self._store_now()
         for waiter in waiters:

@@ -14,7 +14,7 @@ from recipes.service.declaration_record import Declaration
 from recipes.service.declarations.handlers import invoker
 from recipes.service.handler_signature import F, HandlerSignature
 from recipes.service.runtime import Runtime
-from recipes.service.subscription import MessageHandler
+from recipes.service.subscription import MessageParser
 
 
 def broadcast_decorator(
@@ -28,8 +28,9 @@ def broadcast_decorator(
         if signature.context is not None:
             raise TypeError(f"{signature.label}: a broadcast has no Delivery; annotate the parameter with Message")
         invoke = invoker(runtime, function, signature, "subscription", topic)
-        messages = MessageHandler(signature, invoke)
-        broadcast = Broadcast(runtime.client, topic, messages.handle_broadcast, report_gap, timeout)
+        messages = MessageParser(signature)
+        handle = invoke.handler(messages.parse, is_context=False)
+        broadcast = Broadcast(runtime.client, topic, handle, report_gap, timeout)
         declaration = Declaration(
             kind="broadcast",
             name=topic,
@@ -47,7 +48,7 @@ def broadcast_decorator(
 
 def _gap_handler(
     runtime: Runtime, on_gap: Callable[..., Any] | None, topic: str
-) -> Callable[[Resync], Awaitable[None]]:
+) -> Callable[[Resync], Awaitable[object]]:
     """Return ``on_gap`` as a function that runs as handlers do."""
     if on_gap is None:
         return _ignore_gap
@@ -64,11 +65,7 @@ def _gap_handler(
     signature = HandlerSignature(function, "subscribe")
     signature.label = f"on_gap={on_gap!r}"
     invoke = invoker(runtime, function, signature, "subscription", topic)
-
-    async def report(gap: Resync) -> None:
-        await invoke(None, lambda: {"gap": gap})
-
-    return report
+    return invoke.handler(lambda gap: {"gap": gap}, is_context=False)
 
 
 async def _ignore_gap(gap: Resync) -> None:

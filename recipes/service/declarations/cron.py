@@ -6,11 +6,10 @@ from datetime import timedelta, tzinfo
 from functools import partial
 from typing import Any, Literal
 
-from recipes._base.callables import Handler
-from recipes.jobs.cron.cron import Cron, run_on_host
+from recipes._core.attempt import Handler
+from recipes.jobs.cron.cron import Cron, Fire, run_on_host
 from recipes.service.declaration_record import Declaration
 from recipes.service.declarations.handlers import invoker, name_of
-from recipes.service.handler_invocation import without_arguments
 from recipes.service.handler_signature import F, HandlerSignature
 from recipes.service.runtime import Runtime
 from recipes.service.workload import pool_name
@@ -35,12 +34,11 @@ def declare_cron(
     invoke = invoker(runtime, function, signature, "cron", job_name)
     create = partial(Cron, runtime.client, job_name, schedule, zone=zone, ttl=runtime.ttl, **cron_options)
     create()  # validates the arguments now
-    Handler(function, timeout)
+    handler: Handler[Fire] = Handler.checked(invoke.handler(), timeout)
 
     async def run() -> None:
         async with create() as job:
-            handler = without_arguments(invoke)
-            await run_on_host(job, runtime.host, handler, overlap=overlap, timeout=timeout, drain=runtime.drain_seconds)
+            await run_on_host(job, runtime.host, handler, overlap, runtime.drain_seconds)
 
     runtime.declare(
         Declaration(

@@ -33,12 +33,12 @@ def invoker(
     check_handler(runtime, signature)
     if kind is not None:
         runtime.hooks.admit(signature)
-    return Invoker(function, signature, runtime, runtime.expose, kind, name)
+    return Invoker(function, signature, runtime, kind, name)
 
 
 def dead_letter_hook(
     runtime: Runtime, function: Callable[[Any], object] | None, name: str
-) -> Callable[[object], Awaitable[None]] | None:
+) -> Callable[[object], Awaitable[object]] | None:
     """Return an ``on_dead_letter`` function that runs as handlers do."""
     if function is None:
         return None
@@ -48,8 +48,4 @@ def dead_letter_hook(
     except TypeError:
         raise TypeError(f"on_dead_letter={function!r}: declare one parameter for the dead letter") from None
     invoke = invoker(runtime, function, signature, "dead_letter", name)
-
-    async def hook(letter: object) -> None:
-        await invoke(None, lambda: signature.public.bind(letter).arguments)
-
-    return hook
+    return invoke.handler(lambda letter: signature.public.bind(letter).arguments, is_context=False)

@@ -7,7 +7,6 @@ from collections.abc import Awaitable
 from recipes.locks.election import Election, lead_on_host
 from recipes.service.declaration_record import Declaration
 from recipes.service.declarations.handlers import invoker
-from recipes.service.handler_invocation import without_arguments
 from recipes.service.handler_signature import F, HandlerSignature
 from recipes.service.runtime import Runtime
 from recipes.service.workload import pool_name
@@ -18,7 +17,6 @@ def declare_leader(runtime: Runtime, election: str, function: F, *, pool: str) -
     signature = HandlerSignature(function, "leader")
     signature.check_no_arguments()
     invoke = invoker(runtime, function, signature, "leader", election)
-    handler = without_arguments(invoke)
     if not signature.is_async and signature.context is None:
         raise TypeError(
             f"{signature.label}: a plain function cannot be cancelled; add a parameter 'leadership: "
@@ -27,7 +25,7 @@ def declare_leader(runtime: Runtime, election: str, function: F, *, pool: str) -
 
     def run() -> Awaitable[None]:
         candidate = Election(runtime.client, election, ttl=runtime.ttl)
-        return lead_on_host(candidate, runtime.host, handler)
+        return lead_on_host(candidate, runtime.host, invoke.handler())
 
     runtime.declare(
         Declaration(kind="leader", name=election, function=function, invoke=invoke, run=run, pool=pool_name(pool))

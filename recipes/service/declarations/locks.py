@@ -16,7 +16,7 @@ from recipes.locks.semaphore import Semaphore
 from recipes.service.declarations.handlers import check_handler
 from recipes.service.handler_signature import F, HandlerSignature
 from recipes.service.lock_name import LockNameTemplate
-from recipes.service.nested_locks import LockedCall
+from recipes.service.nested_locks import LOCKED, LockedCall
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.runtime import Runtime
 from recipes.service.task import C, P, R, Task
@@ -158,6 +158,7 @@ def locked_decorator(
 
         wrapper = wraps(function)(call_async if signature.is_async else call_blocking)
         wrapper.__signature__ = signature.public  # type: ignore[attr-defined]
+        setattr(wrapper, LOCKED, True)
         return wrapper
 
     return cast(LockedDecorator, decorate)

@@ -7,16 +7,16 @@ from datetime import timedelta
 from typing import Any
 
 from recipes._base.arguments import plain_name, whole_number
-from recipes._base.callables import Handler
+from recipes._core.attempt import Handler
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
-from recipes.pubsub.consumer_group.hosted_subscriber import HostedSubscriber
+from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber, run_on_host
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import SHARDS
 from recipes.service.declaration_record import Declaration
 from recipes.service.declarations.handlers import dead_letter_hook, invoker
 from recipes.service.handler_signature import F, HandlerSignature
 from recipes.service.runtime import Runtime
-from recipes.service.subscription import MessageHandler
+from recipes.service.subscription import MessageParser, reject_invalid
 from recipes.service.workload import pool_name
 
 
@@ -36,20 +36,19 @@ def declare_subscription(
     """Declare a subscription. Its topic's shards may be declared later, until the start."""
     signature = HandlerSignature(function, "subscribe")
     invoke = invoker(runtime, function, signature, "subscription", topic)
-    messages = MessageHandler(signature, invoke)
-    handler = Handler(messages.handle, timeout)
+    parser = MessageParser(signature)
+    call = invoke.handler(lambda delivery: parser.parse(delivery.message))
+    handler: Handler[Delivery] = Handler(call, Handler.checked(function, timeout).timeout, on_error=reject_invalid)
     whole_number("concurrency", concurrency)
 
-    def join() -> HostedSubscriber:
+    def join() -> GroupSubscriber:
         chosen: dict[str, Any] = {"ttl": runtime.ttl, **group_options, **runtime.group_overrides}
         shards = declared_shards.get(topic, SHARDS)
         keys = TopicKeys(plain_name("topic", topic))
-        return HostedSubscriber(runtime.host, runtime.client, keys, group, shards=shards, **chosen)
+        return GroupSubscriber(runtime.client, keys, group, shards=shards, **chosen)
 
     def run() -> Awaitable[None]:
-        return join().run_deliveries(
-            handler, concurrency=concurrency, drain=runtime.drain_seconds, on_dead_letter=hook, hook_timeout=timeout
-        )
+        return run_on_host(join(), runtime.host, handler, concurrency, runtime.drain_seconds, hook)
 
     hook = dead_letter_hook(runtime, on_dead_letter, topic)
     join()  # validates the arguments now
@@ -61,7 +60,7 @@ def declare_subscription(
             function=function,
             invoke=invoke,
             run=run,
-            resolve=messages.resolve,
+            resolve=parser.resolve,
             concurrency=concurrency,
             pool=pool_name(pool),
         )

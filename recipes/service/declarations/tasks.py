@@ -8,13 +8,13 @@ from functools import partial
 from typing import Any
 
 from recipes._base.arguments import whole_number
-from recipes._base.callables import Handler
-from recipes.jobs.queue.cancel import CancellationListener
-from recipes.jobs.queue.internals import hosted_on
+from recipes._core.attempt import Handler
+from recipes._core.prefetch_policy import check_prefetch
+from recipes.jobs.queue.internals import run_on_host
 from recipes.jobs.queue.job import QueueItem
-from recipes.jobs.queue.prefetch_policy import check_prefetch
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.retry_filter import RetryFilter
+from recipes.jobs.queue.worker_loop import RunOptions
 from recipes.jobs.schedules.store import ScheduleStore
 from recipes.service.declaration_record import Declaration
 from recipes.service.declarations.handlers import dead_letter_hook, invoker, name_of
@@ -46,22 +46,14 @@ def declare_task(
     queue = runtime.connection.per_connection(partial(Queue, name=task_name, **queue_options))
     whole_number("concurrency", concurrency)
     check_prefetch(prefetch)
-    Handler(function, timeout)  # validates the timeout now
+    seconds = Handler.checked(function, timeout).timeout
     hook = dead_letter_hook(runtime, on_dead_letter, task_name)
     retry_filter = None if retry_on is None else RetryFilter(retry_on)
 
     async def run() -> None:
-        hosted = hosted_on(queue(), runtime.host)
-        async with CancellationListener(runtime.connection.client, task_name, task._handle) as listener:
-            await hosted.run(
-                listener.handle,
-                concurrency=runtime.workload.limit_of(concurrency),
-                prefetch=prefetch,
-                ttl=runtime.ttl,
-                drain=runtime.drain_seconds,
-                timeout=timeout,
-                on_dead_letter=hook,
-            )
+        limit = runtime.workload.limit_of(concurrency)
+        options = RunOptions(limit, prefetch, runtime.ttl, runtime.drain_seconds, on_dead_letter=hook)
+        await run_on_host(queue(), runtime.host, task._handler(seconds), options)
 
     invoke = invoker(runtime, function, signature, "task", task_name)
     schedules = ScheduleStore(runtime.connection.client, task_name, queue_options["max_items"])

@@ -16,11 +16,13 @@ import pytest
 
 import recipes
 from recipes import STM, Cache, Client, Group, Partitioner, Registry, sync
-from recipes._base import callables
-from recipes._base.callables import Handler, call_listener
+from recipes._base.callables import call_listener, perform_handler
+from recipes._core import attempt
+from recipes._core.attempt import Handler
 from recipes._core.handler_runner import Stoppable
 from recipes.sync.callbacks import SerialExecutor
 from recipes.testing import EmbeddedNode
+from tests.recipes.core.attempts import attempt_once
 
 pytestmark = pytest.mark.asyncio
 
@@ -70,18 +72,18 @@ async def test_handler_runs_async_plain_and_future_returning_callables_once(time
     with ThreadPoolExecutor() as pool:
         kinds = [note, partial(note), lambda item: note(item), done.append, partial(pool.submit, done.append)]
         for number, function in enumerate(kinds):
-            await Handler(function, timeout)(number)
+            await attempt_once(function, number, timeout)
             assert done == list(range(number + 1))
         with pytest.raises(ZeroDivisionError):
-            await Handler(partial(pool.submit, divmod, 1), timeout)(0)
+            await attempt_once(partial(pool.submit, divmod, 1), 0, timeout)
 
 
 @pytest.mark.parametrize("function", [generator, async_generator])
 async def test_handler_rejects_a_generator_function_with_type_error(function: Callable[[object], object]) -> None:
     with pytest.raises(TypeError, match="generator function"):
-        Handler(partial(function))
+        Handler.checked(partial(function))
     with pytest.raises(TypeError, match="generator function"):
-        await Handler(lambda item: function(item))(1)
+        await attempt_once(lambda item: function(item), 1)
 
 
 @pytest.mark.parametrize("timeout", [None, SECONDS])
@@ -90,7 +92,7 @@ async def test_cancelling_the_caller_of_a_handler_propagates_instead_of_counting
 ) -> None:
     with pytest.raises(TimeoutError, match=r"^$"):
         async with asyncio.timeout(0.01):
-            await Handler(hangs, timeout)(1)
+            await attempt_once(hangs, 1, timeout)
 
 
 @pytest.mark.parametrize("wrapped", [False, True])
@@ -99,13 +101,13 @@ async def test_handler_propagates_system_exit_raised_by_a_signal_handler(wrapped
     before = signal.signal(signal.SIGTERM, leave)
     try:
         with pytest.raises(SystemExit):
-            await Handler(signal.raise_signal)(signal.SIGTERM)
+            await perform_handler(signal.raise_signal, signal.SIGTERM)
     finally:
         signal.signal(signal.SIGTERM, before)
 
 
 async def test_handler_timeout_applies_even_if_its_cleanup_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(callables, "UNWIND_SECONDS", 0.01)
+    monkeypatch.setattr(attempt, "UNWIND_SECONDS", 0.01)
     meeting = asyncio.Barrier(2)
 
     async def stubborn(item: object) -> None:
@@ -115,7 +117,7 @@ async def test_handler_timeout_applies_even_if_its_cleanup_hangs(monkeypatch: py
             await meeting.wait()
 
     with pytest.raises(TimeoutError, match=r"timed out after 0\.01 s"):
-        await Handler(stubborn, 0.01)(1)
+        await attempt_once(stubborn, 1, 0.01)
     await meeting.wait()
 
 

@@ -1,62 +1,149 @@
-"""Slots: the limits of lanes and of the process, fairness, and cancellation."""
-
-import asyncio
+"""The dispatcher's rules, without a loop: limits, fairness, prefetch, withdrawal and crash isolation."""
 
 import pytest
 
-from recipes._core.dispatcher import Dispatcher
+from recipes._core.crash_isolation import Isolation, Suspicion
+from recipes._core.dispatcher import UNLIMITED, Dispatcher, Lane
+from recipes._core.prefetch_policy import PrefetchPolicy
 
-pytestmark = pytest.mark.asyncio
-
-
-async def waiting_for(lane) -> asyncio.Task:
-    task = asyncio.create_task(lane.acquire())
-    await asyncio.sleep(0)  # one step of the loop, in which the task joins the waiters
-    assert not task.done()
-    return task
+NONE, REDELIVERED, SUSPECT = Suspicion
 
 
-async def test_concurrency_limiter_enforces_both_its_global_and_per_consumer_limits():
+class Shell:
+    def __init__(self):
+        self.wakeups = 0
+        self.stopping = False
+
+    def wake(self):
+        self.wakeups += 1
+
+    wake_from_thread = wake
+
+    def is_stopping(self):
+        return self.stopping
+
+
+class Item:
+    may_follow = True
+    is_started = False
+
+    def __init__(self, suspicion=NONE):
+        self.suspicion = suspicion
+
+    def start(self):
+        self.is_started = True
+
+
+def new_lane(dispatcher, concurrency=UNLIMITED, prefetch=0, isolation=None, shell=None) -> Lane:
+    policy = PrefetchPolicy(prefetch, concurrency, max_tries=5)
+    return Lane(dispatcher, isolation or Isolation(), shell or Shell(), concurrency, policy)
+
+
+def run_one(lane, suspicion=NONE) -> Item:
+    assert lane.reserve(suspicion)
+    lane.start(item := Item(suspicion))
+    return item
+
+
+def prefetch(lane, *items) -> list[Item]:
+    assert lane.claimed(items, None)
+    return list(items)
+
+
+def test_claims_are_limited_by_the_lane_and_by_the_process():
     dispatcher = Dispatcher(limit=5)
-    small, large = dispatcher.lane(2), dispatcher.lane(10)
-    assert [small.try_acquire(9), large.try_acquire(9), large.try_acquire()] == [2, 3, 0]
-    small.release(2)
-    assert large.try_acquire(9) == 2
+    small, large, late = new_lane(dispatcher, 2), new_lane(dispatcher, 10), new_lane(dispatcher, 10)
+    assert [small.plan_claim(9), large.plan_claim(9), late.plan_claim(9)] == [(2, 2), (3, 3), (0, 0)]
+    assert (late.is_starved, late.wanted()) == (True, 0)
+    small.unreserve()
+    assert late.plan_claim(9) == (2, 2)
 
 
-async def test_concurrency_limiter_gives_a_freed_slot_to_a_waiting_consumer_not_to_its_releaser():
+def test_freed_slot_goes_to_the_lane_that_has_waited_longest():
     dispatcher = Dispatcher(limit=1)
-    busy, other = dispatcher.lane(), dispatcher.lane()
-    await busy.acquire()
-    waiter = await waiting_for(other)
-    busy.release()
-    assert busy.try_acquire() == 0
-    await waiter
-    assert other.running == 1
+    busy, first, second = (new_lane(dispatcher, 1, prefetch=4) for _ in range(3))
+    running, waiting = prefetch(busy, Item(), Item())
+    assert not first.reserve()
+    assert not second.reserve()
+    assert busy.follower(running) is None
+    busy.ended(running)
+    assert (second.reserve(), waiting.is_started) == (False, False)
+    first.ended(run_one(first))
+    second.ended(run_one(second))
+    assert waiting.is_started
 
 
-async def test_concurrency_limiter_does_not_let_a_consumer_at_its_limit_block_other_consumers():
+def test_lane_at_its_own_limit_does_not_hold_up_other_lanes():
     dispatcher = Dispatcher(limit=2)
-    full, other = dispatcher.lane(1), dispatcher.lane()
-    await full.acquire()
-    await other.acquire()
-    first, second = await waiting_for(full), await waiting_for(other)
-    other.release()
-    await second
-    assert not first.done()
-    full.release()
-    await first
+    full, other = new_lane(dispatcher, 1), new_lane(dispatcher)
+    run_one(full)
+    assert not full.reserve()
+    other.ended(run_one(other))
+    assert other.reserve()
 
 
-@pytest.mark.parametrize("order", ["cancel, release", "release, cancel"])
-async def test_concurrency_limiter_passes_the_slot_of_a_cancelled_waiter_to_the_next(order):
+def test_slot_of_a_lane_that_stopped_waiting_goes_to_the_next():
     dispatcher = Dispatcher(limit=1)
-    holder, cancelled, last = dispatcher.lane(), dispatcher.lane(), dispatcher.lane()
-    await holder.acquire()
-    first, second = await waiting_for(cancelled), await waiting_for(last)
-    steps = {"cancel": first.cancel, "release": holder.release}
-    for step in order.split(", "):
-        steps[step]()
-    await second
-    assert first.cancelled()
-    assert (cancelled.running, last.running, dispatcher.running) == (0, 1, 1)
+    holder, impatient, last = (new_lane(dispatcher) for _ in range(3))
+    item = run_one(holder)
+    assert (impatient.reserve(), last.reserve()) == (False, False)
+    holder.ended(item)
+    impatient.unreserve()
+    assert (last.reserve(), dispatcher.running) == (True, 1)
+
+
+def test_follower_takes_over_the_slot_whichever_attempt_ends_first():
+    dispatcher = Dispatcher()
+    lane = new_lane(dispatcher, 1, prefetch=4)
+    first, second, third = prefetch(lane, Item(), Item(), Item())
+    assert lane.follower(first) is second
+    assert lane.follower(first) is None
+    lane.ended(first)
+    assert not third.is_started
+    lane.ended(second)
+    assert third.is_started
+    lane.ended(third)
+    assert (dispatcher.running, lane.running) == (0, set())
+
+
+def test_withdrawal_returns_prefetched_items_and_voids_the_claim_in_flight():
+    lane = new_lane(Dispatcher(), 1, prefetch=4)
+    running, waiting = prefetch(lane, Item(), Item())
+    lane.claim = claim = object()
+    assert lane.withdraw() == ([waiting], claim)
+    assert not lane.claimed([late := Item()], claim)
+    lane.ended(running)
+    assert (waiting.is_started, late.is_started) == (False, False)
+
+
+def test_stopping_lane_starts_no_prefetched_item():
+    lane = new_lane(Dispatcher(), 1, prefetch=4, shell=(shell := Shell()))
+    running, waiting = prefetch(lane, Item(), Item())
+    shell.stopping = True
+    assert lane.follower(running) is None
+    lane.ended(running)
+    assert not waiting.is_started
+
+
+@pytest.mark.parametrize("running", Suspicion)
+@pytest.mark.parametrize("arriving", Suspicion)
+def test_suspect_shares_a_process_only_with_jobs_that_never_crashed(running, arriving):
+    isolation, shell = Isolation(), Shell()
+    one, other = new_lane(Dispatcher(), isolation=isolation), new_lane(Dispatcher(), isolation=isolation, shell=shell)
+    item = run_one(one, running)
+    is_refused = bool(running and arriving) and SUSPECT in (running, arriving)
+    assert other.reserve(arriving) != is_refused
+    one.ended(item)
+    assert shell.wakeups == is_refused
+    assert other.reserve(arriving)
+
+
+def test_refused_item_does_not_hold_up_the_items_behind_it():
+    lane = new_lane(Dispatcher(), 2, prefetch=4)
+    first, second, ordinary = prefetch(lane, Item(SUSPECT), Item(SUSPECT), Item())
+    assert (lane.running, lane.refused) == ({first, ordinary}, [second])
+
+
+def test_job_is_a_suspect_after_two_crashes_or_before_its_last_attempt():
+    assert [Suspicion.after(crashes) for crashes in range(3)] == [NONE, REDELIVERED, SUSPECT]
+    assert [Suspicion.after(crashes, is_last=True) for crashes in range(2)] == [NONE, SUSPECT]

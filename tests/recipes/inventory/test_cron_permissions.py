@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from recipes import ClientError, Cron
-from recipes._core.host import STANDALONE
+from recipes._core.host import Host
 from recipes.inventory.cron_jobs import read_cron_jobs
 from recipes.inventory.cron_trigger import trigger
 from recipes.inventory.permissions import permissions
@@ -28,7 +28,7 @@ LEAP_DAY = "0 3 29 2 *"
 
 
 def scheduler(kv, *tasks: str) -> Scheduler:
-    candidates = WorkerList(kv, schedulers_prefix("shop", "0"), 60, STANDALONE, what="shop")
+    candidates = WorkerList(kv, schedulers_prefix("shop", "0"), 60, Host(), what="shop")
     return Scheduler([ScheduleStore(kv, task) for task in tasks], candidates)
 
 

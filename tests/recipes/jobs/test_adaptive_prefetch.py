@@ -15,13 +15,17 @@ import pytest
 
 from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes import Client, Job, Queue, Work, sync
+from recipes._base.lifecycle import first_of
+from recipes._core import prefetch_policy
+from recipes._core.attempt import Handler
 from recipes._core.dispatcher import Dispatcher
 from recipes._core.host import Host
+from recipes._core.prefetch_policy import ADAPTIVE_ITEMS_MAX, GROWTH, SHORT_BACKLOG
 from recipes.client.channel import Channel
-from recipes.jobs.queue import ack_batcher, prefetch_policy, worker_loop
+from recipes.jobs.queue import ack_batcher
 from recipes.jobs.queue.candidates import JOBS_MAX
-from recipes.jobs.queue.internals import hosted_on
-from recipes.jobs.queue.prefetch_policy import ADAPTIVE_ITEMS_MAX, GROWTH, SHORT_BACKLOG
+from recipes.jobs.queue.internals import run_on_host
+from recipes.jobs.queue.worker_loop import RunOptions
 from tests.recipes.jobs.test_queue_load import fill, working
 from tests.recipes.jobs.test_queue_prefetch import HEADERS, attempts, claimed
 from tests.support.waiting import eventually, until
@@ -106,7 +110,7 @@ async def test_queue_worker_does_not_prefetch_with_slow_handlers_a_short_backlog
 async def test_prefetching_worker_needs_no_separate_txn_to_record_attempts(
     kv: Client, txns: list[str], monkeypatch: pytest.MonkeyPatch, headers: dict[str, str] | None
 ) -> None:
-    monkeypatch.setattr(worker_loop, "LINGER_SECONDS", 3600)
+    monkeypatch.setattr(ack_batcher, "LINGER_SECONDS", 3600)
     monkeypatch.setattr(ack_batcher, "ACK_WAIT_SECONDS", 3600)
     queue = Queue(kv, "mail")
     for _ in range(5):
@@ -305,7 +309,7 @@ async def test_queue_worker_acks_a_job_on_its_last_attempt_before_starting_the_n
 
 WORKER = """
 import os, sys
-from recipes.jobs.queue import prefetch_policy
+from recipes._core import prefetch_policy
 from recipes.sync import Client, Queue
 
 prefetch_policy.WORK_SECONDS = prefetch_policy.SLOW_SECONDS = prefetch_policy.HOLD_SECONDS = 3600
@@ -343,7 +347,7 @@ async def test_an_item_that_crashes_its_worker_is_dead_lettered_and_its_neighbou
 
 
 def run_on(host: Host, queue: Queue, handler: Callable[[Job], Awaitable[None]], **options: Any) -> Awaitable[None]:
-    return hosted_on(queue, host).run(handler, ttl=SECONDS, drain=SECONDS, **options)
+    return run_on_host(queue, host, Handler(handler), RunOptions(ttl=SECONDS, drain=SECONDS, **options))
 
 
 @pytest.mark.parametrize("prefetch", [0, None])
@@ -362,12 +366,9 @@ async def test_queue_workers_share_the_process_concurrency_limit_without_starvat
         order.append(job.key.split("/")[1])
         await kv.get("a round trip")
         running.remove(job)
-        if len(order) == 300:
-            for queue in queues:
-                queue.stop()
 
     runs = [run_on(Host(dispatcher=dispatcher), queue, handle, concurrency=4, prefetch=prefetch) for queue in queues]
-    await asyncio.wait_for(asyncio.gather(*runs), SECONDS)
+    await first_of(*runs, eventually(lambda: len(order) == 300))
     assert most_running <= 2
     assert set(order[:100]) == set(names)
     assert dispatcher.running == 0
@@ -375,16 +376,13 @@ async def test_queue_workers_share_the_process_concurrency_limit_without_starvat
 
 async def test_queue_worker_claims_only_for_free_slots_and_holds_none_while_idle(kv: Client) -> None:
     dispatcher, queue, counts = Dispatcher(3), Queue(kv, "mail"), []
-    other = dispatcher.lane()
 
     async def handle(job: Job) -> None:
         counts.append(await claims_at(job))
-        if len(counts) == 10:
-            queue.stop()
 
     run = asyncio.ensure_future(run_on(Host(dispatcher=dispatcher), queue, handle, concurrency=8, prefetch=None))
     await eventually(lambda: kv.range("queues/mail/waiting/", prefix=True))
-    assert other.try_acquire(3) == 3
+    assert dispatcher.take(3) == 3
     await fill(queue, 10)
 
     async def has_left_the_wait_list() -> bool:
@@ -392,6 +390,8 @@ async def test_queue_worker_claims_only_for_free_slots_and_holds_none_while_idle
 
     await eventually(has_left_the_wait_list)
     assert (await queue.stats()).claimed == 0
-    other.release()
-    await asyncio.wait_for(run, SECONDS)
+    dispatcher.free(1)
+    await eventually(lambda: len(counts) == 10)
+    run.cancel()
+    await asyncio.wait({run})
     assert counts == [1] * 10

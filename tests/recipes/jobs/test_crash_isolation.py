@@ -1,16 +1,21 @@
-"""After a worker's death each of its items runs alone, so only the item that caused it is dead-lettered."""
+"""A crash stops no other work, and only the job that caused it is dead-lettered."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
+from contextlib import asynccontextmanager, contextmanager
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
-from recipes import Client, Job, Queue, Work
-from recipes._core import crash_isolation
+from recipes import Client, Cron, Job, Put, Queue, Topic, Work
+from recipes._core.crash_isolation import Suspicion, process_isolation
+from recipes.jobs.queue.cancel import cancel_job
+from recipes.jobs.queue.internals import store_of
 from recipes.testing import expire_session
+from tests.recipes.leases import revoke_all
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -74,84 +79,149 @@ async def test_only_the_queue_item_that_kills_its_process_is_dead_lettered(
     assert await printing.dead_letters() == []
 
 
-@pytest.mark.parametrize("kind", [Queue, Work])
-async def test_worker_runs_jobs_redelivered_after_a_crash_alone_but_nacked_jobs_concurrently(
-    kv: Client, kind: type[Queue | Work]
-) -> None:
-    queue, recipe = Queue(kv, "mail"), kind(kv, "mail")
-    await queue.put_many(["suspect"] * 3)
-    await crash(queue, 3)
-    await queue.put_many(["failed"] * 2, priority=0)
-    async with queue.consumer() as jobs:
-        for job in [await jobs.claim(timeout=SECONDS) for _ in range(2)]:
-            await job.nack()
-    together, running, company = asyncio.Barrier(2), set[str](), []
+class Handlers:
+    """Handlers that run until the test lets them return."""
 
-    async def handle(job: Job) -> None:
-        running.add(job.id)
-        await (together.wait() if job.text == "failed" else kv.get("a round trip"))
-        company.append((job.text, job.tries, len(running)))
-        running.remove(job.id)
+    def __init__(self) -> None:
+        self.running: dict[str, asyncio.Event] = {}
 
-    worker = asyncio.create_task(recipe.run(handle, concurrency=8))
-    await eventually(lambda: len(company) == 5)
-    recipe.stop()
-    await worker
-    assert company[2:] == [("suspect", 2, 1)] * 3
+    async def __call__(self, item: Job) -> None:
+        self.running[item.text] = asyncio.Event()
+        try:
+            await self.running[item.text].wait()
+        finally:
+            del self.running[item.text]
+
+    async def are(self, *names: str) -> None:
+        await eventually(lambda: self.running.keys() == set(names))
 
 
-async def test_jobs_redelivered_after_a_crash_all_queue_up_at_once_for_their_turn_to_run_alone(kv: Client) -> None:
-    queue, waiting = Queue(kv, "mail"), []
-    await queue.put_many(["suspect"] * 3)
-    await crash(queue, 3)
-
-    async def handle(job: Job) -> None:
-        waiting.append(len(crash_isolation._suspects))
-        queue.stop()
-
-    await asyncio.wait_for(queue.run(handle, concurrency=3), SECONDS)
-    assert waiting[0] == 3  # otherwise each would wait for a long job in turn
+@asynccontextmanager
+async def running(recipe, handler, **options):
+    worker = asyncio.create_task(recipe.run(handler, drain=0, **options))
+    try:
+        yield
+    finally:
+        recipe.stop()
+        await worker
 
 
-async def test_queue_stop_releases_a_job_waiting_to_rerun_after_a_crash_without_using_an_attempt(kv: Client) -> None:
-    queue = Queue(kv, "mail")
-    ids = await queue.put_many(["a", "b"])
-    await crash(queue, 2)
+@contextmanager
+def another_job(suspicion: Suspicion):
+    assert process_isolation().enter(suspicion, print)
+    try:
+        yield
+    finally:
+        process_isolation().leave(suspicion)
 
-    async def handle(job: Job) -> None:
-        queue.stop()
-        await eventually(lambda: only_claimed(1))
 
-    async def only_claimed(count: int) -> bool:
+async def holds_claims(queue: Queue, count: int) -> None:
+    async def is_reached() -> bool:
         return (await queue.stats()).claimed == count
 
-    await asyncio.wait_for(queue.run(handle, concurrency=2), SECONDS)
-    async with queue.consumer() as jobs:
-        job = await jobs.claim(timeout=SECONDS)
-        assert (job.id, job.tries, job._is_suspect) == (ids[1], 2, True)
+    await eventually(is_reached)
 
 
-async def test_job_rerun_alone_after_a_crash_can_await_a_child_job_without_deadlock(
-    kv: Client, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("kind", [Queue, Work])
+async def test_first_crash_is_an_ordinary_redelivery(kv: Client, kind: type[Queue | Work]) -> None:
+    queue, handlers = Queue(kv, "mail"), Handlers()
+    await queue.put_many(["a", "b", "c", "new"])
+    await crash(queue, 3)
+    async with running(kind(kv, "mail"), handlers, concurrency=8):
+        await handlers.are("a", "b", "c", "new")
+
+
+@pytest.mark.parametrize(("crashes", "max_tries"), [(2, 5), (1, 2)], ids=["second crash", "last attempt"])
+async def test_suspects_run_one_at_a_time_unclaimed_and_beside_other_jobs(
+    kv: Client, crashes: int, max_tries: int
 ) -> None:
-    monkeypatch.setattr(crash_isolation, "ISOLATION_SECONDS", 0.05)
-    work = Work(kv, "mail")
-    parent = await work.submit("parent")
-    await crash(work.queue, 1)
+    queue, handlers = Queue(kv, "mail", max_tries=max_tries), Handlers()
+    await queue.put_many(["a", "b", "c"])
+    for _ in range(crashes):
+        await crash(queue, 3)
+    async with running(queue, handlers, concurrency=8):
+        await handlers.are("a")
+        await queue.put("new")
+        await handlers.are("a", "new")
+        await holds_claims(queue, 2)
+        for ending, following in ("ab", "bc"):
+            handlers.running[ending].set()
+            await handlers.are(following, "new")
 
-    async def handle(job: Job) -> None:
-        if job.text == "parent":
-            await work.result(await work.submit("child"))
 
-    worker = asyncio.create_task(work.run(handle, concurrency=2))
-    assert await work.result(parent, timeout=SECONDS) == b""
-    work.stop()
+async def test_waiting_suspect_can_be_paused_and_cancelled_and_keeps_its_attempt(kv: Client, endpoint: str) -> None:
+    queue, handlers = Queue(kv, "mail", max_tries=2), Handlers()
+    _, cancelled, _ = await queue.put_many(["a", "cancelled", "paused"])
+    await crash(queue, 3)
+    async with running(queue, handlers, concurrency=8):
+        await handlers.are("a")
+        await holds_claims(queue, 1)
+        assert await cancel_job(store_of(queue), cancelled)
+        await queue.pause()
+        handlers.running["a"].set()
+        await holds_claims(queue, 0)
+        assert not handlers.running
+        await queue.resume()
+        await handlers.are("paused")
+    revoke_all(endpoint)
+
+
+async def test_worker_that_cannot_start_a_suspect_leaves_it_to_other_workers(kv: Client) -> None:
+    queue, handlers = Queue(kv, "mail", max_tries=2), Handlers()
+    await queue.put_many(["suspect", "new"])
+    await crash(queue, 1)
+    with another_job(Suspicion.REDELIVERED):
+        async with running(queue, handlers, concurrency=2), queue.consumer() as other:
+            await handlers.are("new")
+            job = await other.claim(timeout=SECONDS)
+            assert (job.text, job.tries) == ("suspect", 2)
+
+
+async def test_redelivered_job_waits_for_a_running_suspect(kv: Client) -> None:
+    queue, handlers = Queue(kv, "mail"), Handlers()
+    await queue.put_many(["redelivered", "new"])
+    await crash(queue, 1)
+    async with running(queue, handlers, concurrency=2):
+        with another_job(Suspicion.SUSPECT):
+            await handlers.are("new")
+        await handlers.are("new", "redelivered")
+
+
+async def test_retried_dead_letter_of_a_subscription_is_no_suspect(kv: Client) -> None:
+    topic, handlers = Topic(kv, "orders"), Handlers()
+    await topic.publish("a")
+    await topic.publish("b")
+    async with topic.consume("shop", max_tries=1, replay=True) as member:
+        for _ in range(2):
+            await (await member.next(timeout=SECONDS)).nack()
+    member = topic.consume("shop", max_tries=1)
+    assert await member.retry() == 2
+    with another_job(Suspicion.SUSPECT):
+        async with running(member, handlers, concurrency=2):
+            await handlers.are("a", "b")
+
+
+@pytest.mark.parametrize("retry", [True, False], ids=["retry of a crashed run", "run after two crashes"])
+async def test_cron_run_after_crashes_waits_for_redelivered_jobs(kv: Client, retry: bool) -> None:
+    times = [f"{datetime.now(UTC) - timedelta(days=days):%Y-%m-%d}T00:00:00Z" for days in (2, 3)]
+    if retry:
+        await kv.put(f"fires.open/report/{times[0]}", {"owner": "host:1 x", "tries": 1})
+    else:
+        await kv.txn(then=[Put(f"fires/report/{time}", "host:1 x") for time in times])
+    cron = Cron(kv, "report", "0 0 29 2 *" if retry else "0 0 * * *", late=86_399, retry=retry)
+    runs = []
+    with another_job(Suspicion.REDELIVERED):
+        worker = asyncio.create_task(cron.run(runs.append))
+        await eventually(lambda: process_isolation()._refused)
+        assert not runs
+    await eventually(lambda: runs)
+    cron.stop()
     await worker
 
 
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform == "win32", reason="needs a POSIX shell")
-async def test_cli_queue_worker_runs_jobs_redelivered_after_a_crash_one_at_a_time(
+async def test_cli_queue_worker_runs_suspects_one_at_a_time(
     kv: Client, endpoint: str, namespace: str, tmp_path: Path
 ) -> None:
     queue = Queue(kv, "mail")
@@ -160,7 +230,7 @@ async def test_cli_queue_worker_runs_jobs_redelivered_after_a_crash_one_at_a_tim
     log = tmp_path / "log"
     program = ("sh", "-c", 'echo start >> "$0"; sleep 0.1; echo end >> "$0"', str(log))
     command = (sys.executable, "-m", "recipes.ctl", "--endpoints", endpoint, "queue", "work", "mail")
-    options = ("--namespace", namespace, "--command-timeout=60s", "--ttl=60", "--jobs=3", "--count=3")
+    options = ("--namespace", namespace, "--command-timeout=60s", "--ttl=60", "--jobs=3", "--max-tries=2", "--count=3")
     worker = await asyncio.create_subprocess_exec(*command, *options, "--", *program)
     assert await worker.wait() == 0
     assert log.read_text().split() == ["start", "end"] * 3

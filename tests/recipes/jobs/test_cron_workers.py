@@ -13,8 +13,9 @@ import pytest_asyncio
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, Cron, Fire, OutcomeUnknownError, Put
+from recipes._core.attempt import Handler
 from recipes._core.dispatcher import Dispatcher
-from recipes._core.host import STANDALONE, Host
+from recipes._core.host import Host
 from recipes._core.session_source import SharedSession
 from recipes.jobs.cron import worker_list, workers
 from recipes.jobs.cron.cron import run_on_host
@@ -49,7 +50,7 @@ class Fleet:
         listed = len(await self.keys())
         for _ in range(count):
             cron = Cron(self.kv, "report", NIGHTLY, ttl=600, **options)
-            loop = run_on_host(cron, host or self.host, self._handle, overlap="skip", timeout=None, drain=SECONDS)
+            loop = run_on_host(cron, host or self.host, Handler(self._handle), overlap="skip", drain=SECONDS)
             self.tasks.append(asyncio.create_task(loop))
         await self.has_workers(listed + count)
 
@@ -217,7 +218,7 @@ async def test_evicted_cron_worker_reregisters_under_the_key_of_its_earlier_unco
 @pytest.mark.parametrize("is_shared", [True, False])
 async def test_draining_cron_worker_leaves_the_worker_list_before_its_run_ends(fleet: Fleet, is_shared: bool) -> None:
     fleet.may_end.clear()
-    await fleet.add(host=fleet.host if is_shared else STANDALONE)
+    await fleet.add(host=fleet.host if is_shared else Host())
     await fleet.run_on(1)
     fleet.tasks[0].cancel()
     await fleet.has_workers(0)
@@ -229,29 +230,27 @@ async def test_draining_cron_worker_leaves_the_worker_list_before_its_run_ends(f
 
 async def test_cron_worker_without_a_free_slot_claims_nothing_and_leaves_the_list(fleet: Fleet) -> None:
     dispatcher = Dispatcher(limit=1)
-    other_handler = dispatcher.lane()
-    await other_handler.acquire()
+    assert dispatcher.take(1)
     await fleet.add(host=Host(fleet.session, dispatcher))
     fleet.clock.now = day(1)
     await fleet.has_workers(0)
     assert await states(fleet.kv) == []
-    other_handler.release()
+    dispatcher.free(1)
     await fleet.run_on(1)
     await fleet.has_workers(1)
-    assert dispatcher.running == 0
+    await eventually(lambda: dispatcher.running == 0)
 
 
 async def test_cron_retry_waits_for_a_free_concurrency_slot(kv: Client, fleet: Fleet) -> None:
     dispatcher = Dispatcher(limit=1)
-    other_handler = dispatcher.lane()
-    await other_handler.acquire()
+    assert dispatcher.take(1)
     await fleet.add(host=Host(fleet.session, dispatcher), retry=True)
     crashed = "report/2025-12-31T03:00:00Z"
     await kv.txn(then=[Put(f"fires.open/{crashed}", {"owner": "x", "tries": 1}), Put(f"fires.claims/{crashed}", "x")])
     await kv.delete(f"fires.claims/{crashed}")
     await fleet.has_workers(0)
     assert fleet.runs == []
-    other_handler.release()
+    dispatcher.free(1)
     await eventually(lambda: fleet.runs == [(31, 2)])
 
 

@@ -29,6 +29,7 @@ from recipes import (
 from recipes.client import server_clock
 from recipes.client.channel import Channel
 from recipes.client.idempotent_writes import shielded
+from recipes.jobs.queue import scan
 from recipes.jobs.queue import search as queue_search
 from recipes.jobs.queue import store as queue_store
 from recipes.testing import FaultProxy, compact, expire_session
@@ -66,6 +67,8 @@ class Clock:
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     monkeypatch.setattr(queue_store, "servers_now", clock.servers_now)
+    monkeypatch.setattr(queue_store, "now_ms", lambda: int(clock.now * 1000))
+    monkeypatch.setattr(scan, "now", lambda: clock.now)
     return clock
 
 
@@ -90,20 +93,21 @@ async def test_claimed_queue_job_allows_fenced_writes_and_is_deleted_when_acked(
     assert [key.split("/")[2] for key in await keys(kv)] == ["delayed"]
 
 
-async def test_queue_items_are_ordered_by_priority_then_due_time(kv: Client, clock: Clock) -> None:
+async def test_queue_items_are_ordered_by_priority_then_by_when_they_became_ready(kv: Client, clock: Clock) -> None:
     queue = Queue(kv, "mail")
     await queue.put("late", priority=200)
     await queue.put_many(["first", "second"])
     await queue.put("due later", delay=2)
     await queue.put("due", delay=1)
     await queue.put("urgent", priority=0)
+    clock.now += 1.5
     await queue.put("third")
     await queue.put("not due", delay=10, priority=0)
     clock.now += 5
     found = []
     while (item := await queue.pop()) is not None:
         found.append(item.text)
-    assert found == ["urgent", "due", "due later", "first", "second", "third", "late"]
+    assert found == ["urgent", "first", "second", "due", "third", "due later", "late"]
 
 
 async def test_claim_waits_until_a_delayed_item_is_due(kv: Client) -> None:
@@ -648,6 +652,7 @@ class Expected:
     """An item as the model has it; the order is that of the queue."""
 
     priority: int
+    ready_ms: int
     undelayed: bool
     position: float
     id: str
@@ -667,7 +672,7 @@ class Model:
 
     def put(self, item_id: str, priority: int, delay: float) -> None:
         position = self._due(delay) if delay else next(self._numbers)
-        self.items[item_id] = Expected(priority, not delay, position, item_id)
+        self.items[item_id] = Expected(priority, self._due(delay), not delay, position, item_id)
 
     def _due(self, delay: float) -> int:
         return int((self._clock.now + delay) * 1000)
@@ -682,7 +687,8 @@ class Model:
             del self.items[item.id]
             self.dead.add(item.id)
         elif delay:
-            item.undelayed, item.position = False, self._due(delay)
+            item.undelayed = False
+            item.ready_ms = item.position = self._due(delay)
 
 
 @pytest.mark.parametrize("seed", range(3))

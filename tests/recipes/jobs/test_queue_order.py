@@ -9,8 +9,10 @@ import pytest
 
 from recipes import Client, Job, Put, Queue, Session
 from recipes.jobs.queue import delayed_items, idle_consumers
+from recipes.jobs.queue.internals import store_of
 from tests.recipes.jobs.test_queue import Clock, clock, in_line
 from tests.recipes.jobs.test_queue_load import Meter, fill, meter, working
+from tests.support.waiting import eventually
 
 __all__ = ["clock", "meter"]
 
@@ -111,3 +113,22 @@ async def test_idle_queue_worker_bypasses_and_evicts_stalled_waiters(
             await queue.put("x")
             await taking
             assert "stalled" not in [place.text for place in await kv.range("queues/mail/waiting/", prefix=True)]
+
+
+@pytest.mark.parametrize("item_id", [None, "custom"])
+async def test_delayed_and_undelayed_items_are_delivered_in_the_order_in_which_they_became_ready(
+    kv: Client, item_id: str | None
+) -> None:
+    queue, store = Queue(kv, "mail"), store_of(Queue(kv, "mail"))
+    now_ms = await store.due_ms(0)
+    await kv.put(store.delayed_key(now_ms - 60_000, 100, "early"), "due before")
+    await queue.put("undelayed", id=item_id)
+    assert (await queue.pop()).text == "due before"
+    due_ms = await store.due_ms(0.05)
+    await kv.put(store.delayed_key(due_ms, 100, "late"), "due after")
+
+    async def is_due() -> bool:
+        return await store.due_ms(0) > due_ms
+
+    await eventually(is_due)
+    assert [(await queue.pop()).text for _ in range(2)] == ["undelayed", "due after"]

@@ -13,9 +13,8 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, Job, OutcomeUnknownError, Queue, Session, Work
+from recipes._core.prefetch_policy import JOBS_MAX
 from recipes.client.channel import Channel
-from recipes.jobs.queue import worker_loop
-from recipes.jobs.queue.candidates import JOBS_MAX
 from recipes.jobs.queue.claims import Claimer
 from recipes.jobs.queue.store import Tries
 from recipes.testing import expire_session
@@ -197,8 +196,8 @@ async def test_a_worker_that_lost_its_session_claims_its_prefetched_items_again(
     assert [(job.text, job.tries) for job in jobs] == [("0", 1), ("0", 2), ("1", 1), ("2", 1), ("3", 1)]
 
 
-async def test_prefetched_jobs_redelivered_after_a_crash_run_one_at_a_time(kv: Client) -> None:
-    queue = Queue(kv, "mail")
+async def test_prefetched_suspects_run_one_at_a_time(kv: Client) -> None:
+    queue = Queue(kv, "mail", max_tries=2)
     await queue.put_many(["suspect"] * 3)
     await crash(queue, 3)
     await queue.put_many(["before"] * 3, priority=0)
@@ -206,14 +205,15 @@ async def test_prefetched_jobs_redelivered_after_a_crash_run_one_at_a_time(kv: C
     running, company = set[str](), []
 
     async def handle(job: Job) -> None:
-        running.add(job.id)
-        await kv.get("a round trip")
-        company.append((job.text, job.tries, len(running)))
-        running.remove(job.id)
+        if job.text == "suspect":
+            running.add(job.id)
+            await kv.get("a round trip")
+            company.append((job.text, job.tries, len(running)))
+            running.remove(job.id)
 
     async with working([queue], handle, concurrency=2, prefetch=8) as following:
         await following(9)
-    assert [seen for seen in company if seen[0] == "suspect"] == [("suspect", 2, 1)] * 3
+    assert company == [("suspect", 2, 1)] * 3
 
 
 async def test_job_redelivered_after_a_crash_is_acked_before_the_next_job_starts(kv: Client) -> None:
@@ -230,22 +230,6 @@ async def test_job_redelivered_after_a_crash_is_acked_before_the_next_job_starts
     async with working([queue], handle, prefetch=8) as following:
         await following(2)
     assert confirmed == [True]
-
-
-async def test_prefetched_jobs_still_start_after_another_thread_briefly_runs_a_job_exclusively(
-    kv: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    queue, isolating = Queue(kv, "mail"), list[bool]()
-    await fill(queue, 2)
-    monkeypatch.setattr(worker_loop, "is_isolating", lambda: bool(isolating) and isolating.pop())
-
-    async def handle(job: Job) -> None:
-        if job.text == "0":
-            await eventually(lambda: kv.range("queues/mail/waiting/", prefix=True))
-            isolating.extend([True, False, True, True])  # it holds whenever the item could start, but not in between
-
-    async with working([queue], handle, prefetch=8) as following:
-        await following(2)
 
 
 async def test_prefetching_worker_handles_each_item_once_despite_a_lost_claim_response(

@@ -9,10 +9,11 @@ from contextlib import asynccontextmanager
 import pytest
 
 from recipes import Client, Delivery, Service, Topic
+from recipes._core.attempt import Handler
 from recipes._core.dispatcher import UNLIMITED, Dispatcher
 from recipes._core.host import Host
 from recipes._core.session_source import SharedSession
-from recipes.pubsub.consumer_group.hosted_subscriber import HostedSubscriber
+from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber, run_on_host
 from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode, FaultProxy, expire_session
 from tests.recipes.conftest import Connect
@@ -45,8 +46,8 @@ async def subscribed(
     host: Host, topic: str, handler: Callable[[Delivery], Awaitable[None]] = ignore
 ) -> AsyncIterator[asyncio.Task[None]]:
     client = host.shared_session.client
-    member = HostedSubscriber(host, client, TopicKeys(topic), "billing", shards=2, replay=True, ttl=TTL)
-    task = asyncio.create_task(member.run_deliveries(handler, concurrency=4, drain=TTL))
+    member = GroupSubscriber(client, TopicKeys(topic), "billing", shards=2, replay=True, ttl=TTL)
+    task = asyncio.create_task(run_on_host(member, host, Handler(handler), concurrency=4, drain=TTL))
     try:
         yield task
     finally:

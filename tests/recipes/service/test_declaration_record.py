@@ -98,7 +98,7 @@ async def test_lock_decorator_placed_above_a_handler_decorator_also_applies_when
 
     svc.locked("export")(between(KINDS[kind](svc)(on_event if kind == "subscribe" else work)))
     (declaration,) = svc._runtime.declarations
-    await declaration.invoke(None, lambda: {"event": 1})
+    await declaration.invoke.handler(lambda _: {"event": 1})(None)
     assert holders == [1]
 
 
@@ -131,7 +131,7 @@ async def test_function_with_stacked_handler_decorators_runs_for_each_of_them_in
         stacked = staticmethod(stacked) if kind == "static" else KINDS[kind](svc)(stacked)
     for declaration in svc._runtime.declarations:
         assert HandlerSignature(declaration.function, "cron").is_async == is_async
-        await declaration.invoke(None, dict)
+        await declaration.invoke.handler()(None)
     assert calls == [asyncio.get_running_loop() if is_async else None] * 2
 
 

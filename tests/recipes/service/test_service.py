@@ -354,13 +354,13 @@ async def test_task_declared_after_service_start_still_runs(make):
 
 @pytest.mark.parametrize("error", [ZeroDivisionError, asyncio.CancelledError])
 async def test_a_handler_loop_that_fails_is_logged_and_restarted(make, monkeypatch, caplog, error):
-    svc, ran, run = make(), asyncio.Event(), Queue.run
+    svc, ran, run = make(), asyncio.Event(), Queue._run_on
 
     async def fail_once(*args, **kwargs):
-        monkeypatch.setattr(Queue, "run", run)
+        monkeypatch.setattr(Queue, "_run_on", run)
         raise error
 
-    monkeypatch.setattr(Queue, "run", fail_once)
+    monkeypatch.setattr(Queue, "_run_on", fail_once)
 
     @svc.task
     async def work():

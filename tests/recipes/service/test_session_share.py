@@ -303,7 +303,7 @@ async def test_write_that_is_denied_for_another_handlers_key_succeeds_on_a_new_l
                 stack.push_async_callback(asyncio.wait_for, leading, SECONDS_MAX)
                 stack.callback(election.stop)
             else:
-                record = WorkerRecord(kv, "shop", shared, list)
+                record = WorkerRecord(kv, "shop", shared, list, [])
                 record.start(Supervisor("shop"))
                 stack.push_async_callback(record.close)
             await until_count(root, "leaders/" if writer == "leader" else "services.processes/", 1)

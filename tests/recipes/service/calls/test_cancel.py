@@ -74,26 +74,20 @@ async def test_task_cancel_interrupts_only_the_async_handler_of_that_job(svc):
 @pytest.mark.usefixtures("svc")
 async def test_cancelled_prefetched_job_never_starts(kv):
     queue = Queue(kv, "index")
-    await queue.put_many(["first", "prefetched"])
+    _, prefetched, _ = await queue.put_many(["first", "prefetched", "last"])
     started = []
 
     async def handler(job: Job):
         started.append(job.text)
-        await cancel.cancel_job(store_of(queue), prefetched.id)
-        await cancel.cancel_job(store_of(queue), job.id)  # its notice arrives after the other one
-        await asyncio.sleep(SECONDS_MAX)
+        if job.text == "first":
+            assert await cancel.cancel_job(store_of(queue), prefetched) is CancelResult.INTERRUPTED
+            await cancel.cancel_job(store_of(queue), job.id)  # its notice arrives after the other one
+            await asyncio.sleep(SECONDS_MAX)
 
-    async def run(job):
-        async with job:
-            await listener.handle(job)
-
-    async with queue.consumer() as jobs, cancel.CancellationListener(kv, "index", handler) as listener:
-        first = await jobs.claim()
-        prefetched = await jobs.claim()
-        for job in (first, prefetched):
-            with pytest.raises(SessionLostError):
-                await run(job)
-    assert started == ["first"]
+    worker = asyncio.create_task(queue.run(handler, prefetch=1))
+    await eventually(lambda: started == ["first", "last"])
+    queue.stop()
+    await worker
 
 
 async def test_task_cancel_interrupts_a_job_that_is_claimed_concurrently(kv, task, monkeypatch):

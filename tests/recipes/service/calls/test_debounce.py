@@ -46,7 +46,8 @@ async def test_debounced_call_takes_the_latest_arguments_and_is_never_postponed(
     ids=["more urgent", "earlier but less urgent", "already due", "later but more urgent"],
 )
 async def test_repeating_a_debounced_enqueue_can_move_its_job_earlier_but_never_later(kv, task, first, second):
-    await task.enqueue(0)
+    if first.get("delay") != 0.001:
+        await task.enqueue(0)
     job_id = await task.options(debounce="7", **first).enqueue(1)
 
     async def is_due() -> bool:
@@ -54,6 +55,7 @@ async def test_repeating_a_debounced_enqueue_can_move_its_job_earlier_but_never_
 
     if first.get("delay") == 0.001:
         await eventually(is_due)
+        await task.enqueue(0)
     await task.options(debounce="7", **second).enqueue(2)
     async with Queue(kv, "index").consumer() as jobs:
         assert (await jobs.claim()).json() == {"version": 2}

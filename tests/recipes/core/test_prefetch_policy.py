@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from recipes.jobs.queue.prefetch_policy import ADAPTIVE_ITEMS_MAX, GROWTH, SHORT_BACKLOG, PrefetchPolicy
+from recipes._core.prefetch_policy import ADAPTIVE_ITEMS_MAX, GROWTH, JOBS_MAX, SHORT_BACKLOG, PrefetchPolicy
 
 BACKLOG = 10_000
 
@@ -64,8 +64,8 @@ def test_prefetch_size_is_reduced_when_the_queue_backlog_is_short(backlog: int, 
     assert after(0.0001).size(backlog) == size
 
 
-def test_prefetch_buffer_is_refilled_when_a_quarter_is_left() -> None:
-    assert [after(0.001).batch(size) for size in (1, 8, 60)] == [1, 6, 45]
+def test_prefetch_buffer_is_refilled_when_a_quarter_is_left_or_a_full_claim_fits() -> None:
+    assert [after(0.001).batch(size) for size in (1, 8, 60)] == [1, 6, JOBS_MAX]
 
 
 def test_nothing_is_prefetched_when_max_tries_is_one() -> None:

@@ -9,6 +9,9 @@ from recipes._base.arguments import whole_number
 PREFETCH_MAX = 1000
 """The largest explicit ``prefetch``."""
 
+JOBS_MAX = 32
+"""Maximum jobs claimed, and acknowledged, per txn. With nesting, this uses about 100 of etcd's 128 operations."""
+
 WORK_SECONDS = 0.05
 """An adaptive buffer is refilled, to four times as much, when this much work is left to cover a scan and a claim."""
 
@@ -82,7 +85,7 @@ class PrefetchPolicy:
 
     def batch(self, size: int) -> int:
         """Return the room at which a buffer of this size is refilled."""
-        return max(1, size * 3 // 4 if self._fixed is None else (size + 1) // 2)
+        return max(1, min(JOBS_MAX, size * 3 // 4 if self._fixed is None else (size + 1) // 2))
 
     def size(self, backlog: int) -> int:
         """Return how many items the buffer may hold while ``backlog`` items are free."""

@@ -1,0 +1,390 @@
+"""One attempt at a job, a message or a cron run, from its slot to its settlement, for async and plain functions. ::
+
+    start --> _prepare (only if it needs a request) --> _call --> _end --> _settle --> the slot is free
+                                                          |         |
+                     on a task, or on a pooled thread ----+         +--> _ack_later: a success needs no request yet
+
+:meth:`Attempt.stop` sets the one stop signal. After it the function never begins, and waits for its locks end. An async
+function is cancelled. A plain one cannot be, so it keeps its slot until it returns, unless it outlives its timeout or
+its service's drain period. An attempt that began is counted, however it ends.
+
+These are callbacks instead of one coroutine, so that a plain function that succeeds needs no task. Hot path: the
+``tasks`` benchmark covers it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, Generic, Protocol, TypeVar, cast
+
+from recipes._base.arguments import check_timeout
+from recipes._base.callables import (
+    ABANDONED,
+    UNWIND_SECONDS,
+    check_function,
+    function_name,
+    perform_handler,
+    run_in_background,
+    self_cancellation_error,
+)
+from recipes._base.loggers import get_logger
+from recipes._core.crash_isolation import Suspicion
+from recipes._core.handler_runner import Runner
+from recipes._core.stop_signal import AttemptStoppedError, StopReason, StopSignal, current_stop
+from recipes._core.telemetry import AttemptTrace
+from recipes._core.threads import REMIND_SECONDS, OnThread, ThreadCall, run_on_thread
+from recipes.client.cancellation import past_deadline
+from recipes.client.lease_clock import now
+from recipes.client.session import LostEvent
+from recipes.errors import SessionLostError
+
+logger = get_logger("recipes._parts.handling")
+
+T = TypeVar("T")
+
+
+class Claim(Protocol):
+    """What an attempt holds; see :class:`recipes.locks.fencing.Held`."""
+
+    lost: LostEvent
+    _given_up: bool
+
+    def check(self) -> None:
+        """Raise ``SessionLostError`` if it was lost."""
+
+    def lost_error(self) -> SessionLostError:
+        """Return that error."""
+
+
+@dataclass(frozen=True, slots=True)
+class Handler(Generic[T]):
+    """A function for jobs, messages or cron runs, and the rules of its attempts.
+
+    Attributes:
+        function: Takes one item. It runs on the event loop, unless it is an :class:`~recipes._core.threads.OnThread`.
+        timeout: Seconds per attempt, or None for no limit.
+        prepare: Returns what has to be awaited before the function, or None. If that gives False, the function is
+            skipped, and an item that it has not settled is acknowledged.
+        on_error: Gets a failure first, and may settle the item. Returns whether that needs no further report.
+    """
+
+    function: Callable[[T], object]
+    timeout: float | None = None
+    prepare: Callable[[T], Callable[[], Awaitable[bool]] | None] | None = None
+    on_error: Callable[[T, Exception], Awaitable[bool]] | None = None
+
+    @classmethod
+    def checked(cls, function: Callable[[T], object], timeout: float | timedelta | None = None) -> Handler[T]:
+        """Validate a caller's arguments."""
+        return cls(check_function("handler", function), check_timeout(timeout))
+
+
+class Attempt(Generic[T]):
+    """Calls a handler once. Each recipe's subclass says how its item is settled.
+
+    Args:
+        runner: The loop that owns the slot.
+        handler: The function.
+        item: Its argument.
+        trace: The attempt's span and log fields.
+        held: The claim. Losing it stops the attempt.
+        suspicion: What the job's earlier crashes imply.
+        steps: Requests that come before the function, like the result of :attr:`Handler.prepare`.
+    """
+
+    def __init__(
+        self,
+        runner: Runner[Any],
+        handler: Handler[T],
+        item: T,
+        trace: AttemptTrace,
+        held: Claim | None = None,
+        suspicion: Suspicion = Suspicion.NONE,
+        steps: tuple[Callable[[], Awaitable[bool]], ...] = (),
+    ) -> None:
+        if handler.prepare is not None and (step := handler.prepare(item)) is not None:
+            steps = (*steps, step)
+        self.item = item
+        self.trace = trace
+        self.suspicion = suspicion
+        self.may_follow = runner.allows_followers and isinstance(handler.function, OnThread) and not steps
+        self._runner = runner
+        self._handler = handler
+        self._held = held
+        self._steps = steps
+        self._signal = StopSignal()
+        self._context = runner.context.copy()
+        self._task: asyncio.Task[None] | None = None  # prepares, calls an async function, or settles
+        self._thread: ThreadCall[object] | None = None
+        self._timers: list[asyncio.TimerHandle] = []
+        self._follower: Attempt[T] | None = None
+        self._seconds = math.inf
+        self._has_ended = False
+        if held is not None:
+            held.lost.add_callback(self._claim_lost)
+
+    # from the slot to the function
+
+    def start(self) -> None:
+        """Begin in a slot."""
+        self._context.run(self.trace.begin)
+        if self._steps:
+            self._run_on_loop(self._prepare())
+        else:
+            self._context.run(self._call)
+
+    async def _prepare(self) -> None:
+        try:
+            for step in self._steps:
+                self._signal.check()
+                if not await step():
+                    return self._end(None)
+        except (Exception, asyncio.CancelledError) as error:
+            return self._end(error)
+        self._leave_task()
+        return self._call()
+
+    def _call(self) -> None:
+        if isinstance(self._handler.function, OnThread):
+            self._call_on_thread()
+            self._watch_thread()
+        else:
+            self._run_on_loop(self._call_async(self._handler.function, self.item))
+            self._start_timeout()
+
+    def _start_timeout(self) -> None:
+        if self._handler.timeout is not None:
+            self._after(self._handler.timeout, self._time_out)
+
+    def _begin(self) -> float:
+        """Pass the point after which the attempt counts. Reading ``lost`` also checks the lease's deadline."""
+        self._signal.check()
+        if self._held is not None:
+            self._held.check()
+        self._signal.has_begun = True
+        return now()
+
+    # an async function
+
+    async def _call_async(self, function: Callable[..., object], *args: object) -> None:
+        current_stop.set(self._signal)
+        try:
+            began = self._begin()
+            await perform_handler(function, *args)
+            self._seconds = now() - began
+        except (Exception, asyncio.CancelledError) as error:
+            self._end(error)
+        else:
+            self._end(None)
+
+    def _run_on_loop(self, work: Coroutine[Any, Any, None]) -> None:
+        self._task = self._runner.loop.create_task(work, name="recipes-job", context=self._context)
+        self._task.add_done_callback(self._task_ended)
+
+    def _leave_task(self) -> None:
+        if self._task is not None:
+            self._task.remove_done_callback(self._task_ended)
+            self._task = None
+
+    def _task_ended(self, task: asyncio.Task[None]) -> None:
+        """End the settlement, or an attempt whose task was cancelled before it began or was hit by Ctrl-C."""
+        error = None if task.cancelled() else task.exception()
+        if not self._has_ended:
+            self._signal.set(StopReason.DRAIN)
+            self._end(asyncio.CancelledError())
+            return
+        self._task = None
+        self._finish()
+        if isinstance(error, Exception):
+            raise error
+
+    # a plain function
+
+    def _call_on_thread(self) -> None:
+        self._thread = ThreadCall(self._call_blocking, self._signal)
+        run_on_thread(self._thread.run, self._leave_thread)
+
+    def _watch_thread(self) -> None:
+        self._runner.activity.running += 1
+        self._start_timeout()
+
+    def _call_blocking(self) -> object:
+        began = self._begin()
+        result = cast("OnThread[object]", self._handler.function).function(self.item)
+        self._seconds = now() - began
+        if self.may_follow and self._signal.reason is None and not inspect.iscoroutine(result):
+            self._follower = self._runner.lane.follower(self)
+        return result
+
+    def _leave_thread(self) -> None:
+        """Report to the loop, and go on with the next prefetched item without waiting for it."""
+        follower = self._follower
+        if follower is not None:
+            follower.trace.begin()
+        self._runner.post(self._thread_ended, is_urgent=follower is None)
+        if follower is not None:
+            follower._context.run(follower._call_on_thread)
+
+    def _thread_ended(self) -> None:
+        if (follower := self._follower) is not None:
+            self._follower = None
+            follower._watch_thread()
+        if self._thread is None:  # abandoned, or posted again after an interrupt
+            return
+        try:
+            result = self._leave_thread_call().outcome()
+        except Exception as error:
+            self._end(error)
+            return
+        if inspect.iscoroutine(result):  # from a lambda or a plain wrapper; it belongs on the loop
+            self._run_on_loop(self._call_async(lambda: result))
+        else:
+            self._end(None)
+
+    def _leave_thread_call(self) -> ThreadCall[object]:
+        call = self._thread
+        assert call is not None, "a plain function is running"
+        self._thread = None
+        self._runner.activity.end()
+        return call
+
+    # stopping
+
+    def stop(self, reason: StopReason) -> None:
+        """Set the stop signal. At the end of a drain, a settlement that takes long continues in the background."""
+        if self._has_ended:
+            if reason is StopReason.DRAIN and self._task is not None:
+                self._runner.loop.call_soon(self._task.cancel)  # after its first step
+            return
+        self._signal.set(reason)
+        function = self._handler.function
+        if self._task is not None:
+            self._task.cancel(ABANDONED if reason is StopReason.TIMEOUT else None)
+        elif self._thread is not None and isinstance(function, OnThread) and reason is not StopReason.TIMEOUT:
+            self._wait_for_thread(function, reason)
+
+    def _wait_for_thread(self, function: OnThread[object], reason: StopReason) -> None:
+        if (deadline := function.deadline()) is not None:
+            attempt = weakref.WeakMethod(self.abandon)  # the deadline lives as long as the service
+            deadline.add_done_callback(lambda _: (abandon := attempt()) and abandon())
+        if reason is not StopReason.DRAIN:
+            self._after(REMIND_SECONDS, function.remind)
+        elif deadline is None:
+            logger.warning("%r runs on a thread, which cannot be cancelled: waiting for its outcome", function)
+
+    def _claim_lost(self) -> None:
+        if self._held is not None and not self._held._given_up:  # settling a job sets ``lost`` too
+            self.stop(StopReason.LOST)
+
+    def _time_out(self) -> None:
+        self.stop(StopReason.TIMEOUT)
+        if self._task is None:
+            self.abandon()
+        else:
+            self._after(UNWIND_SECONDS, self.abandon)
+
+    def abandon(self) -> None:
+        """End a stopped attempt although its function is still running."""
+        if self._has_ended:
+            return
+        function = self._handler.function
+        if self._thread is not None and isinstance(function, OnThread):
+            self._leave_thread_call()
+            function.report_abandoned()
+        elif self._task is not None:
+            run_in_background(self._task)
+            logger.warning("%s is still running after cancellation; abandoning it", function_name(function))
+        self._end(asyncio.CancelledError())
+
+    def _after(self, seconds: float, callback: Callable[[], None]) -> None:
+        self._timers.append(self._runner.loop.call_later(seconds, callback, context=self._context))
+
+    # from the function to the free slot
+
+    def _end(self, error: BaseException | None) -> None:
+        """Settle the item with the function's outcome, once."""
+        if self._has_ended:
+            return
+        failure = self._failure(error)
+        self._has_ended = True
+        self._leave_task()
+        for timer in self._timers:
+            timer.cancel()
+        if self._held is not None:
+            self._held.lost.remove_callback(self._claim_lost)
+        if self._signal.has_begun:
+            self._runner.lane.policy.record(self._seconds)
+        if failure is None and self._ack_later():
+            self._finish()
+        else:
+            self._run_on_loop(self._conclude(failure))
+
+    def _failure(self, error: BaseException | None) -> BaseException | None:
+        """Return what the item is settled with: None for a success, and a cancellation if it does not count."""
+        is_interrupted = isinstance(error, asyncio.CancelledError | AttemptStoppedError)
+        if self._signal.reason is StopReason.TIMEOUT:
+            failure: Exception = TimeoutError(f"the handler timed out after {self._handler.timeout:g} s")
+            failure.__cause__ = error if error is not None and error.__traceback__ else None  # shows where it hung
+            return failure
+        if error is not None and not is_interrupted:
+            return error
+        if self._held is not None and not self._held._given_up and self._held.lost.is_set():
+            return self._held.lost_error()
+        if error is None:
+            return None
+        is_own_doing = self._signal.reason is None and not self._runner.is_stopping()
+        if is_own_doing and isinstance(error, asyncio.CancelledError):
+            failure = self_cancellation_error()  # a release would repeat the job forever
+            failure.__cause__ = error
+            return failure
+        return AttemptStoppedError(StopReason.DRAIN) if self._signal.has_begun else asyncio.CancelledError()
+
+    async def _conclude(self, failure: BaseException | None) -> None:
+        """Settle the item, and report a failure while the attempt's span is still current."""
+        name = repr(self)  # afterwards it is no longer held
+        is_fault = isinstance(failure, Exception) and not isinstance(failure, AttemptStoppedError)
+        try:
+            with past_deadline(self._signal.reason is StopReason.DRAIN):
+                if is_fault and await self._is_recovered(cast(Exception, failure)):
+                    return
+                await self._settle(failure)
+        except Exception as error:
+            self._report(name, error)
+        if is_fault:
+            self._report(name, cast(Exception, failure))
+        elif failure is not None:
+            self.trace.failed(asyncio.CancelledError())
+
+    async def _is_recovered(self, error: Exception) -> bool:
+        return self._handler.on_error is not None and await self._handler.on_error(self.item, error)
+
+    def _report(self, name: str, error: Exception) -> None:
+        self.trace.failed(error)
+        fields = self.trace.fields
+        if not isinstance(error, SessionLostError):
+            logger.error("%s failed on attempt %d", name, fields["attempt"], exc_info=error, extra=fields)
+        elif self._signal.has_begun:
+            logger.warning("%s", error, extra=fields)
+
+    def _finish(self) -> None:
+        self.trace.end()
+        self._runner.lane.ended(self)
+
+    # what each recipe provides
+
+    def _ack_later(self) -> bool:
+        """Acknowledge a success without a request of its own, and return whether that was possible."""
+        return False
+
+    async def _settle(self, failure: BaseException | None) -> None:
+        """Acknowledge the item, or count a failure. ``AttemptStoppedError`` needs no backoff; see :meth:`_failure`."""
+        raise NotImplementedError
+
+    def __repr__(self) -> str:
+        return repr(self.item)

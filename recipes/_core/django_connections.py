@@ -1,0 +1,49 @@
+"""Closes Django's database connections where handlers have opened them, as Django does around a request.
+
+Django keeps one connection per thread. Nothing here imports it: a process that does not use its ORM pays one lookup.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from typing import Any
+
+_WITHOUT_DJANGO: nullcontext[None] = nullcontext()
+
+
+def _database() -> Any:
+    """Return ``django.db`` if the process has imported and configured it, or None."""
+    database = sys.modules.get("django.db")
+    is_ready = hasattr(database, "close_old_connections") and sys.modules["django.conf"].settings.configured
+    return database if is_ready else None
+
+
+def close_old_connections() -> None:
+    """Close this thread's broken or expired connections."""
+    if (database := _database()) is not None:
+        database.close_old_connections()
+
+
+def close_connections() -> None:
+    """Close all connections of a thread that is about to exit."""
+    if (database := _database()) is not None:
+        database.connections.close_all()
+
+
+def own_connections() -> AbstractAsyncContextManager[None]:
+    """Give an async handler its own thread for the ORM, as Django gives an async view, and close its connections."""
+    return _WITHOUT_DJANGO if _database() is None else _on_own_thread()
+
+
+@asynccontextmanager
+async def _on_own_thread() -> AsyncIterator[None]:
+    from asgiref.sync import SyncToAsync, ThreadSensitiveContext, sync_to_async
+
+    async with ThreadSensitiveContext() as context:
+        try:
+            yield
+        finally:
+            if context in SyncToAsync.context_to_thread_executor:  # the thread starts with its first call
+                await sync_to_async(close_connections)()

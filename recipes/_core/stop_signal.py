@@ -1,0 +1,87 @@
+"""The one signal that stops an attempt. It carries a reason, and is visible on the attempt's task or thread."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from enum import StrEnum
+from functools import partial
+from typing import TypeVar
+
+from recipes.client.cross_thread import post_unless_closed
+
+T = TypeVar("T")
+
+
+class StopReason(StrEnum):
+    """Why an attempt was stopped."""
+
+    TIMEOUT = "it timed out"
+    CANCEL = "its job was cancelled"
+    LOST = "its claim was lost"
+    DRAIN = "the drain period ended"
+
+
+class AttemptStoppedError(Exception):
+    """An attempt was stopped before its function finished."""
+
+    def __init__(self, reason: StopReason) -> None:
+        super().__init__(f"the attempt was stopped: {reason}")
+
+
+class StopSignal:
+    """Set at most once, on the attempt's event loop. Any thread may read it.
+
+    Attributes:
+        reason: Why the attempt was stopped, or None.
+        has_begun: Whether the function has begun. It has not while it waits for its own lock.
+    """
+
+    __slots__ = ("_waits", "has_begun", "reason")
+
+    def __init__(self) -> None:
+        self.reason: StopReason | None = None
+        self.has_begun = False
+        self._waits: list[Callable[[], None]] = []
+
+    def set(self, reason: StopReason) -> None:
+        """End every wait in :meth:`interrupting`. The first reason stays."""
+        if self.reason is None:
+            self.reason = reason
+            for interrupt in self._waits.copy():
+                interrupt()
+
+    def check(self) -> None:
+        """Raise ``AttemptStoppedError`` if the signal is set."""
+        if self.reason is not None:
+            raise AttemptStoppedError(self.reason)
+
+    async def interrupting(self, wait: Callable[[], Awaitable[T]]) -> T:
+        """Await ``wait()``, on any event loop. Cancel it and raise ``AttemptStoppedError`` if the signal is set."""
+
+        def expire() -> None:
+            if interrupt in self._waits:
+                limit.reschedule(0)
+
+        interrupt = partial(post_unless_closed, asyncio.get_running_loop(), expire)
+        try:
+            async with asyncio.timeout(None) as limit:
+                self._waits.append(interrupt)  # before the check: set() is on another thread
+                self.check()
+                return await wait()
+        except TimeoutError:
+            self.check()
+            raise
+        finally:
+            self._waits.remove(interrupt)
+
+
+current_stop: ContextVar[StopSignal | None] = ContextVar("recipes_stop_signal", default=None)
+"""The signal of the attempt that the caller runs in. Handler threads inherit it."""
+
+
+async def unless_stopped(wait: Callable[[], Awaitable[T]]) -> T:
+    """Await ``wait()`` for a blocking caller. If that runs in an attempt, the wait ends when the attempt is stopped."""
+    signal = current_stop.get()
+    return await (wait() if signal is None else signal.interrupting(wait))

@@ -1,0 +1,194 @@
+"""One queue of a worker: finds its candidates, waits for more, and reports pauses and cancellations.
+
+A queue that is empty or heavily contended is skipped until the worker reaches the head of its wait list.
+
+A crashed job that this process may not start now is released, and *hidden* from its scans until it may. Meanwhile the
+worker stays out of the wait list, so that workers with room for that job move up, and watches the queue by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+
+from recipes._base.lifecycle import first_of, start_detached
+from recipes._base.loggers import get_logger
+from recipes._core.crash_isolation import Suspicion
+from recipes._core.handler_runner import Runner
+from recipes._core.leased_key import WakeSink
+from recipes._core.prefix_mirror import Mirror
+from recipes._core.stop_signal import StopReason
+from recipes.client.cross_thread import post_unless_closed
+from recipes.client.internals import watch_hub
+from recipes.client.key_ranges import to_bytes
+from recipes.client.session import Session
+from recipes.client.watch import Subscription, WatchSpec
+from recipes.errors import ClientError
+from recipes.jobs.queue.consumer import Consumer
+from recipes.jobs.queue.job_attempt import JobAttempt
+from recipes.jobs.queue.keys import CANCELLED, cancelled_key
+from recipes.jobs.queue.scan import QueueScan
+
+logger = get_logger("recipes.queue.slots")
+
+RETURN_SECONDS = 0.1
+"""Workers that claim full batches mostly cause contention, so those that were crowded out return one per interval."""
+
+
+class Source:
+    """A queue that a worker consumes.
+
+    Args:
+        on_pause: Called when the queue is paused after :meth:`watch_for_pause`.
+
+    Attributes:
+        is_awake: Whether to try claiming from it.
+        round_ended: The worker sets it after each round.
+    """
+
+    def __init__(self, consumer: Consumer, runner: Runner[JobAttempt], on_pause: Callable[[], None]) -> None:
+        self.consumer = consumer
+        self.claimer = consumer._new_claimer(isolates=True)
+        self.is_awake = True
+        self.round_ended = asyncio.Event()
+        self._store = self.claimer.store
+        self._runner = runner
+        self._on_pause = on_pause
+        self._news: QueueScan | Exception | None = None  # what the last wait has found
+        self._waiters: set[asyncio.Task[None]] = set()
+        self._is_waiting = False
+        self._refused: dict[str, Suspicion] = {}
+        self._isolation_opened = asyncio.Event()
+        self._pauses: Subscription | None = None
+        self._notices: Mirror | None = None
+
+    # finding items
+
+    async def find(self) -> int:
+        """Make sure that the candidates are fresh. Return how many may be claimed in one txn, or 0 if there is none."""
+        candidates = self.claimer.candidates
+        lane = self._runner.lane
+        news, self._news = self._news, None
+        if isinstance(news, Exception):
+            raise news
+        if news is not None:
+            candidates.learn(news)
+            candidates.untried = False
+        candidates.prefetch = lane.policy.target(candidates.backlog)
+        if not candidates.suffice(self._wanted()) or self._refused:
+            hidden = self._hidden()
+            await self.claimer.scan(self._wanted(), hidden)
+            listed = hidden.union(place.id for place in candidates.free) if self._refused else ()
+            self._refused = {job: suspicion for job, suspicion in self._refused.items() if job in listed}
+        if not candidates.free:
+            return 0
+        is_suspect_next = self._refused.get(candidates.free[0].id) is Suspicion.SUSPECT
+        return 1 if is_suspect_next else self.claimer.jobs_max
+
+    def _wanted(self) -> int:
+        return max(1, min(self.claimer.jobs_max, self._runner.lane.wanted()))
+
+    def hide(self, attempt: JobAttempt) -> None:
+        """Claim a job again only when crash isolation admits it."""
+        job = attempt.item
+        if job.id not in self._refused:
+            logger.warning(
+                "job %s of queue %r is left to other workers for now: its worker died, and it must not run beside "
+                "another such job",
+                job.id,
+                self._store.name,
+                extra=attempt.trace.fields,
+            )
+        self._refused[job.id] = attempt.suspicion
+
+    def _hidden(self) -> set[str]:
+        self._isolation_opened.clear()
+        admits = self._runner.isolation.admits
+        return {job for job, suspicion in self._refused.items() if not admits(suspicion, self._on_isolation_open)}
+
+    def _on_isolation_open(self) -> None:
+        post_unless_closed(self._runner.loop, self._isolation_opened.set)
+
+    # waiting
+
+    def rest(self, session: Session, *, is_crowded: bool = False) -> None:
+        """Skip this queue until it has a free item for this worker."""
+        if self._news is not None:
+            return
+        self.is_awake = False
+        if not self._is_waiting:
+            self._is_waiting = True
+            seconds = RETURN_SECONDS if is_crowded and self.claimer.candidates.takes_full_batches else 0
+            waiter = start_detached(self._wait(session, seconds), name="recipes-in-line")
+            self._waiters.add(waiter)
+            waiter.add_done_callback(self._waiters.discard)
+
+    async def _wait(self, session: Session, seconds: float) -> None:
+        line = self.consumer._line
+        to_read = self.claimer.candidates.to_read
+        async with AsyncExitStack() as stack:
+            try:
+                if hidden := self._hidden():
+                    await first_of(line.until_free(session, to_read(1), hidden=hidden), self._isolation_opened.wait())
+                    self.claimer.candidates.invalidate()
+                else:
+                    await stack.enter_async_context(line.turn(session))
+                    await asyncio.sleep(seconds)
+                    self._news = await line.until_free(session, to_read(self._wanted()))
+            except Exception as error:
+                self._news = error
+            self.is_awake = True
+            self._is_waiting = False
+            self._runner.wake()
+            self.round_ended.clear()
+            await self.round_ended.wait()  # leaving the list would delay the claim, and wake the next worker in vain
+
+    # pauses and cancellations; a busy worker has no other watch, and may send nothing for a long time
+
+    def watch_for_pause(self) -> None:
+        """Watch the pause key from the last scan on."""
+        if self._pauses is None or self._pauses.closed:
+            client = self._store.client
+            spec = WatchSpec(client.namespace + to_bytes(self._store.pause_key), deletes=False)
+            since = self.claimer.candidates.revision + 1
+            self._pauses = watch_hub(client).add(spec, WakeSink(lambda _: self._on_pause()), since)
+
+    def stop_cancelled(self, _: object = None) -> None:
+        """Stop the attempts whose jobs have a notice (:mod:`recipes.jobs.queue.cancel`), from now on."""
+        store = self._store
+        if self._notices is None:
+            prefix = to_bytes(store.base + CANCELLED)
+            self._notices = Mirror(
+                store.client, prefix, on_change=self.stop_cancelled, on_failed=self._watch_failed, resumes=False
+            )
+            self._notices.relist()
+        if not self._notices.state:
+            return
+        lane = self._runner.lane
+        for attempt in (*lane.prefetched.copy(), *lane.running.copy()):  # in the order in which an attempt moves
+            job = attempt.item
+            notice = store.client.namespace + to_bytes(cancelled_key(store.name, job.id, job.fencing_token))
+            if notice in self._notices.state and not job.lost.is_set():
+                logger.info("job %s of queue %r was cancelled", job.id, store.name, extra=attempt.trace.fields)
+                attempt.cancel(StopReason.CANCEL)
+
+    def _watch_failed(self, error: ClientError) -> None:
+        """Leave the report to the claims, which need the same permission. The next claim watches again."""
+        name = self._store.name
+        logger.info("queue %r: cannot watch for cancellations: %s", name, error, extra={"queue": name})
+        self._notices = None
+
+    async def stop_claiming(self) -> None:
+        """Leave the wait list."""
+        if self._pauses is not None:
+            self._pauses.close()
+        for waiter in self._waiters:
+            waiter.cancel()
+        if self._waiters:
+            await asyncio.wait(self._waiters)
+
+    async def close(self) -> None:
+        """Stop watching for cancellations."""
+        if self._notices is not None:
+            await self._notices.close()
