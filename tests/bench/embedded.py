@@ -13,9 +13,12 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from contextlib import ExitStack, closing
 from pathlib import Path
 from statistics import geometric_mean, median
 
+from kvserver.embedded.file_guard import FileGuard
+from kvserver.storage import OsFileSystem, Wal
 from recipes import Client, sync
 from tests.support.embedded import end_servers, server_pid
 from tests.support.processes import NodeProcess
@@ -26,6 +29,9 @@ IDLE_SECONDS = 8.0
 ROUNDS = 11
 ROUND_SECONDS = 0.25
 TASKS = 50
+BATCHES = 200
+WATCHED_FILES = 6
+"""Three locks, a log segment and two snapshots."""
 
 FIRST_CALL = """
 import sys, time
@@ -111,12 +117,34 @@ def throughput_ratio(load: Callable[[str], float], embedded: str, tcp: str) -> f
     return median(ratios)
 
 
+def file_check_seconds(folder: Path) -> float:
+    """Return the CPU time that the server's check of its files adds to one WAL batch. The rounds alternate."""
+    guard = FileGuard(OsFileSystem(), sys.exit, forbidden=str(folder / "moved"))
+    with ExitStack() as stack:
+        logs = [
+            stack.enter_context(closing(Wal.create(fs, str(folder / name), b"")))
+            for fs, name in ((guard, "checked"), (OsFileSystem(), "unchecked"))
+        ]
+        for number in range(WATCHED_FILES - 1):
+            stack.callback(guard.lock(str(folder / f"file-{number}")).release)
+
+        def cpu_seconds(wal: Wal) -> float:
+            began = time.thread_time()
+            for _ in range(BATCHES):
+                wal.begin([(1, b"x" * 100)])
+                wal.finish()
+            return (time.thread_time() - began) / BATCHES
+
+        return median(cpu_seconds(logs[0]) - cpu_seconds(logs[1]) for _ in range(ROUNDS))
+
+
 def main() -> int:
     """Print the table; return the exit code."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name).resolve()
         data_dir = folder / "data"
         embedded = f"embedded:{data_dir}"
+        check = file_check_seconds(folder)
         cold = median(cold_seconds(folder / f"cold-{number}") for number in range(STARTS))
         try:
             with NodeProcess(data_dir=folder / "tcp") as node, sync.Client(embedded, timeout=60) as user:
@@ -135,6 +163,7 @@ def main() -> int:
         ("first call, server running, beyond TCP", f"{1000 * extra:.1f} ms", "at most 20 ms", extra <= 0.02),
         ("idle server, memory", f"{mebibytes:.1f} MiB", "at most 60 MiB", mebibytes <= 60),
         ("idle server, share of a core", f"{percent:.2f} %", "at most 1 %", percent <= 1),
+        ("check of the files, CPU time per WAL batch", f"{1e6 * check:.0f} µs", "", True),
         ("throughput against loopback TCP, geometric mean", f"{mean:.2f}", "at least 1.0", mean >= 1),
         *((f"throughput: {name}", f"{ratio:.2f}", "", True) for name, ratio in ratios.items()),
     ]
