@@ -31,6 +31,7 @@ from google.protobuf.message import Message
 from kvserver.errors import Code
 from kvserver.proto import auth_pb2, rpc_pb2
 from kvserver.wire.client import ClientStream, GrpcConnection, GrpcError, UnaryFuture
+from recipes._base.embedded.user import POLL_SECONDS
 from recipes._base.error_classification import (
     AUTH_DISABLED_TEXT,
     LEARNER_TEXT,
@@ -493,9 +494,9 @@ class Channel:
             task = self._connecting
             remaining = deadline - now()
             done, _ = await asyncio.wait({task}, timeout=max(0.0, remaining))
-            if not done and self._start_seconds > start_seconds:
-                deadline += self._start_seconds - start_seconds
-                start_seconds = self._start_seconds
+            if not done and (waited := self._start_seconds - start_seconds) > 0:
+                start_seconds += waited
+                deadline = max(deadline + waited, now() + POLL_SECONDS)
                 continue
             if not done:
                 names = ", ".join(map(str, self.config.endpoints))

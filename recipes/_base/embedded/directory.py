@@ -47,11 +47,11 @@ def require_store(data_dir: str) -> None:
 
 def check_not_moved(files: EmbeddedFiles) -> None:
     """Raise ``OSError`` if the operator has marked the store as moved."""
-    try:
-        with open(files.moved, "rb") as marker:
-            place = marker.read(MARKER_BYTES_MAX).decode(errors="replace").strip()
-    except (FileNotFoundError, NotADirectoryError):
+    if not os.path.exists(files.moved):
         return
+    place = ""
+    with suppress(PermissionError), open(files.moved, "rb") as marker:  # root may have written it
+        place = marker.read(MARKER_BYTES_MAX).decode(errors="replace").strip()
     raise OSError(
         f"this store has moved to {readable(place) or 'a cluster'}, according to {files.moved}: change the endpoints"
     )

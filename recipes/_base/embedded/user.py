@@ -68,20 +68,16 @@ class EmbeddedUser:
     Args:
         data_dir: The directory's absolute path.
         warn: Shows a line to the person who runs the program.
-
-    Attributes:
-        start_seconds: How long the first connection has waited for a server that this process started, up to
-            ``EMBEDDED_START_SECONDS_MAX``. Callers do not count that against their timeouts.
     """
 
     def __init__(self, data_dir: str, warn: Callable[[str], None]) -> None:
-        self.start_seconds = 0.0
         self._files = EmbeddedFiles(data_dir)
         self._warn = warn
         self._has_connected = False
         self._has_announced_store = False
         self._is_alone = False
-        self._own_start_seen_at: float | None = None
+        self._waited_seconds = 0.0
+        self._waiting_since: float | None = None
         self._missing_since: float | None = None
         self._lock: FileIO | None = None
         self._unlock: weakref.finalize[[], EmbeddedUser] | None = None
@@ -97,19 +93,34 @@ class EmbeddedUser:
         """The text for a caller that has run out of time."""
         return f"the embedded server is not ready yet; its log is {self._files.log}"
 
+    @property
+    def start_seconds(self) -> float:
+        """How long the first connection has waited for a server that this process started, up to a limit.
+
+        Callers do not count that against their timeouts.
+        """
+        current = 0.0 if self._waiting_since is None else time.monotonic() - self._waiting_since
+        return min(self._waited_seconds + current, EMBEDDED_START_SECONDS_MAX)
+
+    @property
+    def awaits_own_start(self) -> bool:
+        """Whether :attr:`start_seconds` is still growing, so that a caller must not give up."""
+        return self._waiting_since is not None and self.start_seconds < EMBEDDED_START_SECONDS_MAX
+
     def try_connect(self) -> socket.socket | None:
         """Return a connection to the server, or None if it is starting or exiting.
 
         Raises:
             StartError: The server cannot start.
         """
+        began_at = time.monotonic()
         try:
             check_not_moved(self._files)
             has_server = not self._is_being_replaced() and self._enter() and self._ensure_server()
         except OSError as error:
             raise StartError(self._describe(str(error))) from None
         finally:
-            self._measure_own_start()
+            self._measure_own_start(began_at)
         if not has_server:
             return None
         try:
@@ -119,7 +130,7 @@ class EmbeddedUser:
         self._has_connected = True
         self._has_announced_store = False
         self._is_alone = False
-        self._own_start_seen_at = None
+        self._measure_own_start(began_at)
         self._launch = None
         self._is_waiting_for_other = False
         self._killed_starts = 0
@@ -132,13 +143,13 @@ class EmbeddedUser:
             self._unlock()
         self._lock = None
 
-    def _measure_own_start(self) -> None:
-        now = time.monotonic()
-        if self._own_start_seen_at is not None:
-            self.start_seconds = min(self.start_seconds + now - self._own_start_seen_at, EMBEDDED_START_SECONDS_MAX)
+    def _measure_own_start(self, began_at: float) -> None:
         launch = _launches.get(self._files.data_dir)
-        is_starting = not self._has_connected and launch is not None and launch.report is None
-        self._own_start_seen_at = now if is_starting else None
+        if self._has_connected or launch is None or launch.report is not None:
+            self._waited_seconds = self.start_seconds
+            self._waiting_since = None
+        elif self._waiting_since is None:
+            self._waiting_since = began_at
 
     def _is_being_replaced(self) -> bool:
         """Return whether the lock files that this user knows have disappeared only a moment ago."""

@@ -674,7 +674,8 @@ class Client:
         start_seconds = self._start_seconds
         try:
             while (connected := self._embedded.try_connect()) is None:
-                if deadline is not None and time.monotonic() >= deadline + self._start_seconds - start_seconds:
+                is_late = deadline is not None and time.monotonic() >= deadline + self._start_seconds - start_seconds
+                if is_late and not self._embedded.awaits_own_start:
                     raise TimeoutError(self._embedded.not_ready_reason)
                 if self.wait(lambda: self.interrupted, time.monotonic() + POLL_SECONDS):
                     raise CallError(Code.CANCELLED, CANCELLED_TEXT)

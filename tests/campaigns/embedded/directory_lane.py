@@ -158,7 +158,11 @@ class DirectoryLane:
         is_running = self._rng.random() < 0.5
         if not is_running:
             end_servers(self._data_dir)
-        _copy(self._data_dir, path)
+        try:
+            _copy(self._data_dir, path)
+        except subprocess.CalledProcessError:  # the server has pruned an old snapshot meanwhile
+            shutil.rmtree(path)
+            _copy(self._data_dir, path)
         (path / "embedded" / "socket").unlink()  # cp cannot put it back while a new server is binding one
         self._backups.append((path, set(self._expected)))
         if len(self._backups) > 3:
