@@ -71,7 +71,7 @@ def last_error(state: QueueState) -> str:
 def absence_detail(absence: Absence) -> str:
     """Say which worker is missing, if that is known."""
     if absence.is_removed:
-        return f"{absence.service} no longer declares it; renamed or removed?"
+        return f"service {absence.service} no longer declares it; renamed or removed?"
     return f"pool {absence.pool} of {absence.service} is not running" if absence.pool else ""
 
 

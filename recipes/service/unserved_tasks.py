@@ -1,6 +1,7 @@
 """Warns about jobs that no worker will run: in a process that keeps enqueueing, and in a release that drops a task.
 
-Both checks are advice. If one cannot read the store, for example because the role is too narrow, it is skipped.
+Both checks are advice, and are skipped if they fail. They read beyond a service's own role, so a client that signs in
+does not try: its denied requests would look like a misconfiguration. The tools report the same to its operators.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections.abc import Collection
 
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
+from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError
 from recipes.jobs.queue.keys import QUEUES, segment_end
@@ -48,6 +50,8 @@ class WorkerCheck:
 
     async def run(self, store: QueueStore) -> None:
         """Warn if the queue has queued jobs and no worker."""
+        if core_of(store.client).config.user:
+            return
         try:
             async with asyncio.timeout(CHECK_SECONDS_MAX):
                 counts = await read_counts(store)
@@ -69,6 +73,8 @@ class WorkerCheck:
 
 async def report_stranded(client: Client, service: str, tasks: Collection[str]) -> None:
     """Warn about the jobs and schedules of tasks that are named after the service, but are not among its ``tasks``."""
+    if core_of(client).config.user:
+        return
     try:
         names = {name for root in (QUEUES, STORED_SCHEDULES) for name in await _names(client, root, f"{service}.")}
         for name in sorted(names.difference(tasks)):

@@ -81,7 +81,7 @@ async def test_renamed_task_is_reported_apart_from_one_whose_pool_is_down(make, 
         queues = {row.split()[0]: row.split(maxsplit=8)[8] for row in (await kvctl("queue")).splitlines()}
         jobs = {job["job"]: (job["state"], job["pool"]) for job in json.loads(await kvctl("cron", "-w", "json"))}
     assert queues["shop.export"] == "no worker: pool slow of shop is not running"
-    assert queues["shop.purge"] == "no worker: shop no longer declares it; renamed or removed?"
+    assert queues["shop.purge"] == "no worker: service shop no longer declares it; renamed or removed?"
     assert jobs == {
         "shop.dropped": ("removed", None),
         "shop.yearly": ("no worker", "slow"),
