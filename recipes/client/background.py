@@ -22,7 +22,14 @@ from typing import ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
 
 from recipes._base.loggers import get_logger
-from recipes.client.concurrency import forward_exit, is_gevent_patched, start_os_thread, start_thread, uses_gevent
+from recipes.client.concurrency import (
+    forward_exit,
+    is_gevent_patched,
+    prepare_for_late_patch,
+    start_os_thread,
+    start_thread,
+    uses_gevent,
+)
 from recipes.client.cross_thread import run_blocking
 from recipes.client.forking import Origin, after_fork_in_child, is_fork_unnoticed, keep, notice_fork
 from recipes.client.loop_shutdown import CLEANUP_ROUNDS, close_bound
@@ -110,6 +117,7 @@ class _LoopThread:
             from recipes.client.gevent_loops import start_on_os_thread
 
             return start_on_os_thread(self._name, _serve)
+        prepare_for_late_patch()
         loop = ResilientLoop()
         thread = threading.Thread(target=_serve, args=(loop,), name=self._name, daemon=True)
         thread.start()

@@ -12,6 +12,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextvars import Context
+from importlib import import_module
 from typing import Any, Protocol
 
 from recipes._base.callables import comes_from_signal
@@ -51,6 +52,25 @@ def is_gevent_patched() -> bool:
     """Return whether gevent has replaced threads with greenlets."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey is not None and monkey.is_module_patched("threading")
+
+
+def prepare_for_late_patch() -> None:
+    """Have a later ``monkey.patch_all()`` create its caller's hub, before one of the library's threads needs its own.
+
+    gevent imports modules for its first hub. A thread that waits for those imports needs a hub for that wait, and so
+    hangs or recurses without end.
+    """
+    try:
+        subscribers = import_module("zope.event").subscribers  # where gevent announces its patches
+    except ImportError:  # so gevent is not installed
+        return
+    if _on_gevent_event not in subscribers:
+        subscribers.append(_on_gevent_event)
+
+
+def _on_gevent_event(event: object) -> None:
+    if type(event).__name__ == "GeventDidPatchAllEvent":
+        sys.modules["gevent"].get_hub()
 
 
 def _runs_greenlets() -> bool:

@@ -98,6 +98,8 @@ handler()
 listeners(1)
 from gevent import monkey
 monkey.patch_all()
+from gevent._hub_local import get_hub_if_exists
+assert get_hub_if_exists() is not None, "the listeners' threads would race to create the first hub"
 listeners(3)
 host_name()
 handler()
