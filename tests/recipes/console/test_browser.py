@@ -117,7 +117,9 @@ def everything(node: EmbeddedNode, namespace: str) -> Iterator[Client]:
         kv.put(f"fires.last/{HOSTILE}", HOSTILE)
         kv.put(f"fires/{HOSTILE}/{HOSTILE}", f"{HOSTILE} {HOSTILE}")
         kv.put(f"partitions/{HOSTILE}/members/{HOSTILE}", "")
-        texts = dict.fromkeys(("host", "version", "state", "kind", "name", "pool", "schedule", "zone"), HOSTILE)
+        texts = dict.fromkeys(
+            ("host", "version", "service_version", "state", "kind", "name", "pool", "schedule", "zone"), HOSTILE
+        )
         worker = {**texts, "pid": 1, "started": 0, "pools": [HOSTILE]}
         kv.put(f"services.processes/{HOSTILE}/00/{HOSTILE}", json.dumps(worker))
         kv.put(f"services.handlers/{HOSTILE}/00.json", json.dumps([texts]))

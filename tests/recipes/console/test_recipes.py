@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 import pytest
 
+from kvserver import __version__
 from recipes import (
     Client,
     ConfigStore,
@@ -29,6 +30,7 @@ from recipes import (
     Registry,
     RWLock,
     Semaphore,
+    Service,
     Status,
     Topic,
     Work,
@@ -431,3 +433,17 @@ async def test_console_publishes_stages_and_rolls_back_a_config(kv: Client, ann:
         await ann.send(ann.form("/configurations/publish"), step="publish")
         await config.wait_for(lambda now: now["size"] == 1, timeout=SECONDS)
         assert f"back to version {first}" in await look("/configurations", key="config/app")
+
+
+async def test_worker_pages_show_the_versions_of_the_service_and_of_the_library(
+    kv: Client, ann: FormClient, endpoint: str, namespace: str
+) -> None:
+    svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=600, version="<b>2.4.1")
+    svc.task(name="mail")(lambda: None)
+    async with svc:
+        await eventually(svc.workers)
+        (worker,) = await svc.workers()
+        for query in ("", f"&service=shop&worker={quote(worker.id)}"):
+            page = await ann.get(f"/workers?in={quote(namespace)}{query}")
+            assert "&lt;b&gt;2.4.1" in page
+            assert __version__ in ann.text
