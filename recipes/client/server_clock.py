@@ -11,6 +11,7 @@ If the servers do not serve HTTP on the client port, the local clock is used and
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
@@ -136,6 +137,13 @@ class ServersClock:
         if self._ahead is None or abs(own - monotonic - self._ahead) <= OWN_CLOCK_SECONDS_OFF_MAX:
             return own
         return monotonic + self._ahead
+
+    def expire(self) -> None:
+        """Make the next :meth:`time` take a sample. Call it before overruling a process that seems to be ahead.
+
+        The clocks may have been set forward since the last sample, and then that process is right.
+        """
+        self._sample_at = -math.inf
 
     def needs_sample(self) -> bool:
         """Return whether the last sample is old, or the local clock was set since."""

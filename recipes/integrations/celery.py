@@ -129,23 +129,29 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     def is_due(self, entry: beat.ScheduleEntry) -> tuple[bool, float | None]:
         """Claim the entry if it is due. Return whether this process must send it, and the seconds to the next check."""
         stored = _run(self._client.get(self._prefix + entry.name))
-        cluster_time = _run(self._cluster_time()).astimezone(standard_zone(self.app.timezone))
+        record = None if stored is None else _parse(stored)
+        cluster_time = _run(self._cluster_time())
+        if record is not None and is_premature(record.last_run, cluster_time):
+            clock_of(self._client).expire()
+            cluster_time = _run(self._cluster_time())
+        cluster_time = cluster_time.astimezone(standard_zone(self.app.timezone))
         if isinstance(entry.schedule, schedules.crontab):  # with pytz, it would keep the offset of the last run
             entry.schedule.tz = standard_zone(entry.schedule.tz)
         own_clock = entry.schedule.nowfun
         entry.schedule.nowfun = own_clock or (lambda: cluster_time)
         try:
-            return self._claim_if_due(entry, stored)
+            return self._claim_if_due(entry, record, 0 if stored is None else stored.mod_revision)
         finally:
             entry.schedule.nowfun = own_clock
 
-    def _claim_if_due(self, entry: beat.ScheduleEntry, stored: KeyValue | None) -> tuple[bool, float | None]:
+    def _claim_if_due(
+        self, entry: beat.ScheduleEntry, record: _Record | None, revision: int
+    ) -> tuple[bool, float | None]:
         key = self._prefix + entry.name
         schedule = entry.schedule
         now = schedule.maybe_make_aware(schedule.now())
         instant = now.astimezone(UTC)  # arithmetic in a zone would use wall times
         self._started = min(self._started or instant, instant)
-        record = None if stored is None else _parse(stored)
         if record is not None and is_premature(record.last_run, instant):
             logger.warning(
                 "beat entry %r: its last run, %s, was recorded by a wrong clock; it restarts now",
@@ -153,7 +159,6 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 record.last_run,
             )
             record = None
-        revision = 0 if stored is None else stored.mod_revision
         if record is not None:
             # If no run was missed before this process started, a changed schedule has nothing to catch up on.
             is_rebased = record.last_run < self._started < record.next_run and _may_have_changed(schedule, record)

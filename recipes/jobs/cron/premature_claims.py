@@ -55,7 +55,10 @@ class PrematureClaims:
             if last is None or not self.is_future(last.text):
                 self._checked_revision = found.revision
                 return "" if last is None else last.text
-            await self._delete(last)
+            self._clock.expire()
+            await self._clock.time()
+            if self.is_future(last.text):
+                await self._delete(last)
 
     async def _delete(self, last: KeyValue) -> None:
         ahead = self._prefix + self._horizon()

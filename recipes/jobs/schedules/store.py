@@ -207,6 +207,7 @@ class ScheduleStore:
 
     async def rewind(self) -> list[str]:
         """Rewind the schedules that a clock set ahead has advanced, and return their names. Reads every record."""
+        clock_of(self.client).expire()
         names = []
         async for item in live_scan(self.client, self._named_prefix, None):
             name = item.key.removeprefix(self._named_prefix)

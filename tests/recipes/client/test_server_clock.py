@@ -18,6 +18,9 @@ import pytest_asyncio
 from recipes import Client, Limit, Tls
 from recipes.client import server_clock
 from recipes.client.server_clock import servers_now
+from recipes.jobs.cron.keys import LAST_RUN
+from recipes.jobs.cron.premature_claims import PrematureClaims
+from recipes.jobs.cron.schedule import from_timestamp, time_text
 from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
 from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX, eventually
@@ -167,6 +170,17 @@ async def test_sample_continues_after_its_caller_stops_waiting(members: list[Mem
     async with await client_of(members, HOUR) as kv:
         await servers_now(kv, 0)
         await eventually(lambda: server_clock.clock_of(kv).estimate() > time.time() + HOUR / 2)
+
+
+async def test_cron_claim_is_kept_if_the_clocks_were_set_forward_since_the_last_sample(
+    kv: Client, members: list[Member]
+) -> None:
+    async with await client_of(members, 0) as other:
+        await servers_now(other)
+        members[0].shift = HOUR
+        claimed = time_text(from_timestamp(time.time() + HOUR / 2))
+        await kv.put(f"{LAST_RUN}report", claimed)
+        assert await PrematureClaims(kv, "report", server_clock.clock_of(other)).read_latest() == claimed
 
 
 async def test_server_clock_falls_back_to_local_time_with_one_warning_without_http(

@@ -142,6 +142,9 @@ class Clock:
     def estimate(self) -> float:
         return self.now.timestamp()
 
+    def expire(self) -> None:
+        """It has no samples."""
+
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
