@@ -141,6 +141,7 @@ MOVED: dict[str, str] = {
     "recipes.jobs.queue.prefetch_buffer": "recipes.jobs.queue.prefetch_watchdog",
     "recipes.jobs.queue.prefetch_policy": "recipes._core.prefetch_policy",
     "recipes.pubsub.consumer_group.hosted_subscriber": "recipes.pubsub.consumer_group.group_subscriber",
+    "recipes.service.forked_handler": "recipes.service.handler_scope",
     "recipes.queue.slots": "recipes.jobs.queue.worker_loop",
     "recipes.queue.store": "recipes.jobs.queue.store",
     "recipes.ratelimiter": "recipes.primitives.rate_limiter.rate_limiter",

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import math
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
@@ -124,7 +123,8 @@ class Attempt(Generic[T]):
         self._thread: ThreadCall[object] | None = None
         self._timers: list[asyncio.TimerHandle] = []
         self._follower: Attempt[T] | None = None
-        self._seconds = math.inf
+        self._began_at = 0.0
+        self._returned_at = 0.0  # on its thread, whose hand-offs say nothing about the next job
         self._has_ended = False
         if held is not None:
             held.lost.add_callback(self._claim_lost)
@@ -162,22 +162,21 @@ class Attempt(Generic[T]):
         if self._handler.timeout is not None:
             self._after(self._handler.timeout, self._time_out)
 
-    def _begin(self) -> float:
+    def _begin(self) -> None:
         """Pass the point after which the attempt counts. Reading ``lost`` also checks the lease's deadline."""
         self._signal.check()
         if self._held is not None:
             self._held.check()
         self._signal.has_begun = True
-        return now()
+        self._began_at = now()
 
     # an async function
 
     async def _call_async(self, function: Callable[..., object], *args: object) -> None:
         current_stop.set(self._signal)
         try:
-            began = self._begin()
+            self._begin()
             await perform_handler(function, *args)
-            self._seconds = now() - began
         except (Exception, asyncio.CancelledError) as error:
             self._end(error)
         else:
@@ -215,9 +214,9 @@ class Attempt(Generic[T]):
         self._start_timeout()
 
     def _call_blocking(self) -> object:
-        began = self._begin()
+        self._begin()
         result = cast("OnThread[object]", self._handler.function).function(self.item)
-        self._seconds = now() - began
+        self._returned_at = now()
         if self.may_follow and self._signal.reason is None and not inspect.iscoroutine(result):
             self._follower = self._runner.lane.follower(self)
         return result
@@ -319,7 +318,7 @@ class Attempt(Generic[T]):
         if self._held is not None:
             self._held.lost.remove_callback(self._claim_lost)
         if self._signal.has_begun:
-            self._runner.lane.policy.record(self._seconds)
+            self._runner.lane.policy.record((self._returned_at or now()) - self._began_at)
         if failure is None and self._ack_later():
             self._finish()
         else:

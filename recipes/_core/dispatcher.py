@@ -129,6 +129,11 @@ class Lane(Generic[A]):
         """Whether it waits for a slot that other lanes are using."""
         return self in self._dispatcher.starved
 
+    @property
+    def process_has_room(self) -> bool:
+        """Whether the process has a slot that no lane uses."""
+        return self._dispatcher.running < self._dispatcher.limit
+
     def _reserve(self, wanted: int) -> int:
         """Return how many of ``wanted`` slots are reserved. If the process has none, wait in line for one."""
         wanted = min(wanted, self.concurrency - self._in_use)

@@ -62,7 +62,7 @@ class Runner(Generic[A]):
         self._cancelling = task.cancelling()
         self._is_draining = False
         self._posted: deque[Callable[[], None]] = deque()
-        self._collector: asyncio.TimerHandle | None = None
+        self._is_collecting = False
 
     @property
     def allows_followers(self) -> bool:
@@ -83,7 +83,8 @@ class Runner(Generic[A]):
         self._posted.append(callback)
         if is_urgent:
             post_unless_closed(self.loop, self._collect)
-        elif self._collector is None:
+        elif not self._is_collecting:
+            self._is_collecting = True
             post_unless_closed(self.loop, self._keep_collecting)
 
     def _collect(self) -> None:
@@ -91,11 +92,10 @@ class Runner(Generic[A]):
             self._posted.popleft()()
 
     def _keep_collecting(self) -> None:
-        if self._collector is not None:
-            self._collector.cancel()
-        self._collector = None  # before the check: from here on, a thread wakes the loop
+        self._is_collecting = False  # before the check: from here on, a thread wakes the loop
         if self._posted:
-            self._collector = self.loop.call_later(COLLECT_SECONDS, self._keep_collecting, context=Context())
+            self._is_collecting = True
+            self.loop.call_later(COLLECT_SECONDS, self._keep_collecting, context=Context())
             self._collect()
 
     async def reserve(self, suspicion: Suspicion = Suspicion.NONE) -> None:

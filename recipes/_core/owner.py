@@ -5,23 +5,49 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, ref
 
 from recipes.client.background import on_background_thread
 from recipes.client.concurrency import current_greenlet
 from recipes.client.loop_bypass import on_calling_thread
 
+T = TypeVar("T")
+
 caller: ContextVar[object | None] = ContextVar("recipes_caller", default=None)
 """The blocking caller on whose behalf code runs on the background loop.
 
 It applies only on that loop: every task and thread that copies the context would otherwise be the same holder."""
 
-stand_ins: dict[threading.Thread, threading.Thread] = {}
-"""For each pooled thread that is running a function, the owner of the locks acquired by that function.
+
+class _CallOwner(threading.Thread):
+    """A placeholder thread that owns the locks acquired during one call on a pooled thread. Never started."""
+
+    def __init__(self) -> None:
+        super().__init__(name="recipes-work")
+        self.is_running = True
+
+    def is_alive(self) -> bool:
+        return self.is_running
+
+
+stand_ins: dict[threading.Thread, _CallOwner | None] = {}
+"""For each pooled thread that is running a function, the owner of that function's locks, once it needs one.
 
 Not a ``threading.local``: one that is created before gevent's monkey-patching is shared by all greenlets."""
+
+
+def with_own_locks(function: Callable[[], T]) -> T:
+    """Call a function on a pooled thread. Neither the previous nor the next one owns its locks."""
+    thread = threading.current_thread()
+    try:
+        stand_ins[thread] = None
+        return function()
+    finally:
+        if (owner := stand_ins.pop(thread, None)) is not None:
+            owner.is_running = False
 
 
 class _GreenletOwner(threading.Thread):
@@ -45,7 +71,10 @@ def blocking_caller() -> threading.Thread:
             _greenlet_owners[greenlet] = _GreenletOwner(greenlet)
         return _greenlet_owners[greenlet]
     thread = threading.current_thread()
-    return stand_ins.get(thread, thread)
+    if thread not in stand_ins:
+        return thread
+    stand_ins[thread] = owner = stand_ins[thread] or _CallOwner()
+    return owner
 
 
 def current_caller() -> object:

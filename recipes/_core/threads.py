@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import queue
-import threading
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context, ContextVar
@@ -25,7 +24,7 @@ from typing import Generic, TypeVar, cast
 from recipes._base.callables import ABANDONED, called_by
 from recipes._base.loggers import get_logger
 from recipes._core.django_connections import close_connections
-from recipes._core.owner import stand_ins
+from recipes._core.owner import with_own_locks
 from recipes._core.stop_signal import StopSignal, current_stop
 from recipes._core.telemetry import in_current_trace
 from recipes.client.concurrency import forward_exit, new_pool_wakeups, start_thread
@@ -70,26 +69,6 @@ class Activity:
 
 
 current_activity: ContextVar[Activity] = ContextVar("recipes_activity", default=Activity())  # noqa: B039
-
-
-class _CallOwner(threading.Thread):
-    """A placeholder thread that owns the locks acquired during one call. It is never started."""
-
-    def __init__(self) -> None:
-        super().__init__(name="recipes-work")
-        self.thread: threading.Thread | None = threading.current_thread()
-
-    def is_alive(self) -> bool:
-        return self.thread is not None
-
-    def perform(self, function: Callable[[], bool]) -> bool:
-        thread = threading.current_thread()
-        try:
-            stand_ins[thread] = self
-            return function()
-        finally:
-            self.thread = None
-            del stand_ins[thread]
 
 
 class ThreadCall(Generic[T]):
@@ -250,7 +229,7 @@ class _Worker:
     def _run_next(self) -> bool:
         job = self._jobs[0]
         if job.succeeded is None:
-            job.succeeded = Context().run(_CallOwner().perform, job.function)
+            job.succeeded = Context().run(with_own_locks, job.function)
             if job.succeeded:
                 _idle[self] = True
         job.ended()

@@ -15,7 +15,7 @@ from recipes._core.django_connections import close_old_connections, own_connecti
 from recipes._core.stop_signal import current_stop
 from recipes._core.threads import OnThread
 from recipes.service.around_hooks import CallKind, HandlerCall
-from recipes.service.forked_handler import ForkBoundary
+from recipes.service.handler_scope import HandlerScope
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.nested_locks import LOCKED
 from recipes.service.runtime import Runtime
@@ -64,7 +64,7 @@ class Invoker:
 
         @wraps(self._function, updated=())  # warnings name the function that it runs
         async def on_loop(item: object) -> object:
-            with runtime.handling(), ForkBoundary():
+            with HandlerScope(runtime):
                 arguments = parse(item)
                 context = runtime.expose(item) if is_context else None
                 return await self._await_in_hooks(context, arguments, lambda: self._bind(context, arguments)())
@@ -73,7 +73,7 @@ class Invoker:
         def on_thread(item: object) -> object:
             close_old_connections()
             try:
-                with runtime.handling(), ForkBoundary():
+                with HandlerScope(runtime):
                     arguments = parse(item)
                     context = runtime.expose(item) if is_context else None
                     result = None
@@ -112,5 +112,5 @@ class Invoker:
         self, context: object, arguments: Mapping[str, Any], result: Coroutine[Any, Any, object]
     ) -> object:
         """Await the coroutine that a lambda or a plain wrapper returned. The hooks wrap it again, on the loop."""
-        with closing(result), self._runtime.handling(), ForkBoundary():  # a hook may fail before it is awaited
+        with closing(result), HandlerScope(self._runtime):  # a hook may fail before it is awaited
             return await self._await_in_hooks(context, arguments, lambda: result)

@@ -12,8 +12,8 @@ there adds the child's own handler loops, registration and application resources
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AsyncExitStack, contextmanager, suppress
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from importlib import import_module
@@ -22,7 +22,6 @@ from typing import Protocol
 from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import first_of, result_of, start_detached
 from recipes._core.host import Host
-from recipes._core.owner import current_caller
 from recipes.client.client import Client
 from recipes.client.forking import keep, register_after_fork
 from recipes.service.app_resources import AppResource, EnteredResources
@@ -33,10 +32,11 @@ from recipes.service.connection import Connection
 from recipes.service.declaration_record import Declaration, Declarations
 from recipes.service.deferral import Deferral
 from recipes.service.handler_loops import HandlerLoops
+from recipes.service.handler_scope import is_handler_of
 from recipes.service.health import Health
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.registration import Announcer, Cause
-from recipes.service.shutdown import coordinator, in_handler
+from recipes.service.shutdown import coordinator
 from recipes.service.start_check import StartCheck
 from recipes.service.startup_report import report_late, report_shutdown_limits, report_start
 from recipes.service.supervisor import Supervisor
@@ -125,7 +125,6 @@ class Runtime:
         self.announcer: Announcer | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
         self._opened = AsyncExitStack()
-        self._in_handlers: set[object] = set()
         self._run = _Run()
         self.start_check = StartCheck(name, lambda: bool(self.declarations or include), workers=workers)
         self.start_check.note_use()
@@ -135,7 +134,6 @@ class Runtime:
         """Leave the handler loops to the parent."""
         keep(self._run)
         self._run = _Run()
-        self._in_handlers = set()
 
     @property
     def host(self) -> Host:
@@ -221,21 +219,9 @@ class Runtime:
         if self.loop is not None:
             raise RuntimeError(f"service {self.name!r} is already running: call {declaration}() before starting it")
 
-    @contextmanager
-    def handling(self) -> Iterator[None]:
-        """Mark the current task or thread as running a handler."""
-        self._in_handlers.add(caller := current_caller())
-        was_in_handler = in_handler.get()
-        try:
-            in_handler.set(True)
-            yield
-        finally:
-            in_handler.set(was_in_handler)
-            self._in_handlers.discard(caller)
-
     def check_not_in_handler(self) -> None:
         """Raise ``RuntimeError`` if a stop would wait for its own caller."""
-        if current_caller() in self._in_handlers:
+        if is_handler_of(self):
             raise RuntimeError(
                 f"a handler cannot stop service {self.name!r}, which waits for its handlers: call stop() from "
                 "another task or thread"

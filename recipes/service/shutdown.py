@@ -30,7 +30,7 @@ import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from contextvars import Context, ContextVar
+from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
 from queue import Empty
@@ -46,6 +46,7 @@ from recipes.client.forking import after_fork_in_child, keep, notice_fork
 from recipes.client.lease_clock import now
 from recipes.service.application_server import is_called_by_server, is_worker_process
 from recipes.service.exit_hooks import add_exit_hooks, has_other_threads, limit_wait_for_pools
+from recipes.service.handler_scope import is_in_handler
 from recipes.service.registration import Cause
 from recipes.service.stop_signals import STOP_SIGNALS, Interception, is_out_of_reach, restore_defaults
 
@@ -59,9 +60,6 @@ CHAINED_SECONDS = 25.0
 
 POLL_SECONDS = 0.5
 """How often a blocked main thread wakes up: on Windows a signal does not interrupt a wait."""
-
-in_handler: ContextVar[bool] = ContextVar("recipes_in_handler", default=False)
-"""Whether the current task or thread runs a service's handler."""
 
 
 class Participant(Protocol):
@@ -388,7 +386,7 @@ class Coordinator:
         with suppress(ValueError):  # a fork without Python's hooks, noticed on another thread
             for interception in interceptions.values():
                 interception.after_fork()
-            if in_handler.get():  # the server's handlers would make it ignore terminate() too
+            if is_in_handler():  # the server's handlers would make it ignore terminate() too
                 restore_defaults()
 
 
@@ -400,7 +398,7 @@ _forking = threading.local()
 
 def _block_signals() -> None:
     """Keep a signal that is sent right after a fork pending until the child has its handlers. Python would drop it."""
-    if in_handler.get():
+    if is_in_handler():
         _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
 
 

@@ -318,7 +318,9 @@ class Queue:
         jobs = Consumer(queue, self._client, ttl=options.ttl, owner=options.owner, sessions=sessions)
 
         async def work() -> None:
-            await WorkerLoop([jobs], handler, host.dispatcher, options.concurrency, options.prefetch).run(options.drain)
+            concurrency, prefetch = options.concurrency, options.prefetch
+            loop = WorkerLoop([jobs], handler, host.dispatcher, concurrency, prefetch, on_claim=options.on_claim)
+            await loop.run(options.drain)
 
         try:
             if hook is None:

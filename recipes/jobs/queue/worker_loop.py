@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from kvserver.errors import Code
 from recipes._base.loggers import get_logger
 from recipes._core.attempt import Handler
-from recipes._core.dispatcher import Dispatcher
+from recipes._core.dispatcher import Dispatcher, Lane
 from recipes._core.handler_runner import Runner
 from recipes._core.prefetch_policy import PrefetchPolicy
 from recipes.client.cancellation import closing, opening
@@ -43,6 +43,7 @@ class RunOptions(NamedTuple):
     drain: float
     owner: str | None = None
     on_dead_letter: Callable[[QueueItem], object] | None = None
+    on_claim: Callable[[Lane[Any]], None] | None = None
 
 
 class WorkerLoop:
@@ -55,6 +56,7 @@ class WorkerLoop:
         concurrency: The most slots that it uses.
         prefetch: The number of jobs to claim beyond the slots, or None to adapt it.
         announce: See :class:`~recipes.jobs.queue.job_attempt.WorkerParts`.
+        on_claim: Observes the lane after each claim.
     """
 
     def __init__(
@@ -65,6 +67,7 @@ class WorkerLoop:
         concurrency: int,
         prefetch: int | None = 0,
         announce: Callable[[Any], Awaitable[None]] | None = None,
+        on_claim: Callable[[Lane[Any]], None] | None = None,
     ) -> None:
         policy = PrefetchPolicy(prefetch, concurrency, consumers[0]._store.max_tries)
         self._client = consumers[0]._client
@@ -74,6 +77,7 @@ class WorkerLoop:
         self._acks = AckBatcher(self._client, self._runner.wake, self._withdraw)
         self._parts = WorkerParts(self._runner, handler, self._acks, announce, self._withdraw)
         self._watchdog = PrefetchWatchdog(self._client, self._lane, self._give_back)
+        self._on_claim = on_claim
         self._shield = Shield()
         self._withdrawn: list[JobAttempt] = []
         self._error: Exception | None = None  # from an attempt, raised by the next round
@@ -209,6 +213,9 @@ class WorkerLoop:
             self._give_back(uncounted)
         if jobs:
             source.stop_cancelled()
+        self._lane.backlog = max([one.claimer.candidates.backlog for one in self._sources])
+        if self._on_claim is not None:
+            self._on_claim(self._lane)
 
     def _withdraw(self, error: Exception | None = None) -> None:
         """Start no prefetched job: the queue is paused, or whoever deleted one claim may have deleted theirs too."""

@@ -16,12 +16,13 @@ from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.retry_filter import RetryFilter
 from recipes.jobs.queue.worker_loop import RunOptions
 from recipes.jobs.schedules.store import ScheduleStore
+from recipes.service.backlog_advice import BacklogAdvice
 from recipes.service.declaration_record import Declaration
 from recipes.service.declarations.handlers import dead_letter_hook, invoker, name_of
 from recipes.service.handler_signature import HandlerSignature
 from recipes.service.runtime import Runtime
 from recipes.service.task import AsyncTask, Task
-from recipes.service.workload import pool_name
+from recipes.service.workload import TASK_CONCURRENCY, pool_name
 
 
 def declare_task(
@@ -50,9 +51,11 @@ def declare_task(
     hook = dead_letter_hook(runtime, on_dead_letter, task_name)
     retry_filter = None if retry_on is None else RetryFilter(retry_on)
 
+    advice = BacklogAdvice(task_name) if concurrency is TASK_CONCURRENCY else None
+
     async def run() -> None:
         limit = runtime.workload.limit_of(concurrency)
-        options = RunOptions(limit, prefetch, runtime.ttl, runtime.drain_seconds, on_dead_letter=hook)
+        options = RunOptions(limit, prefetch, runtime.ttl, runtime.drain_seconds, on_dead_letter=hook, on_claim=advice)
         await run_on_host(queue(), runtime.host, task._handler(seconds), options)
 
     invoke = invoker(runtime, function, signature, "task", task_name)

@@ -27,7 +27,7 @@ class PlantedBug(NamedTuple):
 
 
 def _handler_as_caller() -> object:
-    return owner.stand_ins.get(threading.current_thread()) or owner.current_caller()
+    return owner.blocking_caller() if threading.current_thread() in owner.stand_ins else owner.current_caller()
 
 
 async def _remove_all_but_the_claim(job: StoredJob, *_: object) -> bool:

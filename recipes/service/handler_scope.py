@@ -1,4 +1,4 @@
-"""Ends a child that a handler has forked when it leaves the handler, as ``multiprocessing`` does with its own.
+"""Marks the task or thread that runs a handler, and ends a child that the handler has forked when it leaves it.
 
 The frames below a handler belong to the parent. A child that returned to them would treat ``sys.exit()`` as a failed
 job, and then wait forever on a pooled thread, or run its copy of the parent's event loop.
@@ -8,30 +8,41 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 import traceback
 from contextvars import ContextVar
 from types import TracebackType
 
+from recipes._core.owner import current_caller
 from recipes.client.forking import after_fork_in_child
+from recipes.client.loop_bypass import on_calling_thread
 from recipes.service.stop_signals import flush_output
 
-_current: ContextVar[ForkBoundary | None] = ContextVar("recipes_fork_boundary", default=None)
+_current: ContextVar[HandlerScope | None] = ContextVar("recipes_handler_scope", default=None)
 
 
-class ForkBoundary:
-    """A ``with`` block that a child which was forked inside it never leaves.
+class HandlerScope:
+    """The ``with`` block around a handler of a service. A child that was forked inside it never leaves it.
 
     Attributes:
+        caller: The handler's task or thread, until the block ends.
         is_in_child: Whether this process is such a child.
     """
 
-    __slots__ = ("is_in_child",)
+    __slots__ = ("_outer", "caller", "is_in_child", "service")
+
+    def __init__(self, service: object) -> None:
+        self.service = service
+        self.caller = _caller()
+        self.is_in_child = False
+        self._outer = _current.get()
 
     def __enter__(self) -> None:
-        self.is_in_child = False
         _current.set(self)
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
+        self.caller = None
+        _current.set(self._outer)
         if not self.is_in_child or isinstance(error, GeneratorExit):  # the latter comes from the garbage collector
             return
         status = 1
@@ -40,6 +51,21 @@ class ForkBoundary:
             flush_output()
         finally:
             os._exit(status)
+
+
+def _caller() -> object:
+    return threading.current_thread() if on_calling_thread() else current_caller()
+
+
+def is_in_handler() -> bool:
+    """Return whether the caller is a handler, or was started by one."""
+    return _current.get() is not None
+
+
+def is_handler_of(service: object) -> bool:
+    """Return whether the calling task or thread itself is running one of a service's handlers."""
+    scope = _current.get()
+    return scope is not None and scope.service is service and not scope.is_in_child and scope.caller is _caller()
 
 
 def _report(error: BaseException | None) -> int:
@@ -56,8 +82,8 @@ def _report(error: BaseException | None) -> int:
 
 
 def _after_fork() -> None:
-    if (boundary := _current.get()) is not None:
-        boundary.is_in_child = True
+    if (scope := _current.get()) is not None:
+        scope.is_in_child = True
 
 
 after_fork_in_child(_after_fork)
