@@ -82,6 +82,8 @@ class Application:
         if lane.kind == "cron":
             return service.cron(PERIOD_SECONDS, name=lane.name, retry=lane.retry, **common)(function)
         common |= {"concurrency": lane.concurrency, "max_tries": lane.max_tries, "retry_delay": RETRY_SECONDS}
+        if lane.has_hook:
+            common["on_dead_letter"] = lambda letter: self._on_dead_letter(lane, letter)
         if lane.kind == "subscription":
             service.topic(lane.name, shards=SHARDS)
             return service.subscribe(lane.name, **common)(function)
@@ -104,7 +106,17 @@ class Application:
             return plain_periodic if self._is_plain(lane) else coroutine_periodic
         return plain if self._is_plain(lane) else coroutine
 
+    def _on_dead_letter(self, lane: Lane, letter: Any) -> None:
+        ledger = self._ledger
+        is_message = lane.kind == "subscription"
+        job = ledger.message(lane, int(letter.message.value)) if is_message else ledger.job(lane, letter.id)
+        self._log(f"on_dead_letter is called for {job}")
+        job.history.has_called_hook = True
+
     def _record(self, call: recipes.HandlerCall) -> Iterator[None]:
+        if call.kind == "dead_letter":
+            yield
+            return
         job, work = self._identify(call)
         now = self._process.world.now
         tries = call.context.tries + (job.lane.kind == "subscription")  # a delivery counts the earlier ones

@@ -72,6 +72,7 @@ class Checker:
         self.calm_at = 0.0
         self._connected_at = 0.0
         self._clocks_agree = True
+        ledger.on_publish = self._note_publish
         ledger.on_claim = self._check_order
         ledger.on_dead_letter = self._check_dead_letter
 
@@ -103,6 +104,10 @@ class Checker:
     def note_drain(self, process: Process) -> None:
         """The end of the drain period may interrupt what the process holds."""
         self._ledger.note_crash(process, FAULT)
+
+    def _note_publish(self, message: Job) -> None:
+        """A shard's next owner cannot tell that a message came after the crash."""
+        message.history.possible_crashes += self._world.now < self.calm_at
 
     def note_clock_step(self) -> None:
         self._clocks_agree = False
@@ -200,7 +205,7 @@ class Checker:
     def _check_order(self, claimed: Job) -> None:
         """Priorities always hold. The order within one does for a single worker."""
         now = self._world.now
-        if now < self._connected_at or not self._clocks_agree:
+        if now < self._connected_at or not self._clocks_agree or claimed.lane.kind != "task":
             return
         for job in self._ledger.unfinished[claimed.lane.name]:
             if job is claimed or job.holder is not None or job.suspicion:
@@ -208,7 +213,10 @@ class Checker:
             since = self._ledger.eligible_since(job) + ORDER_SECONDS
             if job.priority < claimed.priority and since < now:
                 self.report("fairness/priority", f"{claimed} is claimed before the more urgent {job}")
-            if job.priority == claimed.priority and since < claimed.ready_at and self._script.workers == 1:
+            # A debounced job's id has no time, so beside a delayed job it counts as ready when a worker first sees it.
+            is_comparable = job.due or not claimed.due or not self._ledger.work[job.number].is_debounced
+            is_ordered = job.priority == claimed.priority and self._script.workers == 1 and is_comparable
+            if is_ordered and since < claimed.ready_at:
                 self.report("fairness/order", f"{claimed} is claimed before {job}, which was ready earlier")
 
     def poll(self) -> None:

@@ -48,6 +48,7 @@ class History:
     possible_crashes: int = 0
     certain_crashes: int = 0
     own_crashes: int = 0
+    has_called_hook: bool = False
     culprits: set[object] = field(default_factory=set)
 
 
@@ -150,6 +151,7 @@ class Ledger:
         self.resumed_at: dict[str, float] = {}
         self.first_times: dict[str, datetime] = {}
         self._letters: dict[bytes, Job] = {}
+        self.on_publish: Callable[[Job], None] = lambda job: None
         self.on_claim: Callable[[Job], None] = lambda job: None
         self.on_dead_letter: Callable[[Job], None] = lambda job: None
 
@@ -185,7 +187,9 @@ class Ledger:
         for event in events:
             if event.type == Event.PUT:
                 lane = self.lanes[event.kv.key.decode().split("/")[1]]
-                self.set_state(self.message(lane, int(event.kv.value)), "stored")
+                job = self.message(lane, int(event.kv.value))
+                self.set_state(job, "stored")
+                self.on_publish(job)
 
     def on_letter_events(self, events: list[Event]) -> None:
         """Apply changes under ``topics.dead/``."""

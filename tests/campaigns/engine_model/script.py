@@ -34,6 +34,7 @@ class Lane(_Terse):
 
     Attributes:
         cleanup: How long an async function needs to end after it was cancelled.
+        has_hook: Whether it has an ``on_dead_letter`` function.
         seconds: How long a run of a cron job or a schedule takes.
         outcome: How the cron job's runs for one of its times end.
     """
@@ -48,6 +49,7 @@ class Lane(_Terse):
     prefetch: int | None = None
     pool: str = "default"
     cleanup: float = 0
+    has_hook: bool = False
     retry: bool = False
     seconds: float = 0.01
     outcome: Outcome = "ok"
@@ -157,11 +159,12 @@ def generate(seed: int) -> Script:
     lanes = tuple(_lane(rng, name) for name in "abc"[: pick([1, 2, 2, 2, 3])])
     workers = pick([1, 1, 2, 2, 2, 3])
     kinds = [Send, *rng.sample([Cancel, Pause, RetryDead, HoldLock, Kill, Kill, Drain, Outage, ClockStep], 3)]
+    shapes = rng.sample(["few"] * 6 + ["failing"] * 3 + ["poison", "poison", "stream", "stream", "backlog"], 3)
     steps = []
     at = 0.0
     for number in range(rng.randint(3, 9)):
         kind = Send if number < 2 or rng.random() < 0.2 else pick(kinds)
-        if (step := _step(rng, kind, round(at, 3), lanes, workers)) is not None:
+        if (step := _step(rng, kind, round(at, 3), lanes, workers, shapes)) is not None:
             steps.append(step)
             at += pick([0, 0.003, 0.01, 0.1, 0.5, 1, 1, 2, 3, 6])
     return Script(
@@ -191,15 +194,18 @@ def _lane(rng: Random, name: str) -> Lane:
         outcome = pick(["ok", "ok", "raise", "poison"])
         return replace(lane, retry=rng.random() < 0.5, seconds=pick([0.01, 0.3, 2]), outcome=outcome)
     lane = replace(lane, concurrency=pick([1, 1, 2, 4]), max_tries=pick([1, 2, 2, 3, 3, 5]))
+    lane = replace(lane, has_hook=rng.random() < 0.15)
     return replace(lane, prefetch=pick([None, None, None, 0, 3])) if kind == "task" else lane
 
 
-def _step(rng: Random, kind: type[Step], at: float, lanes: tuple[Lane, ...], workers: int) -> Step | None:
+def _step(
+    rng: Random, kind: type[Step], at: float, lanes: tuple[Lane, ...], workers: int, shapes: list[str]
+) -> Step | None:
     pick = rng.choice
     lane = pick([lane for lane in lanes if lane.kind in ("task", "subscription")])
     worker = rng.randrange(workers)
     if kind is Send:
-        return _send(rng, at, lane)
+        return _send(rng, at, lane, pick(shapes))
     if kind is Cancel and lane.kind == "task":
         return Cancel(at, lane.name, pick([0, 0, 1, 2]))
     if kind is Pause and lane.kind == "task":
@@ -217,9 +223,8 @@ def _step(rng: Random, kind: type[Step], at: float, lanes: tuple[Lane, ...], wor
     return None
 
 
-def _send(rng: Random, at: float, lane: Lane) -> Send:
+def _send(rng: Random, at: float, lane: Lane, shape: str) -> Send:
     pick = rng.choice
-    shape = pick(["few"] * 7 + ["failing"] * 3 + ["poison", "stream", "stream", "backlog"])
     if shape == "few":
         send = Send(at, lane.name, count=pick([1, 1, 2, 4]), seconds=pick([0.01, 0.3, 2, 5, 12]))
     elif shape == "failing":

@@ -23,8 +23,7 @@ PER_PROCESS: list[tuple[object, str, Callable[[], object]]] = [
     (background, "_leases", lambda: background._LoopThread("leases")),
     (background, "_background", lambda: background._LoopThread("background")),
     (threads, "_idle", dict),
-    (crash_isolation, "_loops", dict),
-    (crash_isolation, "_suspects", dict),
+    (crash_isolation, "_isolation", crash_isolation.Isolation),
 ]
 """The global variables of which each simulated process has its own copy, and their initial values."""
 

@@ -170,7 +170,10 @@ class Simulation:
         jobs = [attempt.job for attempt in ledger.attempts]
         for unfinished in ledger.unfinished.values():
             jobs += [job for job in unfinished if job.due < wall_clock + FINISH_SECONDS]
-        jobs += [job for job in ledger.jobs.values() if job.holder and self._world.now < self._checker.calm_at]
+        for job in ledger.jobs.values():
+            awaits_hook = job.state == "dead" and job.lane.has_hook and not job.history.has_called_hook
+            if awaits_hook or (job.holder is not None and self._world.now < self._checker.calm_at):
+                jobs.append(job)
         sent = [job for job in jobs if job.lane.kind in ("task", "subscription")]
         return sent[0] if sent else None
 
@@ -185,7 +188,8 @@ class Simulation:
                 self._checker.report("rest/stop", f"{stopping[0].name} does not stop")
                 return
             await asyncio.sleep(POLL_SECONDS)
-        await asyncio.sleep(IDLE_SECONDS)
+        abandoned_seconds = max(lane.seconds for lane in self._script.lanes)  # of a periodic function
+        await asyncio.sleep(abandoned_seconds + IDLE_SECONDS)
         for process in self._stopped:
             if process.is_alive:
                 self._checker.check_stopped(process)
@@ -200,11 +204,11 @@ class Simulation:
             case Cancel():
                 await self._tolerant(self._cancel(step))
             case Pause():
-                await self._tolerant(client.put(f"queues/{step.lane}/paused", ""))
+                await self._tolerant(Queue(client, step.lane).pause())
                 await asyncio.sleep(step.seconds)
                 is_resumed = False
                 while not is_resumed:
-                    is_resumed = await self._tolerant(client.delete(f"queues/{step.lane}/paused"))
+                    is_resumed = await self._tolerant(Queue(client, step.lane).resume())
             case RetryDead() if self._ledger.lanes[step.lane].kind == "task":
                 await self._tolerant(Queue(client, step.lane).retry())
             case RetryDead():
