@@ -627,6 +627,7 @@
   self_explanatory:
     - found nothing named …
     - QueueFullError
+    - task … has a backlog although this process is mostly idle
     - queue … is full
     - NoResultError
     - pool … has neither job … nor its result
@@ -659,8 +660,13 @@
         - "… was cancelled: still running … s after the partition was revoked"
         - "…: messages are still in progress … s after the shard was revoked"
       fix: |
-        A handler outlasted a shutdown or rebalance, and another process repeats its work. Raise the drain timeout, or
-        make items smaller.
+        A handler outlasted a shutdown or rebalance. The attempt counts, and another process repeats it. Raise the
+        drain timeout, or make items smaller.
+    - messages:
+        - job … of queue … is left to other workers for now
+      fix: |
+        The job starts here when the other one has finished, or sooner on another worker. See
+        [Crashes and poison jobs](../explanation/guarantees.md#crashes-and-poison-jobs).
     - messages:
         - … is still running after cancellation
         - abandoning …; its thread keeps running until the function returns
