@@ -37,7 +37,7 @@ from recipes._core.crash_isolation import Suspicion
 from recipes._core.handler_runner import Runner
 from recipes._core.stop_signal import AttemptStoppedError, StopReason, StopSignal, current_stop
 from recipes._core.telemetry import AttemptTrace
-from recipes._core.threads import REMIND_SECONDS, OnThread, ThreadCall, run_on_thread
+from recipes._core.threads import REMIND_SECONDS, OnThread, ThreadCall
 from recipes.client.cancellation import past_deadline
 from recipes.client.lease_clock import now
 from recipes.client.session import LostEvent
@@ -207,7 +207,7 @@ class Attempt(Generic[T]):
 
     def _call_on_thread(self) -> None:
         self._thread = ThreadCall(self._call_blocking, self._signal)
-        run_on_thread(self._thread.run, self._leave_thread)
+        self._thread.start(self._leave_thread)
 
     def _watch_thread(self) -> None:
         self._runner.activity.running += 1
@@ -228,7 +228,7 @@ class Attempt(Generic[T]):
             follower.trace.begin()
         self._runner.post(self._thread_ended, is_urgent=follower is None)
         if follower is not None:
-            follower._context.run(follower._call_on_thread)
+            follower._context.copy().run(follower._call_on_thread)  # the loop may enter the original
 
     def _thread_ended(self) -> None:
         if (follower := self._follower) is not None:

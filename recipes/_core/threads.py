@@ -83,8 +83,16 @@ class ThreadCall(Generic[T]):
         self._is_done = False
         self._has_failed = False
 
-    def run(self) -> bool:
-        """Call the function; the argument of :func:`run_on_thread`."""
+    def start(self, ended: Callable[[], None]) -> None:
+        """Call the function, and then ``ended``, on a thread. If none can be started, that is the call's failure."""
+        try:
+            run_on_thread(self._run, ended)
+        except RuntimeError as error:
+            self._error = error
+            self._has_failed = self._is_done = True
+            ended()
+
+    def _run(self) -> bool:
         if self._is_done:  # resumed after an interrupt
             return not self._has_failed
         called_by.set(self._called_by)
@@ -141,7 +149,7 @@ class OnThread(Generic[T]):
         activity = current_activity.get()
         activity.running += 1
         try:
-            run_on_thread(call.run, partial(post_unless_closed, loop, set_done))
+            call.start(partial(post_unless_closed, loop, set_done))
             await asyncio.wait([done])
         except asyncio.CancelledError as cancellation:
             await self._wait_out(done, cancellation)

@@ -187,6 +187,8 @@ class WorkerLoop:
                 await self._acks.load(claimer.jobs_max)
                 rather = [other.claimer for other in before]
                 jobs = await claimer.claim(session, wanted, self._acks, rather, slots, on_prefetch)
+            if self._runner.is_stopping():  # the cancellation is still on its way here
+                raise asyncio.CancelledError
         except BaseException:
             lane.claim = None
             self._withdrawn += [JobAttempt(self._parts, claimer, job) for job in jobs or () if job._claimed.to_count]

@@ -10,7 +10,7 @@ import weakref
 import pytest
 
 from recipes import Job, Lock, Queue, Service, Topic, sync
-from recipes._core import attempt, prefetch_policy
+from recipes._core import attempt, prefetch_policy, threads
 from tests.recipes.leases import revoke_all
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -121,6 +121,24 @@ async def test_attempt_that_outlasts_the_drain_is_counted(kv, new_service, kind,
     may_return.set()
     (letter,) = await letters()
     assert (letter.tries, letter.error) == (1, "the attempt was stopped: the drain period ended")
+
+
+async def test_attempt_fails_and_frees_its_slot_if_no_thread_can_be_started(new_service, monkeypatch):
+    svc, errors, run_on_thread = new_service(), [], threads.run_on_thread
+
+    def fail_once(*_):
+        monkeypatch.setattr(threads, "run_on_thread", run_on_thread)
+        raise RuntimeError("can't start new thread")
+
+    @svc.task(retry_delay=0)
+    def render(job: Job) -> None:
+        errors.append(job.item.error)
+
+    await render.enqueue()
+    monkeypatch.setattr(threads, "run_on_thread", fail_once)
+    async with svc:
+        await eventually(lambda: errors)
+    assert errors == ["RuntimeError: can't start new thread"]
 
 
 class Rows:
