@@ -5,9 +5,27 @@ VENV := .venv
 BIN := $(VENV)/bin
 INSTALL_DEV := $(BIN)/pip install -q --disable-pip-version-check
 
-.PHONY: help
-help: ## list the commands
-	@grep -E '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*##/\t/' | expand -t 17
+EVERYDAY := demo test test-quick test-slow lint docs pages proxies venv
+OCCASIONAL := campaign bench coverage pyright proto test-search test-minimum test-newest test-windows
+CAMPAIGNS := chaos model sim embedded robustness storage-soak calls frameworks guides kubernetes stateful-set compose
+BENCHMARKS = $(shell sed -n 's/^bench-\([a-z-]*\):.*/\1/p' Makefile)
+
+# Selects a campaign or benchmark. Only the command line counts: some systems export the host's name as NAME.
+NAME :=
+
+# Prints the names in $(1), each with the description of the target that has the prefix $(2) before that name.
+describe = for name in $(1); do sed -n "s/^$(2)$$name:.*\#\# /  $$name	/p" Makefile; done | expand -t 17
+# Builds the target with the prefix $(2) before NAME if that is in $(1), and otherwise lists the names.
+choose = $(if $(filter $(NAME),$(1)),$(MAKE) --no-print-directory $(2)$(NAME),\
+	echo 'make $@ NAME=... takes one of:'; $(call describe,$(1),$(2)); test '$(or $(NAME),list)' = list)
+
+.PHONY: help campaign test-sim
+help:
+	@echo 'Everyday:'; $(call describe,$(EVERYDAY))
+	@echo 'Occasional:'; $(call describe,$(OCCASIONAL))
+
+campaign: ## a long test under faults: make campaign NAME=chaos; NAME=list shows all
+	@$(call choose,$(CAMPAIGNS),test-)
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
@@ -24,7 +42,7 @@ $(VENV)/.dev: pyproject.toml | $(BIN)/python
 
 venv: $(VENV)/.dev ## create .venv with everything a developer needs
 
-demo: $(VENV)/.package ## a tour of the recipes on an embedded node, with real processes
+demo: $(VENV)/.package ## a one-minute tour of the recipes on three members, with real processes
 	$(BIN)/python -m examples.demo
 
 PYTEST := $(BIN)/python -m pytest -q -n 5 --dist loadfile --no-loadscope-reorder
@@ -33,14 +51,14 @@ OLD_ETCD_TESTS := tests/recipes/client/test_pagination.py \
 	locks/test_semaphore client/test_session pubsub/test_topic jobs/test_work)
 
 # TESTS_ETCD saves the build of the newest etcd, here and in test-quick.
-test: $(VENV)/.dev ## the main test suite, on real kvserver nodes; under five minutes on two cores
+test: $(VENV)/.dev ## the main test suite, on real kvserver nodes
 	TESTS_ETCD=3.5.1 $(PYTEST) -n 4 --suite=main
 
 test-slow: test-old-etcd ## all other tests: on genuine etcd, with earlier releases, in a browser, and short campaigns
 	$(PYTEST) --suite=slow
 
 # A test that is skipped halfway may leave files open.
-test-quick: $(VENV)/.dev ## the inner loop: no processes, simulations or property tests; under two minutes
+test-quick: $(VENV)/.dev ## the inner loop: no processes, simulations or property tests
 	TESTS_ETCD=3.5.1 $(PYTEST) -n 3 -p tests.support.quick -m 'not (processes or slow or hypothesis)' \
 		-W ignore::ResourceWarning -rfE --durations=5 --durations-min=5
 
@@ -63,25 +81,25 @@ test-minimum: $(VENV)/.dev ## the main suite with the oldest allowed packages, a
 RUNS ?= 52
 JOBS ?= 2
 
-test-robustness: $(VENV)/.dev ## etcd's robustness checkers judge the node; needs Go: make test-robustness RUNS=300 JOBS=4
+test-robustness: $(VENV)/.dev ## etcd's robustness checkers judge the node; needs Go (RUNS=300 JOBS=4)
 	$(BIN)/python -m tests.foreign.robustness --runs $(RUNS) --jobs $(JOBS)
 
 DURATION ?= 1800
 SERVER ?= kvserver
 
-test-chaos: $(VENV)/.dev ## the recipes' guarantees under faults: make test-chaos DURATION=300 SEED=7 SERVER=etcd
+test-chaos: $(VENV)/.dev ## the recipes' guarantees under faults (DURATION=300 SEED=7 SERVER=etcd)
 	$(BIN)/python -m tests.campaigns.chaos --seconds $(DURATION) --server $(SERVER) $(if $(SEED),--seed $(SEED))
 
 BUDGET_MIB ?= 16
 
-test-storage-soak: $(VENV)/.dev ## members write 50 times their budget, and recover from a full store or disk: make test-storage-soak BUDGET_MIB=8
+test-storage-soak: $(VENV)/.dev ## members write 50 times their budget, and recover from a full store or disk (BUDGET_MIB=8)
 	$(BIN)/python -m tests.campaigns.storage_soak --budget-mib $(BUDGET_MIB)
 	$(BIN)/python -m tests.campaigns.storage_soak.recovery $(if $(SEED),--seed $(SEED))
 
 KILLS ?= 1000
 EVENTS ?= 300
 
-test-embedded: $(VENV)/.dev ## an embedded store under random kills, restores and deletions: make test-embedded KILLS=100 EVENTS=30 SEED=7
+test-embedded: $(VENV)/.dev ## an embedded store under random kills, restores and deletions (KILLS=100 EVENTS=30 SEED=7)
 	$(BIN)/python -m tests.campaigns.embedded --kills $(KILLS) --events $(EVENTS) $(if $(SEED),--seed $(SEED))
 
 test-calls: $(VENV)/.dev ## each client library calls instances that are restarted and killed; takes 5 minutes
@@ -168,18 +186,27 @@ bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call; fails abo
 bench-flags: $(VENV)/.dev ## the cost of a feature flag check
 	$(BIN)/python -m tests.bench.flags
 
+ifdef NAME
+bench:
+	@$(call choose,$(BENCHMARKS),bench-)
+else
+
 bench: bench-tasks bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## those, and recipes and server compared with etcd on this machine; takes 45 minutes
 	$(BIN)/python -m tests.bench.workloads --all --rounds 3 --json bench-recipes-all.json
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
 	$(MAKE) bench-transport
 
+endif
+
 SEEDS ?= 200
 
-test-model: $(VENV)/.dev ## the task engine through random scripts in virtual time: make test-model SEEDS=10000 SEED=0
+test-model: $(VENV)/.dev ## the task engine through random scripts in virtual time (SEEDS=10000 SEED=0)
 	$(BIN)/python -m tests.campaigns.engine_model --seeds $(SEEDS) --jobs $(JOBS) $(if $(SEED),--seed $(SEED))
 
-sim: $(VENV)/.dev ## whole clusters through simulated storms: make sim SEEDS=1000
+sim: test-sim  # its released name
+
+test-sim: $(VENV)/.dev ## whole clusters through simulated storms (SEEDS=1000)
 	$(BIN)/python -m tests.campaigns.sim --seeds $(SEEDS)
 
 proto: $(VENV)/.dev ## regenerate kvserver/proto and the shop's stubs from the .proto files
