@@ -156,7 +156,10 @@ $(VENV)/.bench: $(VENV)/.dev
 	$(BIN)/pip install -q --disable-pip-version-check -e '.[bench]'
 	touch $@
 
-bench-recipes: $(VENV)/.bench ## locks and queues on one member, compared with redis-py and Dramatiq; some rows: make bench-recipes ONLY=queue
+bench-peers: $(VENV)/.bench ## tasks and locks beside Dramatiq, Celery, Huey and redis-py; takes 6 minutes: make bench-peers ONLY=enqueue
+	$(BIN)/python -m tests.bench.peers$(if $(ONLY), --only "$(ONLY)")
+
+bench-recipes: $(VENV)/.dev ## locks and queues on kvserver and etcd, with one and three members; some rows: make bench-recipes ONLY=queue
 	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json$(if $(ONLY), --only "$(ONLY)")
 
 bench-fleet: $(VENV)/.dev ## what 1,000 idle services cost, and how they recover from server failures, beside 0.5.0; takes 30 minutes
@@ -180,7 +183,7 @@ bench-limits: $(VENV)/.bench ## requests per call of svc.limit, its rate against
 bench-dns: $(VENV)/.dev ## kvctl dns beside CoreDNS; needs dnsperf and coredns
 	$(BIN)/python -m tests.bench.names
 
-bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call; fails above 10 %
+bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call
 	$(BIN)/python -m tests.bench.transport
 
 bench-flags: $(VENV)/.dev ## the cost of a feature flag check
@@ -191,11 +194,9 @@ bench:
 	@$(call choose,$(BENCHMARKS),bench-)
 else
 
-bench: bench-tasks bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## those, and recipes and server compared with etcd on this machine; takes 45 minutes
-	$(BIN)/python -m tests.bench.workloads --all --rounds 3 --json bench-recipes-all.json
+bench: bench-peers bench-transport bench-tasks bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## the benchmarks, in over an hour; one of them: make bench NAME=peers; NAME=list shows all
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
-	$(MAKE) bench-transport
 
 endif
 
@@ -219,4 +220,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-peers bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces

@@ -23,7 +23,7 @@ from urllib.request import urlopen
 from prometheus_client.parser import text_string_to_metric_families
 
 from recipes import Client, sync
-from tests.bench.workloads.on_redis import RedisProcess, missing
+from tests.bench.redis_server import RedisProcess, missing
 from tests.support.processes import NodeProcess
 
 CALLS = 5
@@ -131,8 +131,9 @@ async def count_leases(endpoint: str) -> int:
 
 
 def main() -> int:
-    if problems := missing():
-        sys.exit("\n".join(problems))
+    if problems := missing("redis", "limits"):
+        print("Rate limits are left out.", *problems, sep="\n  ", file=sys.stderr)
+        return 0
     with TemporaryDirectory() as directory, NodeProcess() as node, RedisProcess(data_dir=directory) as redis:
         per_allowed, per_rejected = count_requests(node)
         print(f"requests per allowed call: {per_allowed:.2f} (target: 1)")

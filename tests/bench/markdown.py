@@ -37,12 +37,12 @@ def _line(cells: Line) -> str:
 def machine(run: dict[str, Any], *more: dict[str, Any]) -> str:
     """Describe the hardware and software of the first run, and the number of rounds of all."""
     facts = run["environment"]
-    others = f", {facts['others']}" if facts.get("others") else ""
+    others = facts.get("others") or f"etcd {facts['etcd']}"
     rounds = sorted({each["rounds"] for each in (run, *more)})
     runs = "One run" if rounds == [1] else f"Medians of {' or '.join(map(str, rounds))} runs"
     text = (
-        f"Measured on {facts['date'].split()[0]}: kvserver {facts['kvserver']} on Python {facts['python']}, etcd "
-        f"{facts['etcd']}{others}; {facts['cpu']}, {facts['cores']} cores, Linux {facts['kernel']}; the disk writes "
+        f"Measured on {facts['date'].split()[0]}: kvserver {facts['kvserver']} on Python {facts['python']}, "
+        f"{others}; {facts['cpu']}, {facts['cores']} cores, Linux {facts['kernel']}; the disk writes "
         f"and syncs 4 KiB in {facts['sync_microseconds']} microseconds. {runs}."
     )
     return textwrap.fill(text, 120)

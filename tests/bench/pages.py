@@ -1,9 +1,9 @@
 """``python -m tests.bench.pages RUN.json ...``: write the figures of runs into the documentation.
 
 A run is a file written by ``python -m tests.bench --json``. The default run, those with ``--members 3`` and
-``--large``, and those of ``python -m tests.bench.workloads`` complement each other. Each table replaces the text
-between ``<!-- bench NAME -->`` and ``<!-- end -->``; tables that no run covers are left unchanged. ``--print`` shows
-the tables and writes nothing.
+``--large``, and those of ``tests.bench.workloads`` and ``tests.bench.peers`` complement each other. Each table replaces
+the text between ``<!-- bench NAME -->`` and ``<!-- end -->``; tables that no run covers are left unchanged. ``--print``
+shows the tables and writes nothing.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from tests.bench.drawing import draw
 from tests.bench.figures import geometric_mean
 from tests.bench.fixed import PERCENTILES
 from tests.bench.markdown import Line, machine, number, table
+from tests.bench.peers import tables as peers
 from tests.bench.servers import TLS, TLS_ALONE
 from tests.bench.workloads import tables as workloads
 from tests.docs.pages import PICTURES, pages
@@ -42,6 +43,7 @@ class Runs:
     def __init__(self, runs: Sequence[Run]) -> None:
         self.runs = [run for run in runs if "rows" in run]
         self.workloads = [run for run in runs if "workloads" in run]
+        self.peers = [run for run in runs if "peers" in run]
         self.rows = {(run["environment"]["members"], row["name"]): row for run in self.runs for row in run["rows"]}
 
     def median(self, name: str, server: str, members: int = 1) -> float | None:
@@ -79,12 +81,10 @@ def _mean(ratios: Iterable[float | None]) -> float | None:
     return geometric_mean(found) if len(found) == len(every) else None
 
 
-def headlines(text: str) -> str:
-    """Return the geometric means, extracted from the table of :func:`calls` so that they need no new run."""
+def against_etcd(text: str) -> str:
+    """Return one member's geometric mean, extracted from the table of :func:`calls` so that it needs no new run."""
     line = next(line for line in text.splitlines() if line.startswith(f"| {MEAN} |"))
-    cells = [cell.strip() for cell in line.split("|")]
-    means = ["puts and ranges, geometric mean of six loads", cells[4], cells[7]]
-    return table(["throughput relative to etcd", "1 member", "3 members"], [means])
+    return line.split("|")[4].strip()
 
 
 def calls(runs: Runs) -> str:
@@ -253,7 +253,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     runs = Runs([json.loads(path.read_text()) for path in options.runs])
     found = tables(runs)
     places = {place[2]: place[3] for page in pages() for place in PLACE.finditer(page.read_text())}
-    found["headlines"] = headlines(found.get("calls") or places["calls"])
+    for run in runs.peers:
+        found |= peers.tables(run, against_etcd(found.get("calls") or places["calls"]))
     if options.print:
         print("\n\n".join(f"{name}:\n\n{text}" for name, text in found.items()))
         return 0

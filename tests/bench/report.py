@@ -148,8 +148,8 @@ def _first_line(*command: str) -> str:
     return (done.stdout or done.stderr).splitlines()[0].strip()
 
 
-def environment(directory: Path) -> dict[str, Any]:
-    """Return what the figures depend on."""
+def machine_facts(directory: Path) -> dict[str, Any]:
+    """Return what the figures of any benchmark depend on."""
     return {
         "date": time.strftime("%Y-%m-%d %H:%M %Z"),
         "cpu": _cpu(),
@@ -157,11 +157,17 @@ def environment(directory: Path) -> dict[str, Any]:
         "kernel": platform.release(),
         "python": sys.version.split()[0],
         "kvserver": KVSERVER_VERSION,
-        "etcd": _first_line(GenuineEtcd.program or newest().etcd, "--version").removeprefix("etcd Version: "),
-        "h2load": _first_line("h2load", "--version") if shutil.which("h2load") else None,
         "file_system": file_system(directory),
         "sync_microseconds": round(sync_seconds(directory) * 1e6),
         "load_average": round(os.getloadavg()[0], 2),
+    }
+
+
+def environment(directory: Path) -> dict[str, Any]:
+    """Return what the figures of a comparison with etcd depend on."""
+    return machine_facts(directory) | {
+        "etcd": _first_line(GenuineEtcd.program or newest().etcd, "--version").removeprefix("etcd Version: "),
+        "h2load": _first_line("h2load", "--version") if shutil.which("h2load") else None,
         "value_bytes": VALUE_BYTES,
     }
 

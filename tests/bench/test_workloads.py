@@ -15,7 +15,7 @@ from tests.bench import pages
 from tests.bench.load import LoadError
 from tests.bench.servers import BenchServer
 from tests.bench.test_pages import FACTS
-from tests.bench.workloads import contention, latency, on_redis, programs, rates, reads, tables
+from tests.bench.workloads import latency, programs, rates, reads
 
 
 @pytest.fixture
@@ -44,37 +44,11 @@ def test_client_library_benchmark_fails_when_it_runs_out_of_work_or_a_client_exi
         rates.measure(rates.PUT, partial(programs.blocking_worker, threads=0, seconds=0), server.endpoint, 1)
 
 
-def test_client_library_benchmark_reports_missing_redis_with_an_install_hint(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("PATH", str(tmp_path))
-    assert "conda-forge redis-server" in on_redis.missing()[-1]
-
-
-def test_client_library_benchmark_without_cluster_results_renders_only_the_ratio_table() -> None:
-    figures = {
-        rates.QUEUE_10.name: {"kvserver-1": [1000], "redis": [2000]},
-        rates.QUEUE_PREFETCH.name: {"kvserver-1": [3000]},
-        rates.PUT.name: {"kvserver-1": [2000]},
-        latency.WAKE_UP: {"kvserver-1": [3]},
-        rates.LOCKS.name: {"kvserver-1": [6000], "etcd-1": [5000]},
-        contention.ONE_LOCK: {"kvserver-1": [270], "redis": [300]},
-        contention.P99_WAIT: {"kvserver-1": [70], "redis": [700]},
-    }
-    (ratios,) = tables.tables([{"workloads": figures}]).values()
-    assert "`prefetch=64` | 3,000 | Dramatiq | 2,000 | 1.50 |" in ratios
-    assert "defaults | 1,000 | Dramatiq | 2,000 | 0.50 |" in ratios
-    assert "a lock each | 6,000 | the same on etcd | 5,000 | 1.20 |" in ratios
-    assert "held 2 ms | 270 | redis-py | 300 | 0.90 |" in ratios
-    assert "p99 wait (ms; lower is better) | 70 | redis-py | 700 | 0.10 |" in ratios
-    assert ratios.endswith("| 3.00 | put, 1 task | 0.50 | 6.0 |")
-
-
 def test_client_library_benchmark_fills_its_tables_and_leaves_unmeasured_cells_blank(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     figures = {
-        rates.LOCK.name: {"kvserver-1": [900, 1000, 5000], "etcd-1": [500], "redis": [1250]},
+        rates.LOCK.name: {"kvserver-1": [900, 1000, 5000], "etcd-1": [500]},
         rates.QUEUE_1.name: {"kvserver-3": [400]},
         rates.QUEUE_10.name: {"kvserver-3": [1000]},
         reads.PAST: {"etcd-3": [9.87]},
@@ -82,13 +56,12 @@ def test_client_library_benchmark_fills_its_tables_and_leaves_unmeasured_cells_b
     run, page = tmp_path / "run.json", tmp_path / "page.md"
     run.write_text(json.dumps({"environment": FACTS, "rounds": 3, "workloads": figures}))
     kept = {"machine": "last year's\n", "calls": f"| {pages.MEAN} | | | 3.19 | | | 2.03 |\n"}
-    places = kept | dict.fromkeys(("headlines", "recipes", "recipe-scaling", "past-reads"), "")
+    places = kept | dict.fromkeys(("recipes", "past-reads"), "")
     page.write_text("".join(f"<!-- bench {name} -->\n{text}<!-- end -->\n" for name, text in places.items()))
     monkeypatch.setattr(pages, "pages", lambda: [page])
     assert pages.main([str(run)]) == 0
     written = {place[2]: place[3] for place in pages.PLACE.finditer(page.read_text())}
     assert written.items() > kept.items()
-    assert "| 3.19 | 2.03 |" in written["headlines"]
-    assert "| `with Lock(kv, name)` | 1,000 | 500 | | | 1,250 |" in written["recipes"]
-    assert "| queue, 10 workers against 1 | | | 2.50 | | |" in written["recipe-scaling"]
+    assert "| `with Lock(kv, name)` | 1,000 | 500 | | |" in written["recipes"]
+    assert "| queue, 1 process, empty handler | | | 400 | |" in written["recipes"]
     assert "keys, a revision ago | | | | 9.9 |" in written["past-reads"]

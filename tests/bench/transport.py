@@ -2,6 +2,7 @@
 
 Calls with and without it alternate, so that other load on the machine hits both alike. The server is uvicorn with an
 empty handler, in another process. CPU time is that of the calling thread, where all of the transport's work happens.
+The percentages depend on the HTTP library's own cost, so they are reported without a verdict.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import subprocess
 import sys
 import time
 from importlib import import_module
+from itertools import product
 from statistics import median
 from typing import Any
 
@@ -22,7 +24,6 @@ from recipes.testing import EmbeddedNode
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
-OVERHEAD_MAX = 0.10
 CALLS_PER_ROUND = 10
 
 
@@ -35,8 +36,8 @@ async def finish(result: Any) -> Any:
     return await result if inspect.isawaitable(result) else result
 
 
-async def measure(library: str, is_async: bool, kv: sync.Client, address: str, rounds: int) -> float:
-    """Print the medians of one client, and return the larger of its overheads in wall time and CPU time."""
+async def measure(library: str, is_async: bool, kv: sync.Client, address: str, rounds: int) -> None:
+    """Print the medians of one client, and its overheads in wall time and CPU time."""
     httpx, integration = import_module(library), import_module(f"recipes.integrations.{library}")
     client = httpx.AsyncClient if is_async else httpx.Client
     transport = (integration.AsyncTransport if is_async else integration.Transport)(kv)
@@ -59,10 +60,9 @@ async def measure(library: str, is_async: bool, kv: sync.Client, address: str, r
         f"wall {median(wall[0]) * 1e6:5.0f} µs {overheads[0]:+6.1%}",
         f"CPU {median(cpu[0]) * 1e6:5.0f} µs {overheads[1]:+6.1%}",
     )
-    return max(overheads)
 
 
-def main() -> int:
+def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=200)
     rounds = parser.parse_args().rounds
@@ -73,16 +73,11 @@ def main() -> int:
     try:
         until(lambda: is_listening(port), "uvicorn did not start")
         with EmbeddedNode() as node, sync.Client(node.endpoint) as kv, sync.Registry(kv).register("bench", address):
-            overheads = [
+            for library, is_async in product(("httpx", "httpx2"), (False, True)):
                 asyncio.run(measure(library, is_async, kv, address, rounds))
-                for library in ("httpx", "httpx2")
-                for is_async in (False, True)
-            ]
     finally:
         server.terminate()
         server.wait()
-    print(f"largest overhead: {max(overheads):.1%}; the limit is {OVERHEAD_MAX:.0%}")
-    return max(overheads) > OVERHEAD_MAX
 
 
 def is_listening(port: int) -> bool:
@@ -91,4 +86,4 @@ def is_listening(port: int) -> bool:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()

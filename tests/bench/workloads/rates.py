@@ -19,7 +19,7 @@ from functools import partial
 from multiprocessing.connection import wait
 
 from tests.bench.load import WARM_UP_SECONDS, LoadError
-from tests.bench.workloads import on_redis, programs
+from tests.bench.workloads import programs
 
 Program = Callable[[str, programs.Done], object]
 
@@ -38,8 +38,6 @@ PROCESSES.set_forkserver_preload(
         "recipes.sync.jobs.queue.queue",
         "recipes.sync.service",
         "pydantic.type_adapter",
-        "redis.asyncio",
-        "dramatiq.brokers.redis",
     ]
 )
 
@@ -51,7 +49,6 @@ class Rate:
     Attributes:
         name: The row's label.
         program: What each process runs on kvserver and etcd.
-        on_redis: The equivalent on Redis, if there is one.
         processes: The number of client processes.
         backlog: The number of items in the queue at the start.
         item_seconds: How long a handler takes.
@@ -60,7 +57,6 @@ class Rate:
 
     name: str
     program: Program
-    on_redis: Program | None = None
     processes: int = 1
     backlog: int = 0
     item_seconds: float = 0.0
@@ -72,32 +68,30 @@ def _tasks(step: programs.Step, tasks: int) -> Program:
 
 
 def _workers(name: str, processes: int, backlog: int, threads: int = 1, seconds: float = 0.0) -> Rate:
-    ours, theirs = (partial(each.blocking_worker, threads=threads, seconds=seconds) for each in (programs, on_redis))
-    return Rate(name, ours, theirs, processes, backlog, seconds)
+    return Rate(name, partial(programs.blocking_worker, threads=threads, seconds=seconds), processes, backlog, seconds)
 
 
 PUT = Rate("put, 1 task", _tasks(programs.put, 1))
 PUTS = Rate("put, 100 tasks", _tasks(programs.put, 100))
-LOCK = Rate("`with Lock(kv, name)`", programs.blocking_lock, on_redis.blocking_lock)
-GET = Rate("blocking get", programs.blocking_get, on_redis.blocking_get)
-ASYNC_LOCK = Rate("`async with Lock(kv, name)`", _tasks(programs.lock, 1), partial(on_redis.locks, tasks=1))
-LOCKS = Rate("100 tasks with a lock each", _tasks(programs.lock, 100), partial(on_redis.locks, tasks=100))
+LOCK = Rate("`with Lock(kv, name)`", programs.blocking_lock)
+GET = Rate("blocking get", programs.blocking_get)
+ASYNC_LOCK = Rate("`async with Lock(kv, name)`", _tasks(programs.lock, 1))
+LOCKS = Rate("100 tasks with a lock each", _tasks(programs.lock, 100))
 PERMITS_10 = Rate("semaphore of 10, 100 tasks, held 10 ms", _tasks(partial(programs.permit, limit=10), 100))
 PERMITS_100 = Rate("semaphore of 100, 1,000 tasks, held 10 ms", _tasks(partial(programs.permit, limit=100), 1000))
 QUEUE_PUTS = Rate("`Queue.put`, 100 tasks", partial(programs.producer, tasks=100))
-QUEUE_PRODUCERS = Rate("`Queue.put`, 10 processes", partial(programs.producer, tasks=1), None, 10)
+QUEUE_PRODUCERS = Rate("`Queue.put`, 10 processes", partial(programs.producer, tasks=1), 10)
 QUEUE_32 = Rate(
-    "queue, 1 process, empty handler, `concurrency=32`", partial(programs.worker, tasks=32, seconds=0), None, 1, BACKLOG
+    "queue, 1 process, empty handler, `concurrency=32`", partial(programs.worker, tasks=32, seconds=0), 1, BACKLOG
 )
 QUEUE_1 = _workers("queue, 1 process, empty handler", 1, BACKLOG)
 QUEUE_10 = _workers("queue, 10 processes, empty handler, defaults", 10, BACKLOG)
 QUEUE_PREFETCH = Rate(
-    "queue, 10 processes, empty handler, `prefetch=64`", partial(QUEUE_10.program, prefetch=64), None, 10, BACKLOG
+    "queue, 10 processes, empty handler, `prefetch=64`", partial(QUEUE_10.program, prefetch=64), 10, BACKLOG
 )
 QUEUE_SERVICE = Rate(
     "`@svc.task`, 10 processes, empty handler, defaults",
     programs.blocking_service,
-    None,
     10,
     BACKLOG,
     start_seconds=0.5,
@@ -105,14 +99,13 @@ QUEUE_SERVICE = Rate(
 QUEUE_100 = Rate(
     "queue, 10 processes x 10 workers, empty handler",
     partial(programs.blocking_workers, workers=10),
-    None,
     10,
     BACKLOG,
     start_seconds=1.5,
 )
 QUEUE_THREADS = _workers("queue, 10 processes x 10 threads, 100 ms an item", 10, 4_000, 10, 0.1)
 QUEUE_TASKS = Rate(
-    "queue, 10 processes x 100 tasks, 1 s an item", partial(programs.worker, tasks=100, seconds=1), None, 10, 10_000, 1
+    "queue, 10 processes x 100 tasks, 1 s an item", partial(programs.worker, tasks=100, seconds=1), 10, 10_000, 1
 )
 
 OPERATIONS = (PUT, PUTS, GET, LOCK, ASYNC_LOCK, LOCKS, PERMITS_10, PERMITS_100)

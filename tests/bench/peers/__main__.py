@@ -1,0 +1,74 @@
+"""``python -m tests.bench.peers``, ``make bench-peers``: the table of the speed page. About a minute per round."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from tests.bench import pages, redis_server, report
+from tests.bench.__main__ import FAILURES
+from tests.bench.peers.entrants import ENTRANTS
+from tests.bench.peers.race import Result, Track
+from tests.bench.peers.tables import tables
+
+LIBRARIES = ("redis", "hiredis", "dramatiq", "celery", "huey")
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.peers", description="tasks and locks beside peers")
+    parser.add_argument("--rounds", type=int, default=5, help="runs of each entrant; the tables show the median")
+    parser.add_argument("--only", nargs="+", metavar="WORDS", help="entrants whose name has one of these")
+    parser.add_argument("--dir", type=Path, default="/var/tmp", help="the data directory; a disk, not a tmpfs")
+    parser.add_argument("--json", type=Path, default="bench-peers.json", metavar="PATH", help="where all runs go")
+    parser.add_argument("--write", action="store_true", help="write the tables into the documentation")
+    return parser
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Measure and print the tables; return 1 if a run failed."""
+    parser = _parser()
+    options = parser.parse_args(arguments)
+    names = [name for name in ENTRANTS if any(words.lower() in name.lower() for words in options.only or [""])]
+    if not names:
+        parser.error("--only matches none of the entrants:\n" + "\n".join(ENTRANTS))
+    if options.only and options.write:
+        parser.error("--write needs every row: omit --only")
+    if not options.dir.is_dir() or report.file_system(options.dir) == "tmpfs":
+        parser.error(f"--dir={options.dir}: choose a directory on a disk; on a tmpfs a sync costs nothing")
+    if missing := redis_server.missing(*LIBRARIES):
+        print("The comparison with peers is left out.", *missing, sep="\n  ", file=sys.stderr)
+        return int(options.write)
+    began = time.monotonic()
+    results: dict[str, list[Result]] = {}
+    code = 0
+    with tempfile.TemporaryDirectory(prefix="bench-", dir=options.dir.resolve()) as directory:
+        facts = report.machine_facts(Path(directory)) | {"others": redis_server.versions(*LIBRARIES)}
+        run = {"environment": facts, "rounds": 0, "peers": results}
+        track = Track(Path(directory))
+        for number in range(options.rounds):
+            for name in reversed(names) if number % 2 else names:
+                try:
+                    result = track.run(ENTRANTS[name])
+                except FAILURES as error:
+                    print(f"FAILED: {name}: {error}", file=sys.stderr)
+                    code = 1
+                    continue
+                results.setdefault(name, []).append(result)
+                cores = f"{result.client_cores:.2f} + {result.server_cores:.2f} cores"
+                print(f"{time.monotonic() - began:4.0f} s  {name}: {result.rate:,.0f}/s, {cores}", file=sys.stderr)
+            run["rounds"] = number + 1
+            options.json.write_text(json.dumps(run, indent=1))  # an interrupted run keeps its whole rounds
+    found = tables(run)
+    print(found["peer-machine"], found["peers"], found["last-release"], sep="\n\n")
+    return pages.main([str(options.json)]) if options.write and not code else code
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # the servers end with it
+    sys.exit(main())
