@@ -37,13 +37,13 @@ def whole_number(name: str, value: int, *, least: int = 1, most: int | None = No
     Traceback (most recent call last):
     ValueError: shards=0: expected an integer of at least 1
     """
+    is_integer = isinstance(value, int) and not isinstance(value, bool)
+    if is_integer and value >= least and (most is None or value <= most):
+        return value
     expected = "expected an integer " + (f"of at least {least}" if most is None else f"from {least} to {most}")
-    if not isinstance(value, int) or isinstance(value, bool):
+    if not is_integer:
         raise TypeError(f"{name}={value!r}: {expected}")
-    is_too_large = most is not None and value > most
-    if value < least or is_too_large:
-        raise ValueError(f"{name}={value}: {expected}")
-    return value
+    raise ValueError(f"{name}={value}: {expected}")
 
 
 def number(name: str, value: float, *, zero: bool = False, most: float | None = None, unit: str = "") -> float:
@@ -64,16 +64,18 @@ def number(name: str, value: float, *, zero: bool = False, most: float | None = 
     Traceback (most recent call last):
     ValueError: interval=-1: expected seconds, 0 or more
     """
+    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    if is_number:
+        is_too_small = value < 0 if zero else value <= 0
+        is_too_large = most is not None and value > most
+        if math.isfinite(value) and not is_too_small and not is_too_large:
+            return value
     expected = f"expected {unit or 'a number'}" + (", 0 or more" if zero else " above 0")
     if most is not None:
         expected += f", at most {most:g}"
-    if not isinstance(value, int | float) or isinstance(value, bool):
+    if not is_number:
         raise TypeError(f"{name}={value!r}: {expected}")
-    is_too_small = value < 0 if zero else value <= 0
-    is_too_large = most is not None and value > most
-    if not math.isfinite(value) or is_too_small or is_too_large:
-        raise ValueError(f"{name}={value}: {expected}")
-    return value
+    raise ValueError(f"{name}={value}: {expected}")
 
 
 @overload

@@ -181,21 +181,6 @@ class Value(_Target):
 
 
 @dataclass(frozen=True, slots=True)
-class _RangeCompare(Compare):
-    range_end: str = ""
-
-    def encode(self, namespace: bytes) -> rpc_pb2.Compare:
-        compare = Compare.encode(self, namespace)
-        compare.range_end = namespace + to_bytes(self.range_end)
-        return compare
-
-
-def no_key_between(start: str, end: str) -> Compare:
-    """Return the condition that the half-open range is empty. For the recipes; not part of the public API."""
-    return _RangeCompare(CreateRevision(start), "==", 0, range_end=end)
-
-
-@dataclass(frozen=True, slots=True)
 class Put:
     """Write a key.
 

@@ -24,11 +24,14 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from kvserver.proto.rpc_pb2 import Compare, TxnRequest
+from recipes._base.serialization import to_value
 from recipes.client.idempotent_writes import seconds_until
 from recipes.client.internals import core_of
+from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.loop_bypass import WAIT_SECONDS, on_calling_thread, to_loop
-from recipes.client.txn import ModRevision, Operation, no_key_between
+from recipes.client.txn import Operation, Put
 from recipes.errors import ClientError, is_transient
 from recipes.jobs.queue.keys import READY, RECEIPTS
 from recipes.jobs.queue.store import QueueStore
@@ -42,12 +45,15 @@ SHARED_BYTES_MAX = 8 * 1024
 RECENT_SECONDS = 2.0
 """How long the last revision is used; recovery needs the history since then. Also the backoff after a failed check."""
 
+_MOD = Compare.MOD
+_LESS = Compare.LESS
+
 Outcome = bool | ClientError
 """True if the writes were applied, False if they never will be, or the error of the txn."""
 
 
 class PendingPut(NamedTuple):
-    """A put that has no position yet. ``compose`` returns its writes, given the position."""
+    """A put that has no position yet. ``compose`` returns its writes, without leases, given the position."""
 
     priority: int
     compose: Callable[[int], Sequence[Operation]]
@@ -90,33 +96,54 @@ class GroupCommit:
     async def send(self, waiting: Callable[[], Sequence[PendingPut]], deadline: float) -> Outcome:
         """Commit the puts that are still ``waiting`` when the txn is composed."""
         store = self._store
-        client = store.client
-        channel = core_of(client).channel
+        core = core_of(store.client)
+        channel = core.channel
         position, expiry, connection = self._last
         is_recent = self._contended_until <= now() < expiry and connection is channel.open_connection
         if not is_recent:
-            position = (await client.range(store.base, timeout=seconds_until(deadline))).revision
+            position = (await store.client.range(store.base, timeout=seconds_until(deadline))).revision
         while True:
             puts = waiting()
-            when = [ModRevision(store.fence_key) < position + 1]
-            if is_recent:
-                when.append(ModRevision(store.base + RECEIPTS) < position + 1)
-                for priority in {put.priority for put in puts}:
-                    end = f"{store.base}{READY}{priority:03d}0"
-                    when.append(no_key_between(store.ready_key(priority, position, ""), end))
-            writes = [write for put in puts for write in put.compose(position)]
+            request = self._request(puts, position, is_recent)
             try:
-                result = await client.txn(when, writes, timeout=seconds_until(deadline))
+                result = await core.rpc.kv.txn(request, timeout=seconds_until(deadline))
             except ClientError as error:
                 # The cause of a rejection may be another put, or the size of the group.
                 return error if len(puts) == 1 or is_transient(error) else False
-            position = result.revision
+            position = result.header.revision
             if (connection := channel.open_connection) is not None:
                 self._last = position, now() + RECENT_SECONDS, connection
             if result.succeeded or not is_recent:
                 return result.succeeded
             self._contended_until = now() + RECENT_SECONDS  # a failed write costs more than a read
             is_recent = False
+
+    def _request(self, puts: Sequence[PendingPut], position: int, checks_order: bool) -> TxnRequest:
+        """Return the txn. Hot (benchmark ``enqueue``): filling the message in place saves a fifth of a put's CPU."""
+        store = self._store
+        namespace = store.client.namespace
+        request = TxnRequest()
+        unchanged = [store.fence_key, store.base + RECEIPTS] if checks_order else [store.fence_key]
+        for key in unchanged:
+            compare = request.compare.add()
+            compare.key = namespace + to_bytes(key)
+            compare.target = _MOD
+            compare.result = _LESS
+            compare.mod_revision = position + 1
+        for priority in {put.priority for put in puts} if checks_order else ():
+            compare = request.compare.add()
+            compare.key = namespace + to_bytes(store.ready_key(priority, position, ""))
+            compare.range_end = namespace + to_bytes(f"{store.base}{READY}{priority:03d}0")
+            compare.version = 0  # true of an empty range; the default target and result compare versions for equality
+        for put in puts:
+            for write in put.compose(position):
+                if isinstance(write, Put):
+                    message = request.success.add().request_put
+                    message.key = namespace + to_bytes(write.key)
+                    message.value = to_value(write.value)
+                else:
+                    request.success.append(write.encode(namespace))
+        return request
 
 
 class _Group:

@@ -474,16 +474,17 @@ async def test_queue_put_with_unknown_outcome_is_idempotent_by_id(
 ) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     stored = meanwhile != "never stored"
+    send = kv.rpc.kv.txn
 
     async def lose(*args: Any, **kwargs: Any) -> Any:
         nonlocal stored
         if stored:
-            await Client.txn(kv, *args, **kwargs | {"timeout": SECONDS})
+            await send(*args, **kwargs | {"timeout": SECONDS})
             stored = False
         raise OutcomeUnknownError(14, "lost")
 
     with monkeypatch.context() as patch, pytest.raises(OutcomeUnknownError, match="repeat the call") as caught:
-        patch.setattr(kv, "txn", lose)
+        patch.setattr(kv.rpc.kv, "txn", lose)
         patch.setattr(kv, "range", lambda key, timeout: Client.range(kv, key))  # the deadline is for the losses alone
         await queue.put("x", priority=7, delay=delay, timeout=0.5)
     clock.now += delay
