@@ -130,9 +130,9 @@ class WorkerRecord:
         declarations = self._handlers()
         pools = sorted({declaration.pool for declaration in declarations if declaration.kind != "broadcast"})
         described = describe_handlers(declarations)
-        running = set(map(id, declarations))
+        running = {one.description for one in declarations}
         if described:
-            described[0][ELSEWHERE] = describe_handlers(one for one in self._declared if id(one) not in running)
+            described[0][ELSEWHERE] = describe_handlers(one for one in self._declared if one.description not in running)
         handlers = orjson.dumps(described, option=orjson.OPT_SORT_KEYS)
         digest = hashlib.blake2b(handlers, digest_size=DIGEST_BYTES).hexdigest()
         key = processes_prefix(self._service, digest) + self._process

@@ -129,3 +129,13 @@ async def test_service_without_workers_writes_no_worker_record(make, kv: Client)
     async with make("a", workers=False), make("b"):
         await records(kv, 1)
         assert await lists(kv) == [["b"]]
+
+
+async def test_list_of_handlers_names_only_those_of_other_pools_as_running_elsewhere(make, kv: Client):
+    svc = make("a", pools=["default"], task_concurrency=4)
+    svc.task(name="rows", pool="imports")(lambda: None)
+    async with svc:
+        await records(kv, 1)
+        (stored,) = await kv.range("services.handlers/", prefix=True)
+    (own,) = json.loads(stored.value)
+    assert [one["name"] for one in own["elsewhere"]] == ["rows"]
