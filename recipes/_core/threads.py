@@ -88,7 +88,7 @@ class ThreadCall(Generic[T]):
         try:
             run_on_thread(self._run, ended)
         except RuntimeError as error:
-            self._error = error
+            self._error: BaseException = error
             self._has_failed = self._is_done = True
             ended()
 
