@@ -74,6 +74,7 @@ class Send(Step):
     delay: float | None = None
     priority: int | None = None
     debounce_keys: int = 0
+    has_headers: bool = False
 
 
 @record
@@ -243,6 +244,7 @@ def _send(rng: Random, at: float, lane: Lane, shape: str) -> Send:
         delay=pick([None, None, None, 0.5, 3]),
         priority=pick([None] * 5 + [1, 200]),
         debounce_keys=pick([0] * 5 + [1, 3]),
+        has_headers=rng.random() < 0.25,
     )
 
 

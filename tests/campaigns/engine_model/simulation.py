@@ -247,7 +247,7 @@ class Simulation:
             return
         debounce = str(index % step.debounce_keys) if step.debounce_keys else None
         task = self._sender.tasks[step.lane].options(delay=step.delay, priority=step.priority, debounce=debounce)
-        await task.enqueue(number)
+        await task.options(headers={"tenant": "a"} if step.has_headers else None).enqueue(number)
 
     async def _cancel(self, step: Cancel) -> None:
         if jobs := list(self._ledger.unfinished[step.lane]):
