@@ -46,12 +46,14 @@ class Won(NamedTuple):
         value: The payload.
         is_prefetched: Whether it was claimed without a free slot.
         record: Its earlier attempt record, or None if the txn wrote the first one.
+        is_record_newer: Whether that record was written after the item.
     """
 
     place: ItemPosition
     value: bytes
     is_prefetched: bool
     record: KeyValue | None
+    is_record_newer: bool = False
 
 
 class ClaimTxn:
@@ -167,7 +169,9 @@ class ClaimTxn:
                     self.needs_chains |= count.succeeded or count.responses[0].response_put.HasField("prev_kv")
                     if count.succeeded:
                         record = RangeResult(count.responses[0].response_range, len(self._namespace)).first
-                    won.append(Won(place, inner[0].response_range.kvs[0].value, number >= self.slots, record))
+                    item = inner[0].response_range.kvs[0]
+                    is_record_newer = record is not None and record.mod_revision > item.mod_revision
+                    won.append(Won(place, item.value, number >= self.slots, record, is_record_newer))
                     break
         return won
 

@@ -215,7 +215,9 @@ class Claimer:
     async def _count(self, session: Session, name: bytes, won: list[tuple[Won, int]]) -> list[Job]:
         """Write the records that the claim txn could not. Return the jobs that have attempts left, in order."""
         jobs, writes = [], []
-        for (place, value, is_prefetched, record), token in sorted(won, key=lambda one: one[0].place.priority):
+        for (place, value, is_prefetched, record, is_record_newer), token in sorted(
+            won, key=lambda one: one[0].place.priority
+        ):
             claimed = Claimed(
                 session, name, token, place, value, FIRST_ATTEMPT, "after start" if is_prefetched else None
             )
@@ -226,6 +228,8 @@ class Claimer:
                 if stored.count >= self.store.max_tries:
                     await self._dead_letter(claimed._replace(tries=stored))
                     continue
+                if is_record_newer and (stored.metadata or stored.place) and not stored.count:
+                    stored = replace(stored, running=1)  # the producer's record is marked, so the item may have begun
                 unsettled = stored.running + 1 if stored.count else 1  # a mark is no attempt
                 tries = replace(stored, count=stored.count + 1, running=unsettled)
                 claimed = claimed._replace(tries=tries, crashes=stored.running)

@@ -131,6 +131,27 @@ async def test_first_crash_is_an_ordinary_redelivery(kv: Client, kind: type[Queu
         await handlers.are("a", "b", "c", "new")
 
 
+@pytest.mark.parametrize("headers", [None, {"tenant": "acme"}], ids=["plain", "with headers"])
+async def test_item_that_a_dead_worker_had_prefetched_waits_for_a_suspect(kv: Client, headers: dict | None) -> None:
+    queue, handlers = Queue(kv, "mail"), Handlers()
+    await queue.put("running")
+    await queue.put("prefetched", headers=headers)
+    async with queue.consumer() as jobs:
+        claimer, session = jobs._new_claimer(), await jobs._live_session()
+        claimed = []
+        while not claimed:  # the first txn only finds out that an item has a record
+            await claimer.scan(2)
+            claimed = await claimer.claim(session, 2, slots=1)
+        assert len(claimed) == 2
+        await expire_session(session)
+    await queue.put("new", headers=headers)
+    async with running(queue, handlers, concurrency=8):
+        with another_job(Suspicion.SUSPECT):
+            await handlers.are("new")
+            await holds_claims(queue, 1)
+        await handlers.are("running", "prefetched", "new")
+
+
 @pytest.mark.parametrize(("crashes", "max_tries"), [(2, 5), (1, 2)], ids=["second crash", "last attempt"])
 async def test_suspects_run_one_at_a_time_unclaimed_and_beside_other_jobs(
     kv: Client, crashes: int, max_tries: int
