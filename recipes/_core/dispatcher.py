@@ -98,6 +98,7 @@ class Lane(Generic[A]):
     Attributes:
         running: The attempts that have started and not ended.
         prefetched: Those that are claimed and wait for a slot.
+        withdrawn: Those that it has given up. Nothing overtakes them until the shell has released and removed them.
         refused: Those that crash isolation did not admit. The shell removes and releases them.
         claim: The claim in flight, if it prefetches. The shell sets it.
         backlog: An estimate of the items that are free to claim. The shell updates it.
@@ -110,6 +111,7 @@ class Lane(Generic[A]):
         self.policy = policy
         self.running: set[A] = set()
         self.prefetched: deque[A] = deque()
+        self.withdrawn: list[A] = []
         self.refused: list[A] = []
         self.backlog = 0
         self._dispatcher = dispatcher
@@ -189,15 +191,19 @@ class Lane(Generic[A]):
         """Reserve slots for a claim of up to ``most`` items. Return how many to claim, and how many of them start."""
         if self.prefetched:
             return most, 0
+        if self.withdrawn:  # checked second, because another thread may move the prefetched items there
+            return 0, 0
         slots = self._reserve(most)
         return min(most, slots + self.policy.size(self.backlog)), slots
 
     def claimed(self, attempts: Sequence[A], claim: object) -> bool:
-        """Event: items arrived that start when they have a slot. Return False if their claim was withdrawn."""
+        """Event: items arrived that start when they have a slot. Return False if they are withdrawn instead."""
         with self._lock:
-            if claim is not self.claim:
-                return False
+            is_withdrawn = claim is not self.claim or bool(self.withdrawn)
             self.claim = None
+            if is_withdrawn:
+                self.withdrawn += attempts
+                return False
             self.prefetched.extend(attempts)
         self._dispatch()
         return True
@@ -209,6 +215,7 @@ class Lane(Generic[A]):
         """
         with self._lock:
             withdrawn = [*self.prefetched], self.claim
+            self.withdrawn += self.prefetched
             self.prefetched.clear()
             self.claim = None
         return withdrawn

@@ -77,10 +77,9 @@ class WorkerLoop:
         self._sources = [Source(consumer, self._runner, self._withdraw) for consumer in consumers]
         self._acks = AckBatcher(self._client, self._runner.wake, self._withdraw)
         self._parts = WorkerParts(self._runner, handler, self._acks, announce, self._withdraw)
-        self._watchdog = PrefetchWatchdog(self._client, self._lane, self._give_back)
+        self._watchdog = PrefetchWatchdog(self._client, self._lane, self._on_withdrawn)
         self._on_claim = on_claim
         self._shield = Shield()
-        self._withdrawn: list[JobAttempt] = []
         self._error: Exception | None = None  # from an attempt, raised by the next round
 
     async def run(self, drain: float) -> None:
@@ -123,13 +122,13 @@ class WorkerLoop:
             async with AsyncExitStack() as stack:
                 for source in self._sources:
                     stack.push_async_callback(source.stop_claiming)
-                if self._withdrawn or self._lane.refused:
+                if self._lane.withdrawn or self._lane.refused:
                     await closing(self._client, self._release())
 
     async def _round(self) -> bool:
         """Release, acknowledge and claim once; return whether there was anything to do."""
         try:
-            if self._withdrawn or self._lane.refused:
+            if self._lane.withdrawn or self._lane.refused:
                 await self._release()
             error, self._error = self._error, None
             if error is not None:
@@ -192,7 +191,7 @@ class WorkerLoop:
                 raise asyncio.CancelledError
         except BaseException:
             lane.claim = None
-            self._withdrawn += [JobAttempt(self._parts, claimer, job) for job in jobs or () if job._claimed.to_count]
+            lane.withdrawn += [JobAttempt(self._parts, claimer, job) for job in jobs or () if job._claimed.to_count]
             await shielded(release_jobs(*[job for job in jobs or () if not job._claimed.to_count]))
             raise
         if jobs is None:
@@ -213,7 +212,7 @@ class WorkerLoop:
             else:
                 self._lane.start(attempt)
         if not self._lane.claimed(uncounted, claim):
-            self._give_back(uncounted)
+            self._on_withdrawn(uncounted)
         if jobs:
             source.stop_cancelled()
         self._lane.backlog = max([one.claimer.candidates.backlog for one in self._sources])
@@ -223,21 +222,20 @@ class WorkerLoop:
     def _withdraw(self, error: Exception | None = None) -> None:
         """Start no prefetched job: the queue is paused, or whoever deleted one claim may have deleted theirs too."""
         self._error = self._error or error
-        self._give_back(self._lane.withdraw()[0])
+        self._on_withdrawn(self._lane.withdraw()[0])
 
-    def _give_back(self, attempts: list[JobAttempt]) -> None:
+    def _on_withdrawn(self, attempts: list[JobAttempt]) -> None:
         if attempts:
             self._lane.policy.reset()
-            self._withdrawn += attempts
         self._runner.wake()
 
     async def _release(self) -> None:
         """Return the withdrawn and refused jobs to their queues, retrying while their session lives."""
         for attempt in self._lane.refused:
             next(source for source in self._sources if source.claimer is attempt.claimer).hide(attempt)
-        self._withdrawn += self._lane.refused
+        self._lane.withdrawn += self._lane.refused
         self._lane.refused.clear()
-        attempts = self._withdrawn.copy()
+        attempts = self._lane.withdrawn.copy()
         for claimer, session, txn in releases(attempts):
             try:
                 await claimer.release(session, txn)
@@ -245,4 +243,4 @@ class WorkerLoop:
                 logger.info("%s; %d prefetched items are released with their session", error, len(txn.then))
         for attempt in attempts:
             attempt.discard()
-        del self._withdrawn[: len(attempts)]
+        del self._lane.withdrawn[: len(attempts)]

@@ -116,6 +116,19 @@ def test_withdrawal_returns_prefetched_items_and_voids_the_claim_in_flight():
     assert (waiting.is_started, late.is_started) == (False, False)
 
 
+def test_nothing_overtakes_withdrawn_items_before_their_release():
+    lane = new_lane(Dispatcher(), 1, prefetch=4)
+    running, waiting = prefetch(lane, Item(), Item())
+    lane.withdraw()
+    lane.ended(running)
+    assert lane.plan_claim(4) == (0, 0)
+    lane.claim = planned_earlier = object()
+    assert not lane.claimed([late := Item()], planned_earlier)
+    assert (lane.withdrawn, late.is_started) == ([waiting, late], False)
+    lane.withdrawn.clear()
+    assert lane.plan_claim(4) == (4, 1)
+
+
 def test_stopping_lane_starts_no_prefetched_item():
     lane = new_lane(Dispatcher(), 1, prefetch=4, shell=(shell := Shell()))
     running, waiting = prefetch(lane, Item(), Item())
