@@ -54,7 +54,7 @@ def _run_seeds(seeds: range, jobs: int, *, shrinks: bool) -> int:
         for violation in result.violations:
             failures[violation.rule].append(seeds[count - 1])
             print(f"seed {seeds[count - 1]}: {violation}", flush=True)
-        if count % 500 == 0:
+        if count % 100 == 0:
             print(f"{count} seeds done", flush=True)
     for rule, failed in sorted(failures.items()):
         print(f"{rule}: {len(failed)} seeds, first {failed[:SEEDS_SHOWN]}")
