@@ -297,7 +297,7 @@ class BlockingWorker(Worker):
         self.queue = queue_of(sync.Queue, self.kv, FILES if self.role == FILES else ORDERS)
         self._shared_at = 0.0
         cron = sync.Cron(self.kv, "tick", 1, ttl=TTL)
-        threads = ThreadPoolExecutor(8)
+        threads = ThreadPoolExecutor(9)  # one for each call that is gathered below
 
         def gather(*calls: Callable[[], object]) -> None:
             for done in wait([threads.submit(call) for call in calls], return_when=FIRST_EXCEPTION).done:
