@@ -16,6 +16,7 @@ SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):\n((?:(?: {4}.*)
 LITERAL = re.compile(r"(?:^::| ::|(?<=:):)\n\n((?:(?: {4}.*)?\n)+)", re.MULTILINE)
 DOCTEST = re.compile(r"^( *>>> (?:.+\n)+)", re.MULTILINE)
 TABLE = re.compile(r"^(=+ [= ]+\n)((?:.+\n)+)", re.MULTILINE)
+MODULE_LIST = re.compile(r"^- :mod:(?:.+\n)+", re.MULTILINE)
 ROLE = re.compile(r":\w+:`(~?)([^`]+?)(?: <([\w.]+)>)?`")
 ATTRIBUTE = re.compile(r'^    ([A-Za-z]\w*)(?:(?::| =) [^\n]*)?\n    """(.*?)"""', re.MULTILINE | re.DOTALL)
 CONVENTIONAL = re.compile(
@@ -236,7 +237,7 @@ def describe(names: list[str], links: Mapping[str, str]) -> Iterator[str]:
         elif position:
             notes = markdown(value.__doc__ or "", links).partition("\n\n")[2]
         else:
-            yield markdown(value.__doc__ or "", links)
+            yield markdown(MODULE_LIST.sub("", value.__doc__ or ""), links)
 
 
 def _entry(value: type, notes: str, links: Mapping[str, str], explained: dict[str, str]) -> Iterator[str]:
