@@ -156,10 +156,10 @@ $(VENV)/.bench: $(VENV)/.dev
 	$(BIN)/pip install -q --disable-pip-version-check -e '.[bench]'
 	touch $@
 
-bench-peers: $(VENV)/.bench ## tasks and locks beside Dramatiq, Celery, Huey and redis-py; takes 6 minutes: make bench-peers ONLY=enqueue
+bench-peers: $(VENV)/.bench ## tasks and locks beside Dramatiq, Celery, Huey and redis-py; takes 6 minutes (ONLY=enqueue)
 	$(BIN)/python -m tests.bench.peers$(if $(ONLY), --only "$(ONLY)")
 
-bench-recipes: $(VENV)/.dev ## locks and queues on kvserver and etcd, with one and three members; some rows: make bench-recipes ONLY=queue
+bench-recipes: $(VENV)/.dev ## locks and queues on kvserver and etcd, with one and three members; some rows (ONLY=queue)
 	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json$(if $(ONLY), --only "$(ONLY)")
 
 bench-fleet: $(VENV)/.dev ## what 1,000 idle services cost, and how they recover from server failures, beside 0.5.0; takes 30 minutes
@@ -194,7 +194,7 @@ bench:
 	@$(call choose,$(BENCHMARKS),bench-)
 else
 
-bench: bench-peers bench-transport bench-tasks bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## the benchmarks, in over an hour; one of them: make bench NAME=peers; NAME=list shows all
+bench: bench-peers bench-transport bench-tasks bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## all benchmarks, for over an hour; one of them: make bench NAME=peers; NAME=list shows all
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
 
