@@ -11,12 +11,17 @@ import textwrap
 import typing
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from functools import cache
+from types import ModuleType
 
 SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):\n((?:(?: {4}.*)?\n)+)", re.MULTILINE)
 LITERAL = re.compile(r"(?:^::| ::|(?<=:):)\n\n((?:(?: {4}.*)?\n)+)", re.MULTILINE)
 DOCTEST = re.compile(r"^( *>>> (?:.+\n)+)", re.MULTILINE)
 TABLE = re.compile(r"^(=+ [= ]+\n)((?:.+\n)+)", re.MULTILINE)
-MODULE_LIST = re.compile(r"^- :mod:(?:.+\n)+", re.MULTILINE)
+OMITTED = re.compile(
+    r"^- ``hot_config``(?:.+\n)+|\s\(:mod:`recipes[\w.]+`\)|^If the cluster is unreachable, this returns (?:.+\n)+",
+    re.MULTILINE,
+)
+"""Pointers into the source, and a rule that the conventions state."""
 ROLE = re.compile(r":\w+:`(~?)([^`]+?)(?: <([\w.]+)>)?`")
 ATTRIBUTE = re.compile(r'^    ([A-Za-z]\w*)(?:(?::| =) [^\n]*)?\n    """(.*?)"""', re.MULTILINE | re.DOTALL)
 CONVENTIONAL = re.compile(
@@ -38,6 +43,9 @@ CONVENTIONAL = re.compile(
 """Parameters and errors that the reference explains once, under its conventions."""
 IMPLEMENTED = {"recipes.discovery.load_balancing": {"pick"}, "recipes.formats": {"prefix", "encode", "decode"}}
 """The methods of a module's protocol, which the reference does not repeat for each class that implements it."""
+ALGORITHMS = {"counter", "cron", "double_barrier", "group_subscriber", "partitioner", "rate_limiter", "topic"}
+PLAIN_WORDS_MAX = 10
+"""An ``open`` or ``close`` with so short a docstring says no more than that of its base class."""
 SIGNATURE_WIDTH = 88
 CONSTRUCTED = {"AsyncChannel", "AsyncTransport", "CreateRevision", "Lease", "ModRevision", "Value", "Version"}
 """Classes that programs construct, although their docstrings list no arguments."""
@@ -104,7 +112,8 @@ def markdown(docstring: str, links: Mapping[str, str]) -> str:
         link = links.get(match[3] or match[2])
         return f"[`{shown}`]({link})" if link else f"`{shown}`"
 
-    text = TABLE.sub(_from_rst_table, inspect.cleandoc(docstring) + "\n").replace("``", "`")
+    text = TABLE.sub(_from_rst_table, inspect.cleandoc(docstring) + "\n")
+    text = OMITTED.sub("", text).replace("``", "`")
     for pattern, replacement in ((SECTION, section), (LITERAL, code), (DOCTEST, code), (ROLE, role)):
         text = pattern.sub(replacement, text)
     return re.sub(r"\n{3,}", "\n\n", escaped(text)).strip()
@@ -198,6 +207,8 @@ def members(kind: type, described: Container[str]) -> dict[str, Member]:
         value = getattr(kind, name, None)
         if name.startswith("_") or name in hidden or f"{kind.__name__}.{name}" in ALIASED_METHODS:
             continue
+        if name in ("open", "close") and bases and len((value.__doc__ or "").split()) <= PLAIN_WORDS_MAX:
+            continue
         if isinstance(value, property):
             found[name] = Member(name, inspect.getdoc(value) or "", is_method=False)
         elif inspect.isfunction(value) or inspect.ismethod(value):
@@ -235,9 +246,17 @@ def describe(names: list[str], links: Mapping[str, str]) -> Iterator[str]:
             yield from _entry(value, notes, links, explained)
             notes = ""
         elif position:
-            notes = markdown(value.__doc__ or "", links).partition("\n\n")[2]
+            notes = _module_text(value, links).partition("\n\n")[2]
         else:
-            yield markdown(MODULE_LIST.sub("", value.__doc__ or ""), links)
+            yield _module_text(value, links)
+
+
+def _module_text(module: ModuleType, links: Mapping[str, str]) -> str:
+    """Return a module's docstring, or only its summary and key layout if the rest is about its algorithm."""
+    summary, *rest = markdown(module.__doc__ or "", links).split("\n\n")
+    if module.__name__.rpartition(".")[2] in ALGORITHMS:
+        rest = [paragraph for paragraph in rest if paragraph.startswith(("Keys", "- ", "|"))]
+    return "\n\n".join([summary, *rest])
 
 
 def _entry(value: type, notes: str, links: Mapping[str, str], explained: dict[str, str]) -> Iterator[str]:

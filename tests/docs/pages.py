@@ -32,7 +32,7 @@ CODE = re.compile(r"^```([^`\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TAKEN = re.compile(r"^(<!-- (\S+) -->\n+```\w*\n)(.*?)(^```$)", re.MULTILINE | re.DOTALL)
 """A block of code below the name of the file that it comes from."""
 GENERATED = re.compile(r"^(<!-- generated (\w+)([^>]*)-->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
-"""Generated text: ``summary``, ``index``, ``messages``, or ``api`` with dotted names."""
+"""Generated text: ``index``, ``messages``, or ``api`` with dotted names."""
 CONSTANT = re.compile(r"(<!--=([\w.]+)-->).*?(<!---->)")
 """A number in the text, after the dotted name of the constant that it comes from."""
 UNITS = {"BYTES": {"MiB": 2**20, "KiB": 2**10, "bytes": 1}, "SECONDS": {"days": 86_400, "hours": 3600, "seconds": 1}}
@@ -86,8 +86,6 @@ def _generate(match: re.Match[str]) -> str:
     links = described()
     if match[2] == "api":
         parts = list(api.describe(match[3].split(), links))
-    elif match[2] == "summary":
-        parts = [",\n".join(api.link_to(value, links) for value in _entries(match.string))]
     elif match[2] == "index":
         values = [value for page in sorted(REFERENCE.glob("*.md")) for value in _entries(page.read_text())]
         names = sorted((api.link_to(value, links) for value in values), key=str.lower)
