@@ -129,7 +129,7 @@
       fix: |
         Use a directory on a local file system: under WSL one outside `/mnt`, in Docker Desktop a named volume.
     - messages:
-        - clients are still running, and start the next server
+        - "Warning: clients are still running, and start the next server"
       fix: |
         That completes an upgrade. Before you copy or move the directory, stop the application and repeat the command.
     - messages:
@@ -592,6 +592,7 @@
         Producers competed for the last slots below `max_items`, or the cluster was unstable. Retry.
     - messages:
         - "… of … requeued: the rest are not dead letters of …"
+        - "… of … made due: the rest are not waiting retries of …"
         - item … is not a dead letter of queue …
       fix: |
         Compare the IDs with `kvctl queue NAME`.
@@ -625,6 +626,7 @@
       fix: |
         Free some [space](../troubleshooting.md#quota-full), then write the offset to the named key.
   self_explanatory:
+    - These … have run the longest
     - found nothing named …
     - QueueFullError
     - task … has a backlog although this process is mostly idle

@@ -17,10 +17,7 @@ SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields):\n((?:(?: {4}.*)
 LITERAL = re.compile(r"(?:^::| ::|(?<=:):)\n\n((?:(?: {4}.*)?\n)+)", re.MULTILINE)
 DOCTEST = re.compile(r"^( *>>> (?:.+\n)+)", re.MULTILINE)
 TABLE = re.compile(r"^(=+ [= ]+\n)((?:.+\n)+)", re.MULTILINE)
-OMITTED = re.compile(
-    r"^- ``hot_config``(?:.+\n)+|\s\(:mod:`recipes[\w.]+`\)|^If the cluster is unreachable, this returns (?:.+\n)+",
-    re.MULTILINE,
-)
+OMITTED = re.compile(r"\s\(:mod:`recipes[\w.]+`\)|^If the cluster is unreachable, this returns (?:.+\n)+", re.MULTILINE)
 """Pointers into the source, and a rule that the conventions state."""
 ROLE = re.compile(r":\w+:`(~?)([^`]+?)(?: <([\w.]+)>)?`")
 ATTRIBUTE = re.compile(r'^    ([A-Za-z]\w*)(?:(?::| =) [^\n]*)?\n    """(.*?)"""', re.MULTILINE | re.DOTALL)
@@ -256,6 +253,8 @@ def _module_text(module: ModuleType, links: Mapping[str, str]) -> str:
     summary, *rest = markdown(module.__doc__ or "", links).split("\n\n")
     if module.__name__.rpartition(".")[2] in ALGORITHMS:
         rest = [paragraph for paragraph in rest if paragraph.startswith(("Keys", "- ", "|"))]
+    elif hasattr(module, "__path__"):  # a package's list is that of its files
+        rest = [paragraph for paragraph in rest if not paragraph.startswith("- ")]
     return "\n\n".join([summary, *rest])
 
 
