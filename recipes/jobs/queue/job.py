@@ -255,6 +255,11 @@ class Job(Held, Payload):
         """Whether the next job may start before this one is acknowledged, and so could crash the worker first."""
         return not self._claimed.crashes and (self.tries == 1 or self._has_tries_left)
 
+    def _forget(self) -> None:
+        """Stop following a claim that is gone, without settling the job."""
+        self._dismiss()
+        self.lost.set()
+
     def _begin_shared_ack(self) -> bool:
         """Mark a job as acknowledged by a later batch. Return False if it needs a request of its own, or none."""
         if self._settled or not (self._may_share_ack and self._is_light()):

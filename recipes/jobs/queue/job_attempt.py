@@ -80,8 +80,7 @@ class JobAttempt(Attempt[Job]):
 
     def discard(self) -> None:
         """Forget an attempt that never started."""
-        self.item._dismiss()
-        self.item.lost.set()
+        self.item._forget()
 
     def _ack_later(self) -> bool:
         if self._runner.is_stopping() or not self.item._begin_shared_ack():
@@ -92,7 +91,7 @@ class JobAttempt(Attempt[Job]):
     async def _settle(self, failure: BaseException | None) -> None:
         job = self.item
         if job.lost.is_set():
-            job._dismiss()
+            job._forget()
         elif isinstance(failure, Exception | None):
             await job._exit(failure)
         else:
