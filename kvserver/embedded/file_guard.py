@@ -6,7 +6,7 @@ acknowledge writes to a log that no longer has a name, or append at its old offs
 :class:`FileGuard` is the server's file system, so it knows what each path must hold:
 
 - the same inode, for every file that the server has opened or locked;
-- the same size and modification time, for a file that is not open for writing;
+- the same size and modification time, for a file that is not open for writing (``touch`` is no change);
 - for a file that is, the same size, the first bytes of the last write, and only zeros after that write. A WAL frame
   begins with a checksum of the whole log, so neither an older nor a newer copy passes.
 
@@ -48,7 +48,17 @@ class _Known:
         status = self.status
         if found.st_ino != status.st_ino or found.st_dev != status.st_dev:
             return False
-        return not self.is_sealed or (found.st_size == status.st_size and found.st_mtime_ns == status.st_mtime_ns)
+        if not self.is_sealed:
+            return True
+        if found.st_size != status.st_size:
+            return False
+        if found.st_mtime_ns == status.st_mtime_ns:
+            return True
+        # `touch` sets all three times. A write leaves the access time, and a copy cannot set the change time.
+        is_touched = found.st_atime_ns == found.st_mtime_ns == found.st_ctime_ns
+        if is_touched:
+            self.status = found
+        return is_touched
 
 
 class _Write(NamedTuple):

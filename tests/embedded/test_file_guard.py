@@ -54,6 +54,11 @@ class Store:
     def put_copy_back(self) -> None:
         shutil.copyfile(self.copy / self.segment.name, self.segment)
 
+    def overwrite_snapshot_in_place(self) -> None:
+        later = self.snapshot.stat().st_mtime_ns + 10**10  # the file system's clock may not have advanced
+        self.snapshot.write_bytes(bytes(self.snapshot.stat().st_size))
+        os.utime(self.snapshot, ns=(later, later))
+
     def put_newer_copy_back(self) -> None:
         shutil.copyfile(self.segment, self.copy / self.segment.name)
         with closing(Wal.open(OsFileSystem(), str(self.copy), SMALL)) as newer:
@@ -84,6 +89,7 @@ CHANGES: dict[str, Callable[[Store], object]] = {
     "lock deleted": lambda store: (store.path / "lock").unlink(),
     "snapshot deleted": lambda store: store.snapshot.unlink(),
     "snapshot overwritten": lambda store: store.snapshot.write_bytes(b"other"),
+    "snapshot overwritten in place": Store.overwrite_snapshot_in_place,
     "marked as moved": lambda store: (store.path / "moved").touch(),
 }
 
@@ -141,6 +147,17 @@ def test_guard_accepts_the_servers_own_changes_and_harmless_ones(store: Store, t
         path.chmod(0o700)
     store.guard.check()
     store.write(b"last")
+
+
+def test_guard_accepts_touch(store: Store) -> None:
+    written_at = store.snapshot.stat().st_mtime_ns
+    while store.snapshot.stat().st_mtime_ns == written_at:  # until the file system's clock has advanced
+        for path in store.path.rglob("*"):
+            path.touch()
+    store.write(b"third")
+    store.snapshot.chmod(0o400)
+    store.guard.check()
+    assert records(store.path) == [b"first", b"second", b"third"]
 
 
 def test_start_waits_for_as_long_as_a_copy_is_in_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
