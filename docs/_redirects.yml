@@ -24,13 +24,12 @@ how-to/recover-deleted-keys: how-to/back-up-and-restore
 how-to/run-a-cluster-by-hand: how-to/static-clusters
 how-to/run-any-program: kvctl
 how-to/run-cron-jobs-and-scripts: kvctl
-how-to/run-under-gunicorn-and-celery: how-to/use-with-web-frameworks
+how-to/run-under-gunicorn-and-celery: how-to/use-with-gunicorn
 how-to/undo-a-mistake: how-to/back-up-and-restore
 how-to/use-feature-flags: tutorials/hot-configuration
 how-to/use-with-celery: how-to/migrate-from-celery
 how-to/use-with-fastapi: how-to/use-with-web-frameworks
 how-to/use-with-flask: how-to/use-with-web-frameworks
-how-to/use-with-gunicorn: how-to/use-with-web-frameworks
 how-to/work-through-a-queue: how-to/background-tasks
 operations: index
 reference/conventions: reference/index
@@ -143,7 +142,7 @@ how-to/use-feature-flags#which-users-are-selected: tutorials/hot-configuration#f
 how-to/use-with-fastapi#try-it: how-to/use-with-web-frameworks#fastapi
 how-to/use-with-fastapi#workers-outages-and-the-lifespan: how-to/use-with-web-frameworks#fastapi
 how-to/use-with-flask#try-it: how-to/use-with-web-frameworks#flask
-how-to/use-with-gunicorn#worker-classes: how-to/use-with-web-frameworks#gevent
+how-to/use-with-gunicorn#worker-classes: how-to/use-with-gunicorn#gevent
 kvctl#once-a-day-on-one-of-several-machines: kvctl#run-a-script-once
 kvctl#run-a-daily-job-on-one-machine: kvctl#run-a-script-once
 kvctl#run-in-a-container: kvctl#how-programs-are-run

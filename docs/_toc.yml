@@ -12,6 +12,7 @@ subtrees:
       - file: how-to/rate-limiting
       - file: etcd-client
       - file: how-to/use-with-web-frameworks
+      - file: how-to/use-with-gunicorn
       - file: how-to/use-with-django
       - file: how-to/migrate-from-celery
       - file: tutorials/build-a-shop

@@ -956,7 +956,7 @@
       fix: |
         Nothing has started the service yet. See the guide for [FastAPI](../how-to/use-with-web-frameworks.md#fastapi),
         [Flask](../how-to/use-with-web-frameworks.md#flask), [Django](../how-to/use-with-django.md) or
-        [gunicorn](../how-to/use-with-web-frameworks.md#gunicorn).
+        [gunicorn](../how-to/use-with-gunicorn.md#gunicorn).
     - messages:
         - "service …: this process is not listed as a worker"
       fix: |
@@ -975,7 +975,7 @@
         - "service …: SIGTERM cannot be delayed here"
       fix: |
         The service was started on another thread, before the server's event loop, or under a server that handles
-        signals in native code, such as [uWSGI](../how-to/use-with-web-frameworks.md#uwsgi).
+        signals in native code, such as [uWSGI](../how-to/use-with-gunicorn.md#uwsgi).
     - messages:
         - "service …: with …, a worker that reaches the limit serves no requests until its running handlers have finished"
       fix: |
@@ -1056,7 +1056,7 @@
         - … was opened before the fork
         - the watch was opened before the fork
       fix: |
-        Open locks, watches and registrations [in the worker](../how-to/use-with-web-frameworks.md#forking-and-preloading).
+        Open locks, watches and registrations [in the worker](../how-to/use-with-gunicorn.md#forking-and-preloading).
     - messages:
         - limit … has conflicting rates
       fix: |

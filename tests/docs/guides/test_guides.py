@@ -317,8 +317,8 @@ def test_fastapi_flask_and_gunicorn_guides_produce_working_applications(develope
     assert "99 left" in developer.follow("use-with-web-frameworks#try-flask")
     developer.close_terminals()
 
-    developer.save_program("use-with-web-frameworks#gunicorn", "gunicorn.conf.py")
-    developer.follow("use-with-web-frameworks#gunicorn")
+    developer.save_program("use-with-gunicorn#gunicorn", "gunicorn.conf.py")
+    developer.follow("use-with-gunicorn#gunicorn")
     desk.until("kvctl services shop | grep :8000")
     assert "98 left" in developer.follow("use-with-web-frameworks#try-flask")
 

@@ -10,6 +10,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import BaseCommand, CommandError
 from django.utils.module_loading import autodiscover_modules
 
+from recipes._base.loggers import get_logger
 from recipes.errors import RecipeError
 from recipes.integrations.django.backend import TaskBackend, worker_service
 from recipes.integrations.django.tasks_api import backends
@@ -51,7 +52,7 @@ class Command(BaseCommand):  # type: ignore[misc]
 
 def _show_logs(verbosity: int) -> None:
     """Log to stderr, unless the LOGGING setting covers the library. Django's defaults cover only its own loggers."""
-    logger = logging.getLogger("recipes")
+    logger = get_logger("recipes")
     if not logger.hasHandlers():
         handler = logging.StreamHandler()
         handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s: %(message)s"))
