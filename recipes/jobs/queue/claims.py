@@ -44,10 +44,11 @@ from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError,
 from recipes.jobs.queue.ack_batcher import AckBatcher
 from recipes.jobs.queue.candidates import Candidates
 from recipes.jobs.queue.claim_txn import FIRST_ATTEMPT, ClaimTxn, Won
-from recipes.jobs.queue.job import Claimed, Job
+from recipes.jobs.queue.job import Claimed, Job, QueueItem
 from recipes.jobs.queue.keys import HONOURS_PAUSE, PAUSED, READY, segment_end
 from recipes.jobs.queue.scan import QueueLike
 from recipes.jobs.queue.store import Tries
+from recipes.locks.fencing import Claim
 
 logger = get_logger("recipes.queue.claims")
 
@@ -241,7 +242,13 @@ class Claimer:
             jobs.append(claimed)
         if writes:
             await self._retry_call(session, partial(self._client.txn, then=writes))
-        return [self._kind(self.store, claimed) for claimed in jobs]
+        return [self._job(claimed) for claimed in jobs]
+
+    def _job(self, claimed: Claimed) -> Job:
+        place = claimed.place
+        claim = Claim(self._client, self.store.claim_key(place.id), claimed.token)
+        item = QueueItem._of(place.id, claimed.value, place.priority, claimed.tries)
+        return self._kind(self._queue, claim, claimed.session, place, item, claimed)
 
     async def start(self, claimed: Claimed) -> bool:
         """Count the attempt of a job that is about to run. Return whether its claim still exists."""
@@ -267,7 +274,7 @@ class Claimer:
         elif not (error or claimed.tries.running):
             error = f"no error was recorded: the store was full, or {died}"
         try:
-            await self._kind(self.store, claimed).reject(error or died)
+            await self._job(claimed).reject(error or died)
         except SessionLostError:
             claimed.session.check()  # otherwise only this claim was deleted, and the others are still held
         except ClientError:

@@ -54,7 +54,8 @@ from recipes.errors import (
     may_have_written,
 )
 from recipes.jobs.queue.keys import cancelled_key
-from recipes.jobs.queue.store import ItemPosition, QueueStore, Tries, time_ms_in
+from recipes.jobs.queue.scan import QueueLike
+from recipes.jobs.queue.store import ItemPosition, Tries, time_ms_in
 from recipes.locks.fencing import Claim, Held
 from recipes.locks.lock_loss import LossScope
 
@@ -152,14 +153,20 @@ class Job(Held, Payload):
 
     _contender: Claim
 
-    def __init__(self, store: QueueStore, claimed: Claimed) -> None:
-        place = claimed.place
-        claim = Claim(store.client, store.claim_key(place.id), claimed.token)
-        super().__init__(claim, claimed.session, what=f"job {place.id} of queue {store.name!r}")
-        self.item = item = QueueItem._of(place.id, claimed.value, place.priority, claimed.tries)
-        self._client = store.client
-        self._store = store
-        self._claimed = claimed
+    def __init__(
+        self,
+        queue: QueueLike,
+        claim: Claim,
+        session: Session,
+        place: ItemPosition,
+        item: QueueItem,
+        claimed: Claimed | None = None,
+    ) -> None:
+        self._store = store = queue._store
+        super().__init__(claim, session, what=f"job {item.id} of queue {store.name!r}")
+        self.item = item
+        self._client = session.client
+        self._claimed = claimed or Claimed(session, b"", claim.token, place, item.value, Tries(item.tries))
         self._place = place
         self._trace = AttemptTrace({"queue": store.name, "job_id": item.id, "attempt": item.tries}, item)
         self._settled = ""

@@ -125,6 +125,8 @@ class ShardProgress:
             record["ahead"] = self.ahead
         if self.left:
             record |= self._pending_fields()
+        if self.alone:
+            record["alone"] = self.alone
         if self.failure is not None:
             record["failure"] = self.failure
         return json.dumps(record).encode()
