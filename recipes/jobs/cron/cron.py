@@ -523,6 +523,8 @@ class Cron(Reader):
                         Get(self._prefix, prefix=True, limit=RECENT_RUNS, descending=True),
                     ]
                 )
+                if is_premature(due, await self._now(worker)):  # a wrong clock was corrected meanwhile
+                    return None
                 taken = seen.range(0).first
                 last = seen.range(1).first
                 if last is not None and self._premature.is_future(last.text):

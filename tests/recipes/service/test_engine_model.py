@@ -9,19 +9,38 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.engine_model.script import Kill, Lane, Script, Send, generate, shrink
+from tests.campaigns.engine_model.script import ClockStep, Kill, Lane, Outage, Script, Send, generate, shrink
 
 ROOT = Path(__file__).parents[3]
 
 
-@pytest.mark.processes
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="each run needs a fork")
-def test_the_first_seeds_break_no_rule() -> None:
-    command = [sys.executable, "-m", "tests.campaigns.engine_model", "--seeds=8", "--no-shrink"]
+needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="each run is in a forked child")
+
+
+def run_model(*arguments: str) -> str:
+    """Return the output of a run that must break no rule."""
+    command = [sys.executable, "-m", "tests.campaigns.engine_model", *arguments]
     environment = os.environ | {"PYTHONHASHSEED": "0"}
     run = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
     assert run.returncode == 0, run.stdout + run.stderr
-    assert run.stdout.startswith("8 seeds, 0 failed")
+    return run.stdout
+
+
+@needs_fork
+@pytest.mark.processes
+def test_the_first_seeds_break_no_rule() -> None:
+    assert run_model("--seeds=8", "--no-shrink").startswith("8 seeds, 0 failed")
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.processes
+def test_cron_time_that_a_wrong_clock_made_due_is_not_run_after_its_correction() -> None:
+    steps = (ClockStep(4, seconds=9), Outage(6.01, seconds=8))
+    script = Script(1116, (Lane("b", "cron", retry=True, seconds=2),), steps, workers=3)
+    trace = run_model(f"--script={script}").splitlines()
+    after_outage = [line for line in trace[1:] if 14.5 < float(line.split()[0]) < 16]
+    assert sum(line.endswith("begins") for line in after_outage) == 1
 
 
 def test_shrinking_keeps_only_what_the_failure_needs() -> None:
