@@ -17,7 +17,7 @@ from recipes.errors import ClientError
 from recipes.inventory.access import if_permitted
 from recipes.inventory.consumer_lag import Lag, Shard, read_lags
 from recipes.inventory.names import names_below
-from recipes.inventory.queue_retries import Retries, may_be_retry, read_retries
+from recipes.inventory.queue_retries import RECENT_SECONDS, Retries, may_be_retry, read_retries, recent_dead_letters
 from recipes.inventory.queues import Claim
 from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, segment_end
 from recipes.jobs.queue.status import PARKED, QueueCounts, read_counts
@@ -53,11 +53,11 @@ class Backlog:
         items: A queue's item counts by state.
         oldest_ready: The create revision of its oldest unclaimed item without a delay, or 0.
         enqueued: When that item was enqueued, if its id says so.
-        retries: Its failed jobs that have attempts left.
+        retries: Its failed jobs that have attempts left, and its latest failures.
         claims: Its oldest and its newest claim.
         read_at: When it was read.
         first_due: The due time of its first unclaimed delayed item, or of a task's stored schedules, in Unix time.
-        valid_until: The time at which a delayed item becomes due, changing the counts without a write.
+        valid_until: When this changes without a write, for example because a delayed item becomes due.
         kept: The dead letters of a queue, the results of a pool, or the stored schedules of a task.
         dead: The dead letters of a topic, by consumer group.
         lags: The lag of each consumer group.
@@ -134,8 +134,10 @@ async def queue_backlog(client: Client, name: str) -> Backlog:
     claims = await client.range(base + CLAIMS, prefix=True, sort_by="create") if items.running else ()
     if held := [claim for claim in claims if claim.value != PARKED]:
         backlog.claims = Claim.of(held[0]), Claim.of(held[-1])
-    if items.unclaimed:
-        backlog.retries = await read_retries(store, began_ms)
+    dead = await recent_dead_letters(store, items.dead, began_ms / 1000)
+    backlog.valid_until = min((tries.dead_at + RECENT_SECONDS for tries in dead), default=math.inf)
+    if items.unclaimed or dead:
+        backlog.retries = await read_retries(store, began_ms, dead)
     if items.queued:
         claimed = {id_in(claim.key) for claim in claims}
         if (oldest := await _oldest_ready(client, base, claimed)) is not None:
@@ -145,7 +147,7 @@ async def queue_backlog(client: Client, name: str) -> Backlog:
         if items.delayed_keys:
             backlog.first_due = await _first_due(client, base, 0, claimed)
     if items.delayed:
-        backlog.valid_until = await _first_due(client, base, began_ms + 1, ())
+        backlog.valid_until = min(backlog.valid_until, await _first_due(client, base, began_ms + 1, ()))
     return backlog
 
 

@@ -2,6 +2,8 @@
 
 A queue with few attempt records has them all read, which is exact. Otherwise the delayed keys are listed from the
 earliest, for as long as they include retries. A generated id shows whether its job has moved, so few records are read.
+
+A run of recent dead letters counts among a queue's failures too, since a task that is not retried leaves nothing else.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from recipes.client.txn import Get
-from recipes.jobs.queue.keys import DELAYED, TRIES, id_in, segment_end
+from recipes.jobs.queue.keys import DEAD, DELAYED, TRIES, id_in, segment_end
 from recipes.jobs.queue.search import origin_of
 from recipes.jobs.queue.store import QueueStore, Tries
 
@@ -26,9 +28,15 @@ KEYS_MAX = 10_000
 RECENT_FAILURES = 5
 """A queue is failing if no job has succeeded since the earliest of its last so many failures."""
 
+DEAD_LETTERS_MIN = 3
+"""Fewer recent dead letters are bad jobs rather than a failing queue."""
+
+RECENT_SECONDS = 900
+"""How long a dead letter is recent. It outlives the history that shows whether a job has succeeded since."""
+
 
 class Retries(NamedTuple):
-    """The jobs of a queue that have failed and will be attempted again.
+    """The jobs of a queue that have failed and will be attempted again, and its latest failures.
 
     Attributes:
         waiting: How many of them are not due yet.
@@ -51,21 +59,36 @@ def may_be_retry(store: QueueStore, key: str) -> bool:
     return origin is None or key != store.origin_key(origin, id_in(key))
 
 
-async def read_retries(store: QueueStore, time_ms: int) -> Retries:
-    """Return a queue's retries at a time."""
+async def recent_dead_letters(store: QueueStore, dead: int, now: float) -> list[Tries]:
+    """Return the records of the latest of ``dead`` dead letters, if there is a recent run of them.
+
+    The server has to sort them, so a queue with very many gets no answer.
+    """
+    if not DEAD_LETTERS_MIN <= dead <= KEYS_MAX:
+        return []
+    letters = await store.client.range(
+        store.base + DEAD, prefix=True, keys_only=True, sort_by="mod", descending=True, limit=RECENT_FAILURES
+    )
+    records = await _records_of(store, [letter.key for letter in letters])
+    recent = [tries for tries in records.values() if now < tries.dead_at + RECENT_SECONDS]
+    return recent if len(recent) >= DEAD_LETTERS_MIN else []
+
+
+async def read_retries(store: QueueStore, time_ms: int, dead: Sequence[Tries]) -> Retries:
+    """Return a queue's retries at a time. ``dead`` has the records of its recent dead letters."""
     not_due = store.delayed_key(time_ms + 1, 0, "")
     records = await store.client.range(store.base + TRIES, prefix=True, count_only=True)
     if not records.count:
         return Retries()
     if records.count > RECORDS_MAX:
-        return await _from_delayed_keys(store, not_due)
+        return await _from_delayed_keys(store, not_due, dead)
     found = await store.client.range(store.base + TRIES, prefix=True, limit=2 * RECORDS_MAX)
     failed = [tries for tries in map(Tries.decode, found) if tries.has_failed]
     waiting = sum(tries.place.startswith(DELAYED) and store.base + tries.place >= not_due for tries in failed)
-    return _summary(failed, waiting, is_partial=False)
+    return _summary([*failed, *dead], waiting, is_partial=False)
 
 
-async def _from_delayed_keys(store: QueueStore, not_due: str) -> Retries:
+async def _from_delayed_keys(store: QueueStore, not_due: str, dead: Sequence[Tries]) -> Retries:
     moved: list[str] = []
     failed: dict[str, Tries] = {}
     start = store.base + DELAYED
@@ -86,19 +109,22 @@ async def _from_delayed_keys(store: QueueStore, not_due: str) -> Retries:
     ends = {*moved[: PAGE_KEYS // 2], *moved[-PAGE_KEYS // 2 :]}
     failed |= await _failed_among(store, sorted(ends - failed.keys()))
     waiting = sum(key >= not_due for key in moved)
-    return _summary(list(failed.values()), waiting, is_partial=page.more and waiting > 0)
+    return _summary([*failed.values(), *dead], waiting, is_partial=page.more and waiting > 0)
 
 
 async def _failed_among(store: QueueStore, keys: Sequence[str]) -> dict[str, Tries]:
     """Return the records of those items that have failed, by the items' keys."""
-    failed = {}
+    return {key: tries for key, tries in (await _records_of(store, keys)).items() if tries.has_failed}
+
+
+async def _records_of(store: QueueStore, keys: Sequence[str]) -> dict[str, Tries]:
+    records = {}
     for start in range(0, len(keys), PAGE_KEYS):
         some = keys[start : start + PAGE_KEYS]
         result = await store.client.txn(then=[Get(store.tries_key(id_in(key))) for key in some])
         for index, key in enumerate(some):
-            if (tries := Tries.decode(result.range(index).first)).has_failed:
-                failed[key] = tries
-    return failed
+            records[key] = Tries.decode(result.range(index).first)
+    return records
 
 
 def _summary(failed: Sequence[Tries], waiting: int, *, is_partial: bool) -> Retries:

@@ -72,7 +72,7 @@ class QueueState:
 
     Attributes:
         counts: Its jobs by state. The delayed ones include the retries.
-        retries: Its failed jobs that have attempts left.
+        retries: Its failed jobs that have attempts left, and its latest failures.
         waiting_seconds: For how long its oldest queued job has waited, or 0.
         no_worker: Set if it has queued jobs and no worker, idle or busy.
         is_failing: Whether its recent attempts have all failed.

@@ -170,6 +170,31 @@ async def test_queue_is_failing_until_a_job_succeeds(
         assert later.values("queue_failing") == [0]
 
 
+@pytest.mark.parametrize("records_max", [99, 1])
+async def test_queue_without_retries_is_failing_after_a_recent_run_of_dead_letters(
+    kv: Client,
+    kvctl: Kvctl,  # noqa: F811
+    exported: Exported,  # noqa: F811
+    monkeypatch: pytest.MonkeyPatch,
+    records_max: int,
+) -> None:
+    monkeypatch.setattr(queue_retries, "RECORDS_MAX", records_max)
+    mail = Queue(kv, "mail")
+    async with mail.consumer(ttl=600) as jobs:
+        for job_id, state in (("c", "ok"), ("b", "ok"), ("a", "failing: error of a")):
+            await mail.put("text", id=job_id)
+            await (await jobs.claim(timeout=SECONDS_MAX)).reject(f"error of {job_id}")
+            assert (await kvctl("queue")).endswith(f"  {state}\n")
+        await exported.reach("queue_failing", 1)
+        assert exported.survey.catalog.stale(time.time() + queue_retries.RECENT_SECONDS)
+        with monkeypatch.context() as later:
+            later.setattr(queue_retries, "RECENT_SECONDS", -HOUR)
+            assert await states(kvctl) == {"mail": "ok"}
+        await mail.put("text")
+        await (await jobs.claim(timeout=SECONDS_MAX)).ack()
+    await exported.reach("queue_failing", 0)
+
+
 @pytest.mark.parametrize("custom_id", [None, "custom"])
 @pytest.mark.parametrize(("records_max", "keys_max", "expected"), [(99, 99, "9"), (1, 99, "9"), (1, 8, "8+")])
 async def test_retries_are_counted_apart_from_delayed_jobs(
