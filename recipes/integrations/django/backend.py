@@ -6,6 +6,7 @@ in a queue. A job names the Django task to call. Its id starts with the queue's 
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import secrets
@@ -13,12 +14,14 @@ import threading
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from traceback import format_exc
 from typing import Any
 
 from recipes._base.arguments import default_owner, duration
 from recipes._base.loggers import get_logger
 from recipes._base.time_zones import with_standard_zone
+from recipes._core.stop_signal import AttemptStoppedError, unless_stopped
 from recipes.client.shared_lease import KEEP_SECONDS_MAX
 from recipes.integrations.django.results import Record, ResultStore
 from recipes.integrations.django.tasks_api import (
@@ -36,6 +39,7 @@ from recipes.sync.bridge import run
 
 # isort: split
 # Only now: tasks_api names the extra if Django is missing.
+from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
@@ -104,8 +108,8 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
             run_after = run_after.astimezone() if run_after.tzinfo is None else with_standard_zone(run_after)
         call = {
             "task": task.module_path,
-            "args": normalize_json(args),
-            "kwargs": normalize_json(kwargs),
+            "args": [_as_json(task, position, value) for position, value in enumerate(args, 1)],
+            "kwargs": {name: _as_json(task, name, value) for name, value in kwargs.items()},
             "priority": int(task.priority),
             "run_after": run_after,
         }
@@ -207,7 +211,9 @@ class _Queues:
             result = self.result(queue, job.id, record)
             signals.task_started.send(self._sender, task_result=result)
             context = [base.TaskContext(task_result=result)] if task.takes_context else []
-            value = normalize_json(task.call(*context, *result.args, **result.kwargs))
+            value = normalize_json(_call(task, [*context, *result.args], result.kwargs))
+        except AttemptStoppedError:
+            raise  # the job says what follows: after a drain, another attempt
         except BaseException as error:
             is_retried = isinstance(error, Exception) and self._is_retried(error)
             record.fail(
@@ -250,6 +256,32 @@ def _find_task(path: str) -> Any:
     if not isinstance(task, base.Task):
         raise InvalidTask(f"{path} is not a task: decorate a module-level function with @task, and keep its name")
     return task
+
+
+def _call(task: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
+    """Call a task on this thread. An async one is cancelled when its attempt is stopped, as in a service."""
+    if iscoroutinefunction(task.func):
+        return async_to_sync(unless_stopped)(partial(task.acall, *args, **kwargs))
+    return task.call(*args, **kwargs)
+
+
+def _as_json(task: Any, argument: int | str, value: object) -> Any:
+    """Return an argument as the task will get it. The service's own errors would name neither of them."""
+    try:
+        text = json.dumps(normalize_json(value), allow_nan=False, ensure_ascii=False)
+        return json.loads(text.encode(), object_pairs_hook=_without_merged_keys)
+    except (TypeError, ValueError) as error:
+        kind = TypeError if isinstance(error, TypeError) else ValueError
+        raise kind(
+            f"task {task.module_path}: the argument {argument!r} cannot be stored as JSON ({error}); "
+            "pass plain data, such as a primary key or a string"
+        ) from None
+
+
+def _without_merged_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(mapping := dict(pairs)) < len(pairs):
+        raise ValueError("keys such as 1 and '1' would be merged")
+    return mapping
 
 
 def _for_django(time: datetime | None) -> datetime | None:

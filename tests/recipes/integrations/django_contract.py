@@ -60,6 +60,15 @@ def wait() -> None:
 
 
 @base.task
+async def hang() -> None:
+    calls.append("started")
+    try:
+        await asyncio.Event().wait()
+    finally:
+        calls.append("cancelled")
+
+
+@base.task
 def misbehave(how: str) -> object:
     if how == "exit":
         raise SystemExit(3)
@@ -131,6 +140,19 @@ def test_arguments_and_return_values_make_a_json_round_trip() -> None:
         assert reaches(result, "SUCCESSFUL").return_value == [[[1, 2], "text"], {"task": "x", "job": None}]
     with pytest.raises(TypeError, match="Unsupported type"):
         echo.enqueue(datetime.now(UTC))
+
+
+@pytest.mark.parametrize("value", [object(), float("nan"), ["\udcff"], {1: "a", "1": "b"}])
+def test_rejected_argument_is_named_with_its_task(value: object) -> None:
+    with pytest.raises((TypeError, ValueError), match=r"\.echo: the argument 2 cannot be stored"):
+        echo.enqueue("first", [value])
+    with pytest.raises((TypeError, ValueError), match=r"\.echo: the argument 'to' cannot be stored"):
+        echo.enqueue(to=value)
+
+
+def test_keys_become_strings_without_advice_about_annotations(caplog: pytest.LogCaptureFixture) -> None:
+    assert echo.enqueue({1: "a"}).args == [{"1": "a"}]
+    assert "annotate" not in caplog.text
 
 
 def test_async_task_is_enqueued_run_and_read_asynchronously() -> None:
@@ -229,6 +251,23 @@ def test_call_that_timed_out_stays_failed_when_its_thread_ends(kv: Client) -> No
             dead_letters(kv)
             may_finish.set()
         assert "Timeout" in reaches(result, "FAILED").errors[-1].traceback
+
+
+def test_async_task_is_cancelled_with_its_job() -> None:
+    result = hang.enqueue()
+    with worker():
+        until(lambda: calls)
+        assert backends["default"]._queues.task("default").cancel(result.id)
+        until(lambda: "cancelled" in calls)
+
+
+def test_async_task_that_outlasts_the_drain_is_cancelled_and_has_not_failed() -> None:
+    with configured(drain=0.1):
+        result = hang.enqueue()
+        with worker():
+            until(lambda: calls)
+        until(lambda: "cancelled" in calls)
+        assert reaches(result, "READY").errors == []
 
 
 @pytest.mark.parametrize("path", [f"{__name__}.undecorated", "no.such.task"])
