@@ -63,7 +63,7 @@ def retrying(state: QueueState) -> str:
 
 
 def last_error(state: QueueState) -> str:
-    """Return the start of the latest error of a job that has attempts left."""
+    """Return the start of a queue's latest error."""
     error = " ".join(state.retries.error.split())
     return error[:ERROR_CHARS_MAX] + " …" * (len(error) > ERROR_CHARS_MAX)
 
@@ -81,7 +81,7 @@ def absence_advice(absence: Absence) -> str:
         return "If the function was renamed, declare it with name= set to the old name."
     if absence.pool:
         return "Start a worker that runs this pool."
-    return "Start a worker; for a Service, with “kvctl serve MODULE:NAME”."
+    return "Start a worker; for a Service, with “kvctl serve MODULE:NAME”; for django.tasks, with “manage.py kvworker”."
 
 
 def _busy_detail(name: str, busy: BusySlots) -> str:

@@ -64,7 +64,7 @@ class WorkerCheck:
         if not any((one.kind, one.name) == ("task", store.name) for worker in workers for one in worker.handlers):
             logger.warning(
                 "task %r has no worker, and its jobs are queueing up (%d so far): start the service with serve(), "
-                "start() or its lifespan, or run 'kvctl serve MODULE:NAME'",
+                "start() or its lifespan, or run 'kvctl serve MODULE:NAME' (for django.tasks, 'manage.py kvworker')",
                 store.name,
                 counts.queued,
                 extra={"queue": store.name},
