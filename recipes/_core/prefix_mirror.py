@@ -70,6 +70,21 @@ class Change:
     revision: int
 
 
+@dataclass(frozen=True, slots=True)
+class _Fingerprint:
+    """The number of keys at a revision, and the keys that were written last, at ``mod_revision``."""
+
+    revision: int
+    count: int
+    mod_revision: int
+    newest_keys: frozenset[bytes]
+
+    @classmethod
+    def of(cls, state: State, revision: int) -> _Fingerprint:
+        newest = max(map(_written, state.values()), default=0)
+        return cls(revision, len(state), newest, frozenset(key for key, kv in state.items() if _written(kv) == newest))
+
+
 class Mirror(WatchSink):
     """An in-memory copy of the keys under a prefix, or of a single key.
 
@@ -109,6 +124,7 @@ class Mirror(WatchSink):
         self._subscription: Subscription | None = None
         self._relisting: asyncio.Task[None] | None = None
         self._rechecking: asyncio.Task[None] | None = None
+        self._unchecked: set[_Fingerprint] = set()
         self._closed = False
         self._stale_since: float | None = None
         self._listed_at = 0.0
@@ -261,6 +277,7 @@ class Mirror(WatchSink):
         self.state = state
         self.revision = revision
         self._listed_at = now()
+        self._unchecked.clear()
         if self._subscription is not None:
             self._subscription.close()
         watches = watch_hub(self._client)
@@ -289,36 +306,49 @@ class Mirror(WatchSink):
         self._recheck_soon()
 
     def _recheck_soon(self) -> None:
-        if self._rechecking is None and self._subscription is not None and not self._closed:
-            self._rechecking = start_detached(self._recheck(self._subscription.next_revision))
+        if self._subscription is None or self._closed:
+            return
+        self._unchecked.add(_Fingerprint.of(self.state, self._subscription.next_revision - 1))
+        if self._rechecking is None:
+            self._rechecking = start_detached(self._recheck())
 
-    async def _recheck(self, resumed_at: int) -> None:
-        """Relist after an outage, if the watch that resumed at this revision may have missed something."""
+    async def _recheck(self) -> None:
+        """Relist after an outage, unless the store had the mirror's state wherever the watch resumed."""
         try:
-            await asyncio.sleep(random.random() * RECHECK_SECONDS_MAX)
-            if not await self._is_complete(resumed_at):
-                await self.resync()
+            while self._unchecked:  # a listing clears them, unless newer events supersede it
+                await asyncio.sleep(random.random() * RECHECK_SECONDS_MAX)
+                for fingerprint in list(self._unchecked):
+                    if not await self._store_matches(fingerprint):
+                        await self.resync()
+                        break
+                    self._unchecked.discard(fingerprint)
         except ClientError as error:
             logger.info("mirror of %r: %s", self._key, error)  # disconnected again: the next resumption rechecks
         finally:
             self._rechecking = None
 
-    async def _is_complete(self, resumed_at: int) -> bool:
-        """Return whether the history before the resumed watch still exists, and the number of keys is right.
+    async def _store_matches(self, fingerprint: _Fingerprint) -> bool:
+        """Return whether the store had the same number of keys and the same newest keys at a fingerprint's revision.
 
-        On etcd before 3.4.34 and 3.5.16, a watch that resumes exactly at the compact revision permanently misses the
-        deletions of that revision (etcd #18089). The count exposes a replaced store of which no record was known.
+        A restored store may have changed keys at revisions that the watch has already passed. On etcd before 3.4.34 and
+        3.5.16, a watch that resumes exactly at the compact revision misses that revision's deletions (etcd #18089).
         """
-        request = rpc_pb2.TxnRequest()
-        request.success.add(request_range={"key": self._key, "revision": resumed_at - 1, "count_only": True})
-        request.success.add(request_range={"key": self._key, "range_end": self._end, "count_only": True})
+        request = rpc_pb2.RangeRequest(
+            key=self._key,
+            range_end=self._end,
+            revision=fingerprint.revision,
+            min_mod_revision=fingerprint.mod_revision,
+            limit=len(fingerprint.newest_keys) + 1,
+            keys_only=True,
+        )
         try:
-            response = await self._client.rpc.kv.txn(request, read_only=True)
+            response = await self._client.rpc.kv.range(request)
         except ClientError as error:
             if error.code == Code.OUT_OF_RANGE:  # compacted, or in the future
                 return False
             raise
-        return response.responses[1].response_range.count == len(self.state)
+        expected = {(key, fingerprint.mod_revision) for key in fingerprint.newest_keys}
+        return response.count == fingerprint.count and {(kv.key, kv.mod_revision) for kv in response.kvs} == expected
 
     def on_interrupted(self) -> None:
         if self._stale_since is None:

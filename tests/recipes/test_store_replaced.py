@@ -21,6 +21,7 @@ from recipes import (
     StoreReplacedError,
     Topic,
 )
+from recipes._core import prefix_mirror
 from recipes.client import watch
 from recipes.client.store_identity import VALUE_BYTES_MAX, StoreIdentity
 from recipes.testing import EmbeddedNode, FaultProxy, compact
@@ -110,6 +111,21 @@ async def test_views_resync_and_watches_raise_when_the_store_is_replaced(
                 await cache.wait_for(lambda cache: cache["app/x"].text == "3", timeout=SECONDS)
                 assert (cache.stale_seconds, web.stale_seconds) == (0, 0)
             await leaders.aclose()
+
+
+async def test_view_gets_a_change_that_a_restored_store_made_below_the_resumed_revision(
+    stores: tuple[str, str], proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
+    async with Client(stores[0], timeout=30) as old, Client(stores[1], timeout=30) as new, Client(proxy.endpoint) as kv:
+        for store in (old, new):
+            await store.put("app/x", "in the backup")
+        await advance(old, 3)
+        await new.put("app/x", "after the restore")
+        await advance(new, 3)
+        async with Cache(kv, "app") as cache, kv.watch("app/"):  # the cache's watch runs too: same stream, older
+            proxy.redirect(stores[1])
+            await cache.wait_for(lambda cache: cache["app/x"].text == "after the restore", timeout=SECONDS)
 
 
 @pytest.mark.parametrize("passed", [False, True], ids=["lower", "already higher"])

@@ -29,8 +29,8 @@ class ObservedMirror(Mirror):
         self.listings += 1
         return await super()._list()
 
-    async def _recheck(self, resumed_at: int) -> None:
-        await super()._recheck(resumed_at)
+    async def _recheck(self) -> None:
+        await super()._recheck()
         self.checked.set()
 
 
@@ -40,7 +40,8 @@ async def test_resumed_mirror_lists_again_only_if_its_keys_differ(
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
     monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", SECONDS)
-    await kv.put("mirrored/key", "value")
+    for name in ("b", "a", "c"):
+        await kv.put(f"mirrored/{name}", "value")
     mirror = ObservedMirror(kv)
     await mirror.start()
     async with kv.watch("other"), asyncio.timeout(SECONDS):  # the mirror's watch runs too: same stream, older
@@ -49,4 +50,4 @@ async def test_resumed_mirror_lists_again_only_if_its_keys_differ(
         core_of(kv).channel.drop()
         await mirror.checked.wait()
     await mirror.close()
-    assert (mirror.listings, len(mirror.state)) == (1 + is_wrong, 1)
+    assert (mirror.listings, len(mirror.state)) == (1 + is_wrong, 3)
