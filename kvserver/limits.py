@@ -165,10 +165,14 @@ WIRE_DEFERRED_CALLS_PER_TURN = 32
 """Deferred requests of one connection that are handled together, so that their responses share a write."""
 
 WIRE_DEFERRED_OVERHEAD_BYTES = 150
-"""The memory of a deferred request beyond its message."""
+"""The memory of a deferred request beyond its message and headers."""
 
 WIRE_DEFERRED_BYTES_MAX = 4 * 1024 * 1024
 """Deferred requests above which a connection is not read: some 20,000 small ones."""
+
+WIRE_DEFERRED_PEAK_BYTES_MAX = 2 * WIRE_DEFERRED_BYTES_MAX
+"""Deferred requests of a connection above which the oldest are handled while parsing: gzip can expand one read a
+thousandfold."""
 
 WIRE_DEFERRED_TOTAL_BYTES_MAX = 64 * 1024 * 1024
 """Deferred requests of all connections, or the response budget if that is less. Any excess is handled immediately."""

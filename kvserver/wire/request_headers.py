@@ -80,9 +80,10 @@ class RoutedHead:
         metadata: the custom metadata by lower-case name, excluding HTTP/2 and gRPC headers.
         timeout_seconds: the call's timeout, if the client set one.
         gzip: whether messages flagged as compressed use gzip.
+        list_bytes: the size of the header list, which approximates the memory of the head.
     """
 
-    __slots__ = ("gzip", "handler", "metadata", "path", "rejection", "route", "timeout_seconds")
+    __slots__ = ("gzip", "handler", "list_bytes", "metadata", "path", "rejection", "route", "timeout_seconds")
 
     def __init__(
         self,
@@ -93,6 +94,7 @@ class RoutedHead:
         rejection: tuple[int, str, bytes] | None = None,
         *,
         gzip: bool = False,
+        list_bytes: int = 0,
     ) -> None:
         self.path = path
         self.metadata = metadata
@@ -100,13 +102,20 @@ class RoutedHead:
         self.route = route
         self.rejection = rejection
         self.gzip = gzip
+        self.list_bytes = list_bytes
         self.handler: UnaryHandler | None = None if rejection else route.handler
 
     def with_timeout(self, timeout: bytes) -> RoutedHead:
         """Return a copy with this timeout; a malformed timeout makes the copy a rejection."""
         try:
             return RoutedHead(
-                self.path, self.metadata, parse_timeout(timeout), self.route, self.rejection, gzip=self.gzip
+                self.path,
+                self.metadata,
+                parse_timeout(timeout),
+                self.route,
+                self.rejection,
+                gzip=self.gzip,
+                list_bytes=self.list_bytes,
             )
         except ValueError as error:
             rejection = self.rejection or (Code.INTERNAL, str(error), b"")
@@ -199,7 +208,8 @@ class HeadReader:
     def _build(self, fields: tuple[Field, ...]) -> RoutedHead:
         """Build the head for a decoded header list; any error is stored as its rejection."""
         rejection: tuple[int, str, bytes] | None = None
-        if self._decoder.check_size(fields) > self._list_bytes_max:
+        list_bytes = self._decoder.check_size(fields)
+        if list_bytes > self._list_bytes_max:
             rejection = (-ErrorCode.FRAME_SIZE_ERROR, "header list too large", b"")
             return RoutedHead(b"", Metadata({}), None, self._routes.unknown, rejection)
         pseudo: dict[bytes, bytes] = {}
@@ -248,5 +258,11 @@ class HeadReader:
             text = f'grpc: Decompressor is not installed for grpc-encoding "{encoding.decode("latin-1")}"'
             rejection = (Code.UNIMPLEMENTED, text, b"encoding")
         return RoutedHead(
-            path, _readable(metadata), seconds, route or self._routes.unknown, rejection, gzip=encoding == b"gzip"
+            path,
+            _readable(metadata),
+            seconds,
+            route or self._routes.unknown,
+            rejection,
+            gzip=encoding == b"gzip",
+            list_bytes=list_bytes,
         )

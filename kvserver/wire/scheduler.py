@@ -5,8 +5,8 @@ on their connection; only calls of urgent methods go on. The next iteration of t
 and gives one slice to new requests and one to the deferred ones, round robin by connection. So a client without a
 backlog usually does not wait for those that have one.
 
-Deferred requests are bounded twice. The shell stops reading from a connection that has too many, and above the limit
-for all connections the oldest are handled immediately.
+Deferred requests are bounded twice. The shell stops reading from a connection that has too many. Above the limit for
+all connections, or a connection's peak limit, the oldest are handled immediately.
 
 Sans-I/O: the clock is injected, and the shell schedules :meth:`Scheduler.run`.
 """

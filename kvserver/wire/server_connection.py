@@ -35,7 +35,12 @@ from math import inf
 from struct import Struct
 
 from kvserver.errors import Code, StoppedError
-from kvserver.limits import WIRE_DEFERRED_OVERHEAD_BYTES, WIRE_SLICE_CHECK_BYTES, WIRE_STREAMS_MAX
+from kvserver.limits import (
+    WIRE_DEFERRED_OVERHEAD_BYTES,
+    WIRE_DEFERRED_PEAK_BYTES_MAX,
+    WIRE_SLICE_CHECK_BYTES,
+    WIRE_STREAMS_MAX,
+)
 from kvserver.response_budget import ResponseBudget
 from kvserver.wire import frames
 from kvserver.wire.errors import GrpcError, PeerFaultError, StreamFaultError
@@ -59,8 +64,8 @@ _NEVER = 1 << 62
 _DRAIN_PING = b"drain-ok"
 _KEEPALIVE_PING = b"alive?\x00\x00"
 
-_Request = tuple[int, RoutedHead | None, bytes | None]
-"""A stream id, the head if the call is unary, and a message, or None for the end of a stream's messages."""
+_Request = tuple[int, RoutedHead | None, bytes | None, int]
+"""A stream id, the head if the call is unary, a message or None for the end of a stream's messages, and their size."""
 
 
 class ServerConnection(RespondingConnection):
@@ -258,6 +263,8 @@ class ServerConnection(RespondingConnection):
             payload = data[position + 9 : end]
             position = end
             self._frame(word & 0xFF, flags, stream_id & 0x7FFFFFFF, payload)
+            while self.deferred_bytes > WIRE_DEFERRED_PEAK_BYTES_MAX:
+                self.run_deferred(1)
             if self.closing:
                 return
             if self.deferred_bytes:
@@ -271,8 +278,13 @@ class ServerConnection(RespondingConnection):
         """Defer a request if the time is up or earlier ones are deferred, and return whether it was."""
         if not self.deferred_bytes and self._clock() < self._until:
             return False
-        self._deferred.append((stream_id, head, message))
-        self.deferred_bytes += WIRE_DEFERRED_OVERHEAD_BYTES + len(message or b"")
+        size = WIRE_DEFERRED_OVERHEAD_BYTES + len(message or b"")
+        if head is not None:
+            previous = self._deferred[-1][1] if self._deferred else None
+            if previous is None or previous.metadata is not head.metadata:  # calls with equal headers share them
+                size += head.list_bytes
+        self._deferred.append((stream_id, head, message, size))
+        self.deferred_bytes += size
         return True
 
     def run_deferred(self, count: int) -> None:
@@ -280,8 +292,8 @@ class ServerConnection(RespondingConnection):
         deferred = self._deferred
         while deferred and count:
             count -= 1
-            stream_id, head, message = deferred.popleft()
-            self.deferred_bytes -= WIRE_DEFERRED_OVERHEAD_BYTES + len(message or b"")
+            stream_id, head, message, size = deferred.popleft()
+            self.deferred_bytes -= size
             self._handle(stream_id, head, message)
 
     def _handle(self, stream_id: int, head: RoutedHead | None, message: bytes | None) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gzip
 from typing import cast
 
 import pytest
@@ -10,6 +11,7 @@ from hpack import Encoder
 
 from kvserver.limits import WIRE_DEFERRED_CALLS_PER_TURN, WIRE_DEFERRED_OVERHEAD_BYTES, WIRE_SLICE_SECONDS
 from kvserver.wire import server as server_module
+from kvserver.wire import server_connection
 from kvserver.wire.server import (
     GrpcServer,
     RequestHead,
@@ -30,8 +32,9 @@ BURST = 300
 CALLS_PER_SLICE = 10
 
 
-def headers(stream_id: int, path: str) -> bytes:
+def headers(stream_id: int, path: str, extra: dict[str, str] | None = None) -> bytes:
     fields = {":method": "POST", ":scheme": "http", ":path": path, "content-type": "application/grpc", "te": "trailers"}
+    fields |= extra or {}
     return frame(HEADERS, 4, stream_id, Encoder().encode([(name, value, True) for name, value in fields.items()]))
 
 
@@ -244,3 +247,29 @@ async def test_deferred_requests_of_all_connections_stay_within_their_limit(monk
         assert 0 < server.deferred_bytes <= limit
     await server.finish()
     assert len(server.handled) == 5 * BURST
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+async def test_headers_of_deferred_calls_count_unless_they_are_shared(is_shared: bool) -> None:
+    server, count, size = Server(), 20, 200
+    connection = cast(ServerConnection, await server.connect())
+    for stream_id in range(FIRST_CALL, FIRST_CALL + 2 * count, 2):
+        metadata = {"baggage": str(0 if is_shared else stream_id).zfill(size), "grpc-timeout": f"{stream_id}u"}
+        connection.receive(headers(stream_id, "/test/Call", metadata) + data(stream_id, b"read", last=True), 0.0)
+    assert (server.deferred_bytes < count * (WIRE_DEFERRED_OVERHEAD_BYTES + size)) is is_shared
+    connection.run_deferred(count)
+    assert (len(server.handled), server.deferred_bytes) == (count, 0)
+
+
+async def test_one_read_of_compressed_calls_stays_within_the_peak_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    limit = 50_000
+    monkeypatch.setattr(server_connection, "WIRE_DEFERRED_PEAK_BYTES_MAX", limit)
+    server, bodies, burst = Server(), numbered(bytes(10_000), 5 * CALLS_PER_SLICE), b""
+    for number, body in enumerate(bodies):
+        stream_id, packed = FIRST_CALL + 2 * number, gzip.compress(body)
+        burst += headers(stream_id, "/test/Call", {"grpc-encoding": "gzip"})
+        burst += frame(DATA, 1, stream_id, b"\x01" + len(packed).to_bytes(4) + packed)
+    (await server.connect()).data_received(burst)
+    assert 0 < server.deferred_bytes <= limit
+    await server.finish()
+    assert server.handled == bodies
