@@ -403,7 +403,7 @@ def _embedded() -> Command:
                 "recipes.ctl.admin.embedded:stop",
             ),
         ),
-        group=CLUSTER,
+        group=RECIPES,
     )
 
 
