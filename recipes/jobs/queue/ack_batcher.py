@@ -35,7 +35,7 @@ class AckBatcher:
 
     Args:
         client: The client.
-        on_change: Called when a separate acknowledgement has ended, or acknowledgements have lingered long enough.
+        on_change: Called when a separate acknowledgement has ended, or there may be a batch to send.
         on_lost: Called when a response shows that a claim is gone.
 
     Attributes:
@@ -83,6 +83,16 @@ class AckBatcher:
         self.counts.pop(job, None)
         if self._timer is None:
             self._send_overdue()
+        self._wake_unless_lingering()
+
+    def count(self, job: Job, counting: Callable[[], Txn]) -> None:
+        """Count the attempt of a job that has started with the next request."""
+        self.counts[job] = counting
+        self._wake_unless_lingering()
+
+    def _wake_unless_lingering(self) -> None:
+        if not self.is_lingering:  # a worker with a full buffer has no other reason to send a request
+            self._on_change()
 
     async def load(self, most: int) -> None:
         """Build the next request from up to ``most`` acknowledgements and as many counts."""

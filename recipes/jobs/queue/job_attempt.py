@@ -71,7 +71,7 @@ class JobAttempt(Attempt[Job]):
     def _start_timeout(self) -> None:
         super()._start_timeout()
         if self.item._claimed.to_count == "after start":
-            self._worker.acks.counts[self.item] = partial(self.claimer.counting, self.item._claimed)
+            self._worker.acks.count(self.item, partial(self.claimer.counting, self.item._claimed))
 
     def cancel(self, reason: StopReason) -> None:
         """Stop the attempt because its claim is gone. A plain function learns it from ``job.lost``."""

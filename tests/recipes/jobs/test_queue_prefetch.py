@@ -183,6 +183,32 @@ async def test_worker_death_counts_as_an_attempt_for_started_jobs_but_not_for_pr
     assert [letter.text for letter in await queue.dead_letters()] == ["started"]
 
 
+@pytest.mark.parametrize("outcome", ["success", "failure"])
+async def test_idle_worker_with_a_full_buffer_acknowledges_and_counts_without_waiting_for_a_claim(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, outcome: str
+) -> None:
+    monkeypatch.setattr("recipes.jobs.queue.ack_batcher.LINGER_SECONDS", 0)
+    monkeypatch.setattr("recipes.jobs.queue.ack_batcher.ACK_WAIT_SECONDS", 10 * SECONDS)
+    queue, checked = Queue(kv, "mail", retry_delay=10 * SECONDS), asyncio.Event()
+    ids = await fill(queue, 9)
+
+    async def is_counted() -> bool:
+        return Tries.decode(await kv.get(queue._store.tries_key(ids[1]))).count == 1
+
+    async def handle(job: Job) -> None:
+        if job.id != ids[0]:
+            await checked.wait()
+            return
+        await claimed(queue, 9)
+        if outcome == "failure":
+            raise ValueError("no such address")
+
+    async with working([queue], handle, prefetch=8):
+        await eventually(is_counted)
+        await claimed(queue, 8)
+        checked.set()
+
+
 async def test_a_worker_that_lost_its_session_claims_its_prefetched_items_again(kv: Client) -> None:
     queue = Queue(kv, "mail")
     await fill(queue, 4)
