@@ -151,10 +151,11 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
 
     async def _put_batches(self, batches: list[list[bytes]]) -> list[str]:
         queue = self._queue()
+        options = await self._put_options(queue)  # once: with one delay, no batch is due before an earlier one
         ids: list[str] = []
         for batch in batches:
             try:
-                ids += await queue.put_many(batch, **await self._put_options(queue))
+                ids += await queue.put_many(batch, **options)
             except Exception as error:
                 if len(batches) > 1:
                     failed = f"calls[{len(ids)}:{len(ids) + len(batch)}]"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta
+
 import pytest
 
 from recipes import OutcomeUnknownError, Queue, QueueFullError, sync
@@ -30,6 +32,20 @@ async def test_enqueue_many_queues_tuples_and_dicts_in_order_and_returns_their_i
     first = await Queue(kv, "resize").pop()
     assert (first.id, first.priority, first.headers) == (ids[0], 7, {"tenant": "acme"})
     assert await resize.enqueue_many([]) == []
+
+
+@pytest.mark.asyncio
+async def test_enqueue_many_with_a_due_time_keeps_the_order_of_its_batches(kv, svc, monkeypatch):
+    at = datetime.now(UTC) + timedelta(hours=1)
+    waits = [100, 0, 0]  # between reading the clock and composing each batch
+
+    async def clock_before_the_wait(_):
+        return datetime.now(UTC).timestamp() - waits.pop(0)
+
+    monkeypatch.setattr("recipes.jobs.queue.due_time.servers_now", clock_before_the_wait)
+    await declare(svc).options(at=at).enqueue_many((n,) for n in range(201))
+    delayed = await kv.range("queues/resize/delayed/", prefix=True)
+    assert [item.json()["photo"] for item in delayed] == list(range(201))
 
 
 def test_blocking_enqueue_many_splits_large_calls_to_fit_a_request(endpoint, namespace, monkeypatch):
