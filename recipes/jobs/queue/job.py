@@ -580,5 +580,7 @@ class Job(Held, Payload):
                 await closing(self._client, self._fail(error, is_retried))
             else:
                 await closing(self._client, self.release())
-        except (SessionLostError, ClientError) as late:
+        except SessionLostError as late:  # cancelled or redelivered, so there is nothing to return
+            logger.warning("%s", late, extra=self._trace.fields)
+        except ClientError as late:
             logger.warning(_NOT_RETURNED, self._what, late, extra=self._trace.fields)

@@ -158,3 +158,15 @@ async def test_ack_of_a_cancelled_job_raises_even_if_its_response_is_lost(kv, ta
         with pytest.raises(SessionLostError):
             await job.ack(then=[Put("effect", "")])
     assert await kv.get("effect") is None
+
+
+async def test_failure_of_a_cancelled_job_does_not_promise_a_redelivery(kv, task, caplog):
+    job_id = await task.enqueue(1)
+    async with Queue(kv, "index").consumer() as jobs:
+        job = await jobs.claim()
+        await task.cancel(job_id)
+        with pytest.raises(ValueError, match="no such order"):
+            async with job:
+                raise ValueError("no such order")
+    assert "is lost: its claim" in caplog.text
+    assert "released when its consumer closes" not in caplog.text
