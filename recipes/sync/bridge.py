@@ -265,6 +265,11 @@ class Call(Generic[T]):
                 "this call would deadlock: a condition or strategy runs on the recipes' event loop and cannot call them"
             )
         waiting = self._prepare()
+        if is_process_exiting() and self._loop.is_closed():
+            raise RuntimeError(
+                "the process is exiting and the recipes' event loop has stopped: "
+                "register an atexit function that calls them after importing recipes.sync"
+            )
         self._loop.call_soon_threadsafe(waiting.start, self._work, context=self._context)
         waiting.wait()
         return waiting.outcome()

@@ -128,6 +128,24 @@ def test_handler_thread_pool_starts_every_handler_even_while_idle_threads_are_ex
         assert sorted(run(together())) == list(range(20))
 
 
+EARLY_EXIT_FUNCTION = """
+import atexit
+atexit.register(lambda: run(asyncio.sleep(0)))
+
+import asyncio
+from recipes.client.background import lease_loop
+from recipes.sync.bridge import run
+lease_loop()
+run(asyncio.sleep(0))
+"""
+
+
+@pytest.mark.processes
+def test_call_from_an_exit_function_that_runs_after_the_cleanup_names_the_remedy() -> None:
+    ended = subprocess.run([sys.executable, "-c", EARLY_EXIT_FUNCTION], capture_output=True, text=True, timeout=SECONDS)
+    assert "register an atexit function that calls them after importing recipes.sync" in ended.stderr
+
+
 def test_slow_listener_does_not_delay_loss_notification(client: Client) -> None:
     hang, lost = threading.Event(), threading.Event()
     with Registry(client).discover("web") as view, Session(client, ttl=60) as session:
