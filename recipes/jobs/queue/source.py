@@ -92,7 +92,7 @@ class Source:
     def hide(self, attempt: JobAttempt) -> None:
         """Claim a job again only when crash isolation admits it."""
         job = attempt.item
-        if job.id not in self._refused:
+        if not self._refused:  # once for all jobs of a crash
             logger.warning(
                 "job %s of queue %r is left to other workers for now: its worker died, and it must not run beside "
                 "another such job",
