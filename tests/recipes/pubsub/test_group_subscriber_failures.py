@@ -10,11 +10,13 @@ from collections.abc import Callable
 
 import pytest
 
-from recipes import Client, Message, OutcomeUnknownError, Partition, Partitioner, Queue, Topic, sync
+from recipes import Client, Message, OutcomeUnknownError, Partition, Partitioner, Topic, sync
+from recipes._core.crash_isolation import Suspicion
 from recipes.primitives.partitioner import rebalancing
 from recipes.pubsub.consumer_group import group_subscriber as groupsubscriber_module
 from recipes.testing import FaultProxy, compact
 from tests.recipes.conftest import Connect, not_through_proxy
+from tests.recipes.jobs.test_crash_isolation import another_job
 from tests.released.checkout import THIRD, checkout
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess, ServerProcess
@@ -214,32 +216,20 @@ async def test_only_the_message_that_kills_its_process_is_dead_lettered(
     assert [letter.message.text for letter in await survivor.dead_letters()] == ["poison"]
 
 
-async def test_message_redelivered_after_a_crash_waits_until_other_handlers_in_the_process_end(kv: Client) -> None:
-    topic, queue = Topic(kv, "orders"), Queue(kv, "mail")
+async def test_suspect_message_waits_for_other_crashed_jobs_while_later_messages_go_on(kv: Client) -> None:
+    topic = Topic(kv, "orders")
     await topic.publish("suspect")
     await kv.put("topics.groups/orders/billing/shards/0000", '{"offset": 0, "tries": {}, "owner": 3}')
-    await queue.put("slow")
-    events: list[str] = []
-    finish = asyncio.Event()
-
-    async def send(_: object) -> None:
-        events.append("job began")
-        await finish.wait()
-        events.append("job ended")
-
-    member = topic.consume("billing", shards=1)
-    runs = [asyncio.create_task(queue.run(send))]
-    await until(lambda: events)
-    runs.append(asyncio.create_task(member.run(lambda message: events.append(message.text))))
-    await until(member._turn.locked)
-    for _ in range(5):
-        await kv.put("a write", "")
-    finish.set()
-    await until(lambda: len(events) == 3)
-    assert events == ["job began", "job ended", "suspect"]
-    queue.stop()
+    await topic.publish("later")
+    handled: list[str] = []
+    member = topic.consume("billing", shards=1, max_tries=2)
+    with another_job(Suspicion.REDELIVERED):
+        running = asyncio.create_task(member.run(lambda message: handled.append(message.text)))
+        await until(lambda: handled)
+        assert handled == ["later"]
+    await until(lambda: handled == ["later", "suspect"])
     member.stop()
-    await asyncio.gather(*runs)
+    await running
 
 
 # settling
