@@ -142,17 +142,21 @@ _proxies: dict[type, type[BlockingProxy] | None] = {}
 # calls
 
 
-class _Call(Generic[T]):
-    """One call running on the loop, on which a thread is blocked."""
+class _Call(Activity, Generic[T]):
+    """One call running on the loop, on which a thread is blocked.
 
-    __slots__ = ("_done", "_error", "_loop", "_result", "activity", "has_failed", "task")
+    Its task's context refers to it, so the task is not freed as the call returns, where a finalizer would swallow an
+    interrupt.
+    """
+
+    __slots__ = ("_done", "_error", "_loop", "_result", "has_failed", "task")
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__()
         self._loop = loop
         self._done = new_latch()
         self.task: asyncio.Task[T] | None = None
         self.has_failed = False
-        self.activity = Activity()
         self._result: list[T] = []
         self._error: BaseException | None = None
 
@@ -186,7 +190,7 @@ class _Call(Generic[T]):
     def wait_for_cleanup(self, cleaned: Latch) -> None:
         """Wait for running user handlers to return, and then briefly for the cleanup."""
         while not cleaned.acquire(timeout=CLEANUP_SECONDS):
-            if not self.activity.running and now() - self.activity.ended_at >= CLEANUP_SECONDS:
+            if not self.running and now() - self.ended_at >= CLEANUP_SECONDS:
                 return
 
     def outcome(self) -> T:
@@ -253,7 +257,7 @@ class Call(Generic[T]):
         self._context: Context = copy_context()
         self._context.run(caller.set, self.owner)
         self._context.run(blocking_call.set, self._identity)
-        self._context.run(current_activity.set, waiting.activity)
+        self._context.run(current_activity.set, waiting)
         self._waiting = waiting  # last, because it shows that the other attributes are set
         return waiting
 

@@ -217,7 +217,7 @@ class Queue(BlockingProxy):
             retry_delay: Overrides the queue's ``retry_delay``.
             ttl: Seconds until claimed items are redelivered if this process dies.
             owner: An informational name stored in claims. Defaults to the host name and process id.
-            drain: Seconds to wait for running handlers on shutdown.
+            drain: Seconds to wait for running handlers on shutdown. One that is then cancelled has used an attempt.
             timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps
                 running, but can no longer settle its job. Defaults to no limit.
             on_dead_letter: Called at least once with each item that these workers dead-letter, also after a crash, and

@@ -239,7 +239,7 @@ class Work(BlockingProxy):
             concurrency: The maximum number of jobs processed concurrently.
             prefetch: The number of jobs to claim in advance. Adaptive by default; see ``Queue.run``.
             retry_delay: Overrides the pool's ``retry_delay``.
-            drain: Seconds to wait for running handlers on shutdown.
+            drain: Seconds to wait for running handlers on shutdown. One that is then cancelled has used an attempt.
             timeout: Seconds after which the attempt fails and the handler is cancelled. A handler on a thread keeps
                 running, but can no longer settle its job. Defaults to no limit.
             on_dead_letter: Called at least once with each job that these workers dead-letter, also after a crash, and
