@@ -183,6 +183,8 @@ class _ProgramWorker:
 
     async def _run(self, item: _Item) -> None:
         program = self._words[0]
+        if self._programs.stopping.is_set():  # it was delivered before the loop had noticed
+            return await item.release()
         if "\0" in item.id:  # it would stop every worker in turn
             return await item.reject("its id has a null character, which no environment can hold")
         try:

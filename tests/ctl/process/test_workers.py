@@ -145,7 +145,7 @@ async def test_worker_drains_its_program_and_claims_no_new_item_on_a_stop_signal
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGTERM, 0), (signal.SIGINT, -signal.SIGINT)])
-async def test_worker_counts_no_attempt_when_a_signal_stops_its_program(
+async def test_worker_counts_the_attempt_when_a_signal_stops_its_program(
     endpoint: str, side: Side, number: int, status: int
 ) -> None:
     await side.put("a")
@@ -153,7 +153,7 @@ async def test_worker_counts_no_attempt_when_a_signal_stops_its_program(
         await line_of(worker)
         worker.send_signal(number)
         assert (await end_of(worker))[0] == status
-    assert await side.take() == (b"a", 1)
+    assert await side.take() == (b"a", 2)
 
 
 async def test_kvctl_worker_terminates_its_program_when_its_lease_is_revoked_and_keeps_working(
@@ -187,7 +187,7 @@ async def test_kvctl_topic_consumer_releases_a_reassigned_shard_only_after_its_p
     finally:
         (tmp_path / "go").touch()
         await worker
-    assert await TopicSide(kv).take() == (b"a", 1)
+    assert await TopicSide(kv).take() == (b"a", 2)
 
 
 @pytest.mark.parametrize("line", ["queue push", "queue work", "queue dead", "topics publish", "topics consume"])
