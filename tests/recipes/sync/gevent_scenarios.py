@@ -162,6 +162,9 @@ def alarms() -> None:
         held.check()
 
 
+POOL_MODULES = ("recipes._core.threads", "recipes._core.owner", "recipes.sync.callbacks")
+
+
 def interrupted_pools() -> None:
     """Interrupt the greenlets of handlers and listeners at each call and return of the library's functions."""
     connect().get("k")
@@ -170,7 +173,7 @@ def interrupted_pools() -> None:
 
     def profile(frame, event, _):  # type: ignore[no-untyped-def]
         nonlocal countdown
-        is_library = frame.f_globals["__name__"] in ("recipes._core.threads", "recipes.sync.callbacks")
+        is_library = frame.f_globals["__name__"] in POOL_MODULES
         is_listener = frame.f_code.co_name == "call_next"  # what it catches counts as the listener's failure
         if is_library and not is_listener and event in ("call", "c_return") and gevent.getcurrent() is not main:
             countdown -= 1
