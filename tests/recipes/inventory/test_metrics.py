@@ -74,7 +74,7 @@ async def test_queue_metrics_count_items_by_state(kv: Client, exported: Exported
     await queue.put("tomorrow", delay=24 * HOUR)
     await queue.put("now")
     await exported.reach("queue_items", 1, 1, 0, 0, prefix=namespace + inner, name="mail")
-    assert exported.values("queue_oldest_waiting_seconds")[0] >= HOUR
+    await eventually(lambda: exported.values("queue_oldest_waiting_seconds")[0] >= HOUR)  # once no recount is due
     async with queue.consumer(ttl=600) as jobs:
         job = await jobs.claim(timeout=SECONDS)
         await exported.reach("queue_items", 0, 1, 1, 0)
