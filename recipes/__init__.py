@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from recipes.client.client import Client
     from recipes.client.lease_clock import SessionState
     from recipes.client.session import Session
-    from recipes.client.tls import Tls
+    from recipes.client.transport.tls import Tls
     from recipes.client.txn import (
         Compare,
         CreateRevision,
@@ -118,10 +118,10 @@ if TYPE_CHECKING:
     from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber
     from recipes.pubsub.subscriber import Message, Resync, Subscriber
     from recipes.pubsub.topic import Topic
-    from recipes.service.around_hooks import HandlerCall
+    from recipes.service.handlers.around_hooks import HandlerCall
     from recipes.service.health import Health
     from recipes.service.service import Service
-    from recipes.service.task import Task
+    from recipes.service.tasks.task import Task
     from recipes.service.worker_info import HandlerInfo, WorkerInfo
 
 __all__ = [
@@ -308,7 +308,7 @@ _MODULES = {
     "Group": "recipes.primitives.group",
     "GroupSubscriber": "recipes.pubsub.consumer_group.group_subscriber",
     "GroupView": "recipes.primitives.group",
-    "HandlerCall": "recipes.service.around_hooks",
+    "HandlerCall": "recipes.service.handlers.around_hooks",
     "HandlerInfo": "recipes.service.worker_info",
     "Handoff": "recipes._core.handoff",
     "Health": "recipes.service.health",
@@ -384,9 +384,9 @@ _MODULES = {
     "StoredSchedule": "recipes.jobs.schedules.store",
     "Strategy": "recipes.discovery.load_balancing",
     "Subscriber": "recipes.pubsub.subscriber",
-    "Task": "recipes.service.task",
+    "Task": "recipes.service.tasks.task",
     "TaskStats": "recipes.jobs.queue.status",
-    "Tls": "recipes.client.tls",
+    "Tls": "recipes.client.transport.tls",
     "Topic": "recipes.pubsub.topic",
     "Transaction": "recipes.primitives.stm",
     "TwoChoices": "recipes.discovery.load_balancing",

@@ -19,7 +19,7 @@ from pathlib import Path
 from kvserver.proto import kv_pb2
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
-from recipes.client.forking import keep, register_after_fork
+from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.key_ranges import to_bytes, to_text
 
 logger = get_logger("recipes._parts.filecache")

@@ -20,8 +20,8 @@ from recipes._core.prefetch_policy import PrefetchPolicy
 from recipes._core.stop_signal import StopReason
 from recipes._core.telemetry import AttemptTrace
 from recipes._core.threads import current_activity
-from recipes.client.concurrency import is_gevent_patched
-from recipes.client.cross_thread import post_unless_closed
+from recipes.client.event_loops.concurrency import is_gevent_patched
+from recipes.client.event_loops.cross_thread import post_unless_closed
 
 logger = get_logger("recipes._parts.handling")
 

@@ -11,16 +11,16 @@ from typing import TypeAlias
 from kvserver.proto import kv_pb2, rpc_pb2
 from recipes._base.lifecycle import start_detached
 from recipes.client.client import Client
+from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.client.idempotent_writes import fence
 from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
-from recipes.client.loop_shutdown import start_later
 from recipes.client.session import Attempts, Session
 from recipes.client.session_internals import unnamed_lease_id
 from recipes.client.tracked_lease_id import TrackedLeaseId
+from recipes.client.transport.watch import Subscription, WatchSink, WatchSpec
 from recipes.client.txn import Compare
-from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import (
     ClientError,
     CompactedError,

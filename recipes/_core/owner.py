@@ -10,9 +10,9 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, ref
 
-from recipes.client.background import on_background_thread
-from recipes.client.concurrency import current_greenlet
-from recipes.client.loop_bypass import on_calling_thread
+from recipes.client.event_loops.background import on_background_thread
+from recipes.client.event_loops.concurrency import current_greenlet
+from recipes.client.event_loops.loop_bypass import on_calling_thread
 
 T = TypeVar("T")
 

@@ -28,13 +28,13 @@ from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.file_cache import Snapshot, State
 from recipes.client.client import Client
-from recipes.client.forking import keep, notice_fork, register_after_fork
+from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
 from recipes.client.internals import core_of, watch_hub
 from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import now
 from recipes.client.pagination import list_range
 from recipes.client.retry import Retry, is_transient
-from recipes.client.watch import Subscription, WatchSink, WatchSpec
+from recipes.client.transport.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError, StoreReplacedError, UnavailableError
 
 logger = get_logger("recipes._parts.mirror")

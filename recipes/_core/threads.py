@@ -27,9 +27,9 @@ from recipes._core.django_connections import close_connections
 from recipes._core.owner import with_own_locks
 from recipes._core.stop_signal import StopSignal, current_stop
 from recipes._core.telemetry import in_current_trace
-from recipes.client.concurrency import forward_exit, new_pool_wakeups, start_thread
-from recipes.client.cross_thread import post_unless_closed
-from recipes.client.forking import after_fork_in_child
+from recipes.client.event_loops.concurrency import forward_exit, new_pool_wakeups, start_thread
+from recipes.client.event_loops.cross_thread import post_unless_closed
+from recipes.client.event_loops.forking import after_fork_in_child
 from recipes.client.lease_clock import now
 
 logger = get_logger("recipes.sync.bridge")

@@ -1,4 +1,4 @@
-"""The asynchronous client: the typed API in ``client``, the raw protocol in ``rpc``, failover in ``channel``."""
+"""The asynchronous client: the typed API in ``client``, and the raw protocol and failover in ``transport``."""
 
 from recipes.client.client import Client
 

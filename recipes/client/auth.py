@@ -8,7 +8,7 @@ from typing import Literal, TypeAlias
 
 from kvserver.proto import auth_pb2, rpc_pb2
 from recipes.client.key_ranges import resolve
-from recipes.client.rpc import Rpc
+from recipes.client.transport.rpc import Rpc
 
 Access: TypeAlias = Literal["read", "write", "readwrite"]
 

@@ -1,7 +1,7 @@
 """The client: namespaced reads, writes, txns, watches and leases, with failover across endpoints.
 
-A client is bound to one event loop. It follows the retry rule of :mod:`recipes.client.channel`: reads, and requests
-known to have had no effect, are retried until the deadline. A write with an unknown outcome raises
+A client is bound to one event loop. It follows the retry rule of :mod:`recipes.client.transport.channel`: reads, and
+requests known to have had no effect, are retried until the deadline. A write with an unknown outcome raises
 :class:`~recipes.errors.OutcomeUnknownError` and is not retried automatically, except by ``put(if_absent=True)``.
 """
 
@@ -19,10 +19,11 @@ from typing import TYPE_CHECKING, Literal, NoReturn, overload
 from kvserver.proto import rpc_pb2
 from recipes._base.arguments import in_seconds, whole_seconds
 from recipes._base.serialization import Storable, to_value
-from recipes.client.endpoints import Endpoint
 from recipes.client.key_ranges import resolve, to_bytes
-from recipes.client.settings import ChannelConfig
-from recipes.client.tls import Tls
+from recipes.client.transport.endpoints import Endpoint
+from recipes.client.transport.settings import ChannelConfig
+from recipes.client.transport.tls import Tls
+from recipes.client.transport.watch import WatchSpec
 from recipes.client.txn import Compare, Delete, Get, Operation, Put, SortBy, Txn
 from recipes.client.types import (
     DeleteResult,
@@ -33,7 +34,6 @@ from recipes.client.types import (
     TxnResult,
     lease_id_of,
 )
-from recipes.client.watch import WatchSpec
 from recipes.client.watcher import Watcher
 from recipes.errors import LeaseNotFoundError
 
@@ -56,8 +56,8 @@ class Client:
         namespace: A prefix added to every key and stripped from results.
         timeout: The default deadline for each call, in seconds.
         dial_timeout: The connect timeout for each endpoint, in seconds.
-        tls: A :class:`~recipes.client.tls.Tls` with your certificate paths, or an ``ssl.SSLContext``. By default,
-            ``https://`` endpoints are verified against the system trust store.
+        tls: A :class:`~recipes.client.transport.tls.Tls` with your certificate paths, or an ``ssl.SSLContext``. By
+            default, ``https://`` endpoints are verified against the system trust store.
         user: The user name to authenticate with.
         password: The user's password.
 
@@ -123,7 +123,7 @@ class Client:
         Raises:
             ValueError: a value is invalid or unsupported; the message names the variable.
         """
-        from recipes.client.environment import config_of
+        from recipes.client.transport.environment import config_of
 
         config = config_of(os.environ if environ is None else environ, in_seconds(timeout))
         return cls(namespace=namespace, _core=_new_core(config))

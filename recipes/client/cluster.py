@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from kvserver.proto import rpc_pb2
-from recipes.client.rpc import Rpc
+from recipes.client.transport.rpc import Rpc
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,16 +9,16 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NoReturn, Protocol
 
-from recipes.client.background import lease_loop
-from recipes.client.background_cleanup import CLOSE_SECONDS_MAX, BackgroundTasks
-from recipes.client.channel import Channel
-from recipes.client.forking import keep, notice_fork, register_after_fork
-from recipes.client.keepalive import RECONNECT_SECONDS_MAX, KeepaliveHub, background_hub
+from recipes.client.event_loops.background import lease_loop
+from recipes.client.event_loops.background_cleanup import CLOSE_SECONDS_MAX, BackgroundTasks
+from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
+from recipes.client.event_loops.loop_shutdown import close_with_loop
 from recipes.client.lease_reuse import SpareLeases
-from recipes.client.loop_shutdown import close_with_loop
-from recipes.client.rpc import Rpc
-from recipes.client.settings import ChannelConfig
-from recipes.client.watch import WatchHub
+from recipes.client.transport.channel import Channel
+from recipes.client.transport.keepalive import RECONNECT_SECONDS_MAX, KeepaliveHub, background_hub
+from recipes.client.transport.rpc import Rpc
+from recipes.client.transport.settings import ChannelConfig
+from recipes.client.transport.watch import WatchHub
 
 CANCELLED_SECONDS = 0.3
 """How long a cancelled ``close()`` waits for closing to finish."""

@@ -20,8 +20,8 @@ from typing import Any, TypeVar
 
 from recipes._base.arguments import in_seconds
 from recipes._base.loggers import get_logger
-from recipes.client.background_cleanup import CUT_OFF
 from recipes.client.client import Client
+from recipes.client.event_loops.background_cleanup import CUT_OFF
 from recipes.client.internals import default_timeout
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now

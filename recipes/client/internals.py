@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     from recipes.client.core import Core
+    from recipes.client.transport.watch import WatchHub
     from recipes.client.types import RangeResult
-    from recipes.client.watch import WatchHub
 
 
 class HasCore(Protocol):

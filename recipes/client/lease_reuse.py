@@ -12,9 +12,9 @@ from collections import defaultdict, deque
 from contextvars import Context
 from typing import NamedTuple
 
-from recipes.client.background import lease_loop
-from recipes.client.keepalive import KeepaliveHub, LeaseKeeper
+from recipes.client.event_loops.background import lease_loop
 from recipes.client.lease_clock import now
+from recipes.client.transport.keepalive import KeepaliveHub, LeaseKeeper
 
 IDLE_SECONDS = 2.0
 """How long a spare lease is kept. A client that locks less often does not notice two extra requests."""

@@ -19,10 +19,10 @@ from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from recipes._base.embedded.directory import require_store
 from recipes._base.error_classification import needs_new_token
-from recipes.client.channel import Channel
 from recipes.client.cluster import Member
-from recipes.client.rpc import Rpc
-from recipes.client.settings import ChannelConfig, EmbeddedEndpoint
+from recipes.client.transport.channel import Channel
+from recipes.client.transport.rpc import Rpc
+from recipes.client.transport.settings import ChannelConfig, EmbeddedEndpoint
 from recipes.errors import ClientError, DeadlineExceededError, UnavailableError
 
 AlarmKind: TypeAlias = Literal["nospace", "corrupt"]

@@ -12,18 +12,18 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from recipes.client.background import on_background_thread
 from recipes.client.client import Client
-from recipes.client.forking import keep, register_after_fork
+from recipes.client.event_loops.background import on_background_thread
+from recipes.client.event_loops.forking import keep, register_after_fork
+from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.client.key_ranges import to_bytes
-from recipes.client.loop_bypass import running_loop
-from recipes.client.settings import ChannelConfig
+from recipes.client.transport.settings import ChannelConfig
 
 if TYPE_CHECKING:
     from kvserver.proto import rpc_pb2
-    from recipes.client.channel import Channel
     from recipes.client.core import Core
-    from recipes.client.rpc import Rpc, UnaryCall
+    from recipes.client.transport.channel import Channel
+    from recipes.client.transport.rpc import Rpc, UnaryCall
 
 Loop = asyncio.AbstractEventLoop | None
 """The key of a core. None stands for callers outside any loop."""

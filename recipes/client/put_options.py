@@ -25,10 +25,10 @@ from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from recipes._base.arguments import duration, in_seconds
 from recipes._base.loggers import get_logger
+from recipes.client.event_loops.loop_bypass import to_loop
 from recipes.client.internals import core_of, default_timeout
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
-from recipes.client.loop_bypass import to_loop
 from recipes.client.retry import Retry
 from recipes.client.shared_lease import KEEP_SECONDS_MAX, LeaseClient, SharedLease
 from recipes.client.txn import Compare, CreateRevision, Get, Operation, Put

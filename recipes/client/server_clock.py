@@ -1,7 +1,7 @@
 """Cluster time, for recipes whose keys contain a timestamp: cron schedules and delayed items.
 
 Machines that act on the same keys must agree on the time, and any of them may have a wrong clock. The reference is the
-median of the members' clocks (:mod:`recipes.client.http_date`). The local clock is used while it is within
+median of the members' clocks (:mod:`recipes.client.transport.http_date`). The local clock is used while it is within
 :data:`OWN_CLOCK_SECONDS_OFF_MAX` of that, because it is more precise than an HTTP date's whole seconds. Otherwise
 cluster time is used, extrapolated with the monotonic clock between samples.
 
@@ -19,12 +19,12 @@ from weakref import WeakKeyDictionary
 from kvserver.errors import TROUBLESHOOTING
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
-from recipes.client.endpoints import Endpoint
-from recipes.client.forking import register_after_fork
-from recipes.client.http_date import DateReading, NoDateError, read_date
+from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.internals import core_of, default_timeout
 from recipes.client.lease_clock import now
-from recipes.client.settings import ChannelConfig
+from recipes.client.transport.endpoints import Endpoint
+from recipes.client.transport.http_date import DateReading, NoDateError, read_date
+from recipes.client.transport.settings import ChannelConfig
 
 if TYPE_CHECKING:
     from recipes.client.client import Client

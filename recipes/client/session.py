@@ -30,12 +30,12 @@ from recipes._base.lifecycle import Openable, any_thread
 from recipes._base.loggers import get_logger
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
-from recipes.client.forking import register_after_fork
+from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.idempotent_writes import shielded
 from recipes.client.internals import core_of, default_timeout
-from recipes.client.keepalive import KeepaliveHub, LeaseKeeper, revoke_quietly
 from recipes.client.lease_clock import LeaseClock, SessionState, now
 from recipes.client.retry import Retry, is_transient
+from recipes.client.transport.keepalive import KeepaliveHub, LeaseKeeper, revoke_quietly
 from recipes.client.types import unnamed_leases
 from recipes.errors import (
     ClientError,

@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING, Protocol
 from weakref import WeakKeyDictionary
 
 from kvserver.errors import Code, LeaseExistsError
+from recipes.client.event_loops.loop_bypass import on_calling_thread, to_loop
 from recipes.client.internals import HasCore, core_of
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
-from recipes.client.loop_bypass import on_calling_thread, to_loop
 from recipes.client.types import LeaseLike
 from recipes.errors import ClientError, DeadlineExceededError, LeaseNotFoundError
 

@@ -17,8 +17,8 @@ from kvserver.errors import Code
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import TimeLimit
 from recipes._base.lifecycle import Condition, Reader
+from recipes.client.transport.watch import Subscription, WatchHub, WatchSink, WatchSpec
 from recipes.client.types import WatchEvent
-from recipes.client.watch import Subscription, WatchHub, WatchSink, WatchSpec
 from recipes.errors import ClientError, ForkedError, RecipeError
 
 QUEUE_EVENTS_MAX = 4096

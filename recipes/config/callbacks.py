@@ -10,8 +10,8 @@ from typing import Generic, TypeAlias
 from recipes._base.callables import called_by, check_function, perform_in_task, run_in_background
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
-from recipes.client.background import call_user_code
-from recipes.client.forking import keep
+from recipes.client.event_loops.background import call_user_code
+from recipes.client.event_loops.forking import keep
 from recipes.config.binding import Model
 
 logger = get_logger(__name__)

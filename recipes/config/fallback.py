@@ -14,8 +14,8 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 
 from recipes._base.loggers import get_logger
-from recipes.client.background import call_user_code
 from recipes.client.client import Client
+from recipes.client.event_loops.background import call_user_code
 from recipes.client.key_ranges import to_bytes
 from recipes.config.binding import Binding, LoadedConfig, Model, raw_of
 from recipes.config.document import DocumentFormat, Raw

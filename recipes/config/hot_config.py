@@ -16,8 +16,8 @@ from typing import Generic, Literal
 from recipes._base.callables import call_inline, check_function
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
-from recipes.client.background import call_user_code
 from recipes.client.client import Client
+from recipes.client.event_loops.background import call_user_code
 from recipes.client.types import Json
 from recipes.config.binding import Binding, Model
 from recipes.config.callbacks import Callback

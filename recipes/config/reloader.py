@@ -33,13 +33,13 @@ from recipes._base.lifecycle import Condition, Openable, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.file_cache import FileCache, Snapshot, State
 from recipes._core.prefix_mirror import Change, Mirror
-from recipes.client.background import call_user_code
 from recipes.client.client import Client
-from recipes.client.forking import keep, register_after_fork
+from recipes.client.event_loops.background import call_user_code
+from recipes.client.event_loops.forking import keep, register_after_fork
+from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.client.idempotent_writes import shielded
 from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_bytes, to_text
-from recipes.client.loop_shutdown import start_later
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, ModRevision
 from recipes.client.types import Json

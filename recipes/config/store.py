@@ -21,7 +21,7 @@ from kvserver.system.textfile import decode_text
 from recipes._base.arguments import author
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
-from recipes.client.background import call_user_code
+from recipes.client.event_loops.background import call_user_code
 from recipes.client.idempotent_writes import commit_once
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put

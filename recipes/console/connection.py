@@ -8,9 +8,9 @@ from dataclasses import dataclass, field, replace
 
 from recipes._base.environment import split_endpoints
 from recipes.client.client import Client, client_for
-from recipes.client.endpoints import Endpoint
-from recipes.client.settings import ChannelConfig, EmbeddedEndpoint, parse_address
-from recipes.client.tls import Tls, offer_http2
+from recipes.client.transport.endpoints import Endpoint
+from recipes.client.transport.settings import ChannelConfig, EmbeddedEndpoint, parse_address
+from recipes.client.transport.tls import Tls, offer_http2
 
 INVALID_TOKEN = b"nobody"
 """An invalid auth token that stops the client certificate from authenticating the user. Clusters with authentication

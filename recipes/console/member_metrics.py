@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
-from recipes.client.cert_expiry import days_left, read_metrics
-from recipes.client.endpoints import Endpoint
+from recipes.client.transport.cert_expiry import days_left, read_metrics
+from recipes.client.transport.endpoints import Endpoint
 from recipes.inventory.space import SpaceReport, sample_of, space_report
 
 

@@ -20,14 +20,14 @@ from tornado.simple_httpclient import HTTPTimeoutError
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse
 from recipes._base.environment import member_endpoints
 from recipes._base.loggers import get_logger
-from recipes.client.cert_expiry import read_metrics
 from recipes.client.client import Client
 from recipes.client.cluster import Member
 from recipes.client.lease_clock import now
 from recipes.client.maintenance import MemberStatus
 from recipes.client.retry import is_outage
-from recipes.client.settings import EmbeddedEndpoint, SocketFile
-from recipes.client.tls import Tls
+from recipes.client.transport.cert_expiry import read_metrics
+from recipes.client.transport.settings import EmbeddedEndpoint, SocketFile
+from recipes.client.transport.tls import Tls
 from recipes.console.connection import Connection
 from recipes.console.member_metrics import MemberMetrics, read_member_metrics
 from recipes.errors import ClientError, RecipeError, UnavailableError

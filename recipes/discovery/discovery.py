@@ -24,7 +24,7 @@ from recipes._base.loggers import get_logger
 from recipes._core.file_cache import FileCache, Snapshot
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
-from recipes.client.forking import register_after_fork
+from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.discovery.load_balancing import RoundRobin, Strategy
 from recipes.discovery.outlier_ejection import Ejection, Outliers

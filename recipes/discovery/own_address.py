@@ -10,9 +10,9 @@ from collections.abc import Sequence
 
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
-from recipes.client.endpoints import Endpoint, parse_endpoints
 from recipes.client.retry import Retry
-from recipes.client.settings import EmbeddedEndpoint, SocketFile
+from recipes.client.transport.endpoints import Endpoint, parse_endpoints
+from recipes.client.transport.settings import EmbeddedEndpoint, SocketFile
 from recipes.errors import ClientError
 
 logger = get_logger(__name__)

@@ -37,14 +37,14 @@ from recipes._base.lifecycle import Condition, Openable, start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
-from recipes.client.forking import Origin, keep, register_after_fork
+from recipes.client.event_loops.forking import Origin, keep, register_after_fork
 from recipes.client.internals import is_client_closed, watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.retry import Retry
 from recipes.client.session import Session
+from recipes.client.transport.watch import Subscription, WatchSink, WatchSpec
 from recipes.client.txn import Delete, Lease, Operation, Put
-from recipes.client.watch import Subscription, WatchSink, WatchSpec
 from recipes.discovery.health_check import CHECK_FAILURES, Check, HealthCheck
 from recipes.errors import ClientError, LeaseNotFoundError
 from recipes.formats import Format, Native, SkyDns

@@ -21,9 +21,9 @@ from pydantic import AwareDatetime, BaseModel, ValidationError
 from recipes._base.arguments import plain_name
 from recipes._base.loggers import get_logger
 from recipes._base.time_zones import standard_zone
-from recipes.client.background import background_loop
 from recipes.client.client import Client
-from recipes.client.cross_thread import run_blocking
+from recipes.client.event_loops.background import background_loop
+from recipes.client.event_loops.cross_thread import run_blocking
 from recipes.client.server_clock import clock_of
 from recipes.client.txn import Delete, ModRevision, Put
 from recipes.client.types import KeyValue

@@ -11,8 +11,8 @@ from urllib.parse import urlsplit
 
 from recipes._base.instance import Instance
 from recipes._core.telemetry import inject_context
-from recipes.client.background import background_loop
-from recipes.client.forking import keep, register_after_fork
+from recipes.client.event_loops.background import background_loop
+from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.discovery.own_address import join_host_port
 from recipes.routing.extras import requires_extra
 from recipes.routing.failures import Failure

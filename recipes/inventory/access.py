@@ -10,7 +10,7 @@ from kvserver.proto.conventions import EVERY_KEY
 from recipes.client.client import Client
 from recipes.client.internals import core_of
 from recipes.client.key_ranges import resolve
-from recipes.client.permission_errors import allowed_ranges
+from recipes.client.transport.permission_errors import allowed_ranges
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError
 from recipes.inventory.scanning import KeyRange

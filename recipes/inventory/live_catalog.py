@@ -24,8 +24,8 @@ from recipes.client.client import Client
 from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import Retry
+from recipes.client.transport.watch import WatchSink, WatchSpec
 from recipes.client.types import KeyValue
-from recipes.client.watch import WatchSink, WatchSpec
 from recipes.config.keys import STAGED, refusals_prefix
 from recipes.config.reader import ConfigReader
 from recipes.config.reports import ConfigRefusal, read_refusal

@@ -18,7 +18,7 @@ from recipes._base.lifecycle import any_thread, start_detached, undone_by
 from recipes._core.owner import current_caller, is_running
 from recipes._core.telemetry import LockWait
 from recipes.client.client import Client
-from recipes.client.forking import keep, register_after_fork
+from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_text
 from recipes.client.session import Session, check_ttl

@@ -47,9 +47,9 @@ from recipes.client.lease_clock import SessionState, now
 from recipes.client.retry import is_outage, is_transient
 from recipes.client.session import Attempts, Session, attempt_seconds
 from recipes.client.session_internals import add_unchecked_listener
+from recipes.client.transport.watch import WatchSpec
 from recipes.client.txn import CreateRevision, Delete, Get, Lease, Txn
 from recipes.client.types import KeyValue, RangeResult, unnamed_leases
-from recipes.client.watch import WatchSpec
 from recipes.errors import (
     ClientError,
     CompactedError,

@@ -26,9 +26,9 @@ from kvserver.proto import kv_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._core.leased_key import Wake
 from recipes.client.client import Client
-from recipes.client.forking import after_fork_in_child
+from recipes.client.event_loops.forking import after_fork_in_child
 from recipes.client.internals import watch_hub
-from recipes.client.watch import Subscription, WatchHub, WatchSink, WatchSpec
+from recipes.client.transport.watch import Subscription, WatchHub, WatchSink, WatchSpec
 from recipes.errors import ClientError
 
 CROWD = 16

@@ -21,7 +21,7 @@ from weakref import WeakValueDictionary
 from recipes._base.arguments import check_client, check_timeout, whole_number
 from recipes._base.callables import call_inline
 from recipes.client.client import Client
-from recipes.client.forking import after_fork_in_child
+from recipes.client.event_loops.forking import after_fork_in_child
 from recipes.client.internals import core_of, default_timeout
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.lease_clock import now

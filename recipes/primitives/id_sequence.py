@@ -10,7 +10,7 @@ from datetime import timedelta
 
 from recipes._base.arguments import whole_number
 from recipes.client.client import Client
-from recipes.client.forking import notice_fork, register_after_fork
+from recipes.client.event_loops.forking import notice_fork, register_after_fork
 from recipes.primitives.counter import Counter
 
 BLOCK_MAX = 1_000_000_000

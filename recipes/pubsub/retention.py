@@ -35,10 +35,10 @@ from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.redelivery import fits
 from recipes.client.client import Client
+from recipes.client.event_loops.loop_bypass import to_loop
+from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.client.internals import is_client_closed
 from recipes.client.lease_clock import now
-from recipes.client.loop_bypass import to_loop
-from recipes.client.loop_shutdown import start_later
 from recipes.client.shared_lease import SharedLease
 from recipes.client.txn import Delete, Get, ModRevision, Put, Version
 from recipes.client.types import KeyValue

@@ -22,7 +22,7 @@ from recipes._base.lifecycle import Reader
 from recipes._base.loggers import get_logger
 from recipes._core.metadata import TIME_PATTERN, headers_in, key_in, sequence_in, time_in
 from recipes.client.client import Client
-from recipes.client.forking import Origin
+from recipes.client.event_loops.forking import Origin
 from recipes.client.retry import Retry
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, Payload

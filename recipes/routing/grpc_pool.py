@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
 from recipes._base.instance import Instance
-from recipes.client.forking import keep, register_after_fork
+from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.routing.extras import requires_extra
 from recipes.routing.http_call import find_target

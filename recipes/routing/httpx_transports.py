@@ -12,7 +12,7 @@ from typing import Any, ClassVar, Self
 from recipes._base.instance import Instance
 from recipes._base.instruments import tracer
 from recipes._core.telemetry import inject_context
-from recipes.client.forking import keep, register_after_fork
+from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.discovery.call_failures import instance_failed
 from recipes.routing.failures import Failure
 from recipes.routing.http_call import (

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes._base.wrapper import Blocking, Wrapper
-from recipes.client.background import background_loop, is_process_exiting, on_background_thread
 from recipes.client.client import Client
-from recipes.client.cross_thread import run_blocking, run_on_loop
-from recipes.client.forking import keep, notice_fork, register_after_fork
+from recipes.client.event_loops.background import background_loop, is_process_exiting, on_background_thread
+from recipes.client.event_loops.cross_thread import run_blocking, run_on_loop
+from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
 from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.discovery.discovery import Discovery

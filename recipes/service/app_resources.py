@@ -23,8 +23,8 @@ from recipes._base.callables import ABANDONED, run_in_background
 from recipes._base.lifecycle import first_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.threads import OnThread
-from recipes.client.concurrency import Wakeups, new_pool_wakeups
-from recipes.service.declaration_site import DeclarationSite
+from recipes.client.event_loops.concurrency import Wakeups, new_pool_wakeups
+from recipes.service.handlers.declaration_site import DeclarationSite
 
 logger = get_logger(__name__)
 

@@ -31,10 +31,7 @@ from recipes.pubsub.subscriber import Resync
 from recipes.pubsub.topic import SHARDS, Topic
 from recipes.routing.resolver import AnyClient, Listed
 from recipes.service.app_resources import AppResource
-from recipes.service.around_hooks import HandlerCall
 from recipes.service.connection import Connection
-from recipes.service.declaration_record import DEFAULT_POOL
-from recipes.service.declaration_site import DeclarationSite
 from recipes.service.declarations.broadcasts import broadcast_decorator
 from recipes.service.declarations.cron import declare_cron
 from recipes.service.declarations.handlers import invoker
@@ -42,17 +39,20 @@ from recipes.service.declarations.leaders import declare_leader
 from recipes.service.declarations.locks import LockedDecorator, SkippingDecorator, locked_decorator
 from recipes.service.declarations.subscriptions import declare_subscription
 from recipes.service.declarations.tasks import declare_task
-from recipes.service.default_topic import DEFAULT_MESSAGES, DefaultTopic
-from recipes.service.handler_signature import F, HandlerSignature
+from recipes.service.handlers.around_hooks import HandlerCall
+from recipes.service.handlers.declaration_record import DEFAULT_POOL
+from recipes.service.handlers.declaration_site import DeclarationSite
+from recipes.service.handlers.handler_signature import F, HandlerSignature
+from recipes.service.handlers.workload import TASK_CONCURRENCY, Workload
 from recipes.service.health import Health
 from recipes.service.http_clients import HttpClients
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.registration import Announcer
 from recipes.service.reloader_guard import ReloaderGuard
 from recipes.service.runtime import Runtime
-from recipes.service.task import C, Enqueued, P, R, Task, TaskDecorator
+from recipes.service.tasks.task import C, Enqueued, P, R, Task, TaskDecorator
+from recipes.service.topics.default_topic import DEFAULT_MESSAGES, DefaultTopic
 from recipes.service.worker_info import WorkerInfo, read_workers
-from recipes.service.workload import TASK_CONCURRENCY, Workload
 
 Hook = TypeVar("Hook", bound=Callable[[HandlerCall], Iterator[object] | AsyncIterator[object]])
 Source = TypeVar("Source", bound=AbstractContextManager[Any] | AbstractAsyncContextManager[Any] | Callable[[], object])

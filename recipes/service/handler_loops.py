@@ -18,12 +18,12 @@ from recipes.jobs.cron.schedule import digest
 from recipes.jobs.cron.worker_list import WorkerList
 from recipes.jobs.schedules.scheduler import Scheduler
 from recipes.jobs.schedules.store import ScheduleStore
-from recipes.service.declaration_record import Declaration, Declarations
+from recipes.service.handlers.declaration_record import Declaration, Declarations
+from recipes.service.handlers.workload import Workload
 from recipes.service.keys import schedulers_prefix
 from recipes.service.shutdown import coordinator
 from recipes.service.supervisor import Supervisor
 from recipes.service.worker_record import WorkerRecord
-from recipes.service.workload import Workload
 
 logger = get_logger(__name__)
 

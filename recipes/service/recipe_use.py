@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from recipes.service.declaration_record import Declaration
+from recipes.service.handlers.declaration_record import Declaration
 
 _HANDLER_KINDS = {
     "task": "queue",

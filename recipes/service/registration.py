@@ -14,12 +14,12 @@ from typing import Literal
 
 from recipes._base.lifecycle import start_detached
 from recipes.client.client import Client
-from recipes.client.forking import keep, register_after_fork
+from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.discovery.network_check import NetworkCheck
 from recipes.discovery.own_address import join_host_port, routable_host
 from recipes.discovery.shared_registration import SharedRegistration
-from recipes.service.gunicorn_master import GunicornMaster
+from recipes.service.process.gunicorn_master import GunicornMaster
 
 LEAVE_SECONDS = 1.0
 """How long the shutdown waits to hand over the record if there is no drain period."""

@@ -13,7 +13,7 @@ from contextvars import Context
 from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
-from recipes.service.application_server import is_reloader_parent
+from recipes.service.process.application_server import is_reloader_parent
 from recipes.service.runtime import Runtime
 
 logger = get_logger(__name__)

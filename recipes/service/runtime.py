@@ -23,24 +23,24 @@ from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import first_of, result_of, start_detached
 from recipes._core.host import Host
 from recipes.client.client import Client
-from recipes.client.forking import keep, register_after_fork
+from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.service.app_resources import AppResource, EnteredResources
-from recipes.service.application_server import gunicorn_worker_count, has_reloader
-from recipes.service.around_hooks import AroundHooks
-from recipes.service.broadcast import Broadcast, BroadcastLoops
 from recipes.service.connection import Connection
-from recipes.service.declaration_record import Declaration, Declarations
-from recipes.service.deferral import Deferral
 from recipes.service.handler_loops import HandlerLoops
-from recipes.service.handler_scope import is_handler_of
+from recipes.service.handlers.around_hooks import AroundHooks
+from recipes.service.handlers.declaration_record import Declaration, Declarations
+from recipes.service.handlers.handler_scope import is_handler_of
+from recipes.service.handlers.workload import Workload
 from recipes.service.health import Health
+from recipes.service.process.application_server import gunicorn_worker_count, has_reloader
+from recipes.service.process.start_check import StartCheck
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.registration import Announcer, Cause
 from recipes.service.shutdown import coordinator
-from recipes.service.start_check import StartCheck
 from recipes.service.startup_report import report_late, report_shutdown_limits, report_start
 from recipes.service.supervisor import Supervisor
-from recipes.service.workload import Workload
+from recipes.service.tasks.deferral import Deferral
+from recipes.service.topics.broadcast import Broadcast, BroadcastLoops
 
 CANCELLED_STOP_SECONDS = 3.0
 """How long a cancelled ``stop()`` still waits for the release, which then continues in the background."""

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, cast
 from recipes._base.serialization import Storable
 from recipes._core.handoff import Handoff
 from recipes._core.stop_signal import unless_stopped
-from recipes.client.background import background_loop
 from recipes.client.client import Client
-from recipes.client.cross_thread import run_blocking
+from recipes.client.event_loops.background import background_loop
+from recipes.client.event_loops.cross_thread import run_blocking
 from recipes.config.binding import Model
 from recipes.config.hot_config import HotConfig
 from recipes.discovery.discovery import Discovery
@@ -27,10 +27,10 @@ from recipes.locks.semaphore import Semaphore
 from recipes.primitives.rate_limiter.limit import Limit, OnOutage
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService, ConfigOptions
-from recipes.service.nested_locks import with_callers_locks
+from recipes.service.handlers.nested_locks import with_callers_locks
+from recipes.service.handlers.workload import Workload
 from recipes.service.shutdown import coordinator
 from recipes.service.worker_info import WorkerInfo
-from recipes.service.workload import Workload
 
 if TYPE_CHECKING:
     import httpx

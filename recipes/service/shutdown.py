@@ -40,15 +40,15 @@ from typing import NoReturn, Protocol
 from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
-from recipes.client.background import on_background_thread
-from recipes.client.concurrency import new_wakeups
-from recipes.client.forking import after_fork_in_child, keep, notice_fork
+from recipes.client.event_loops.background import on_background_thread
+from recipes.client.event_loops.concurrency import new_wakeups
+from recipes.client.event_loops.forking import after_fork_in_child, keep, notice_fork
 from recipes.client.lease_clock import now
-from recipes.service.application_server import is_called_by_server, is_worker_process
-from recipes.service.exit_hooks import add_exit_hooks, has_other_threads, limit_wait_for_pools
-from recipes.service.handler_scope import is_in_handler
+from recipes.service.handlers.handler_scope import is_in_handler
+from recipes.service.process.application_server import is_called_by_server, is_worker_process
+from recipes.service.process.exit_hooks import add_exit_hooks, has_other_threads, limit_wait_for_pools
+from recipes.service.process.stop_signals import STOP_SIGNALS, Interception, is_out_of_reach, restore_defaults
 from recipes.service.registration import Cause
-from recipes.service.stop_signals import STOP_SIGNALS, Interception, is_out_of_reach, restore_defaults
 
 logger = get_logger(__name__)
 

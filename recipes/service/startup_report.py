@@ -7,11 +7,11 @@ import math
 import sys
 
 from recipes._base.loggers import get_logger
-from recipes.service.application_server import bypasses_sigterm_handler, request_limit_option
-from recipes.service.declaration_record import Declaration, Declarations
+from recipes.service.handlers.declaration_record import Declaration, Declarations
+from recipes.service.handlers.workload import Workload
+from recipes.service.process.application_server import bypasses_sigterm_handler, request_limit_option
 from recipes.service.shutdown import coordinator
-from recipes.service.task import Task
-from recipes.service.workload import Workload
+from recipes.service.tasks.task import Task
 
 logger = get_logger(__name__)
 

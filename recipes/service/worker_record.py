@@ -30,10 +30,10 @@ from recipes.client.retry import Retry
 from recipes.client.session import Session
 from recipes.client.txn import Delete, Operation, Put, Txn, Version
 from recipes.errors import ClientError, LeaseNotFoundError
-from recipes.service.declaration_record import Declaration
+from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.keys import digest_in, handler_list_key, handler_lists_prefix, processes_prefix
 from recipes.service.supervisor import Supervisor
-from recipes.service.unserved_tasks import report_stranded
+from recipes.service.tasks.unserved_tasks import report_stranded
 from recipes.service.worker_info import ELSEWHERE
 
 logger = get_logger(__name__)

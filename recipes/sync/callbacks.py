@@ -18,8 +18,14 @@ from functools import cache, partial
 
 from recipes._base.callables import perform_blocking
 from recipes._base.loggers import get_logger
-from recipes.client.concurrency import forward_exit, is_gevent_patched, new_pool_wakeups, start_os_thread, start_thread
-from recipes.client.forking import after_fork_in_child
+from recipes.client.event_loops.concurrency import (
+    forward_exit,
+    is_gevent_patched,
+    new_pool_wakeups,
+    start_os_thread,
+    start_thread,
+)
+from recipes.client.event_loops.forking import after_fork_in_child
 
 logger = get_logger(__name__)
 

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Self, TypeVar, Unpack, cast
 from recipes._base.serialization import Storable
 from recipes._core.handoff import Handoff
 from recipes._core.stop_signal import unless_stopped
-from recipes.client.concurrency import in_gevent_hub
-from recipes.client.forking import Origin
+from recipes.client.event_loops.concurrency import in_gevent_hub
+from recipes.client.event_loops.forking import Origin
 from recipes.config.binding import Model
 from recipes.discovery.load_balancing import Strategy
 from recipes.discovery.outlier_ejection import Ejection
@@ -24,9 +24,9 @@ from recipes.locks.semaphore import Semaphore
 from recipes.primitives.rate_limiter.limit import OnOutage
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService, ConfigOptions
+from recipes.service.handlers.workload import Workload
 from recipes.service.shutdown import coordinator
 from recipes.service.worker_info import WorkerInfo
-from recipes.service.workload import Workload
 from recipes.sync.bridge import Call, Within, finish, run, run_here, wrap
 from recipes.sync.with_statement import WithStatement, statement_in, watched
 

@@ -21,7 +21,7 @@ from types import TracebackType
 
 from kvserver.system.processes import child_options, set_paused, stop_process
 from recipes.client.client import Client
-from recipes.client.tls import Tls
+from recipes.client.transport.tls import Tls
 from recipes.errors import ClientError
 from recipes.testing.network import Network
 from recipes.testing.starting import start_in_thread

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 
 from kvserver.system.runtime import SystemClock
 from recipes.client.client import Client
-from recipes.client.resilient_loop import Resilient
+from recipes.client.event_loops.resilient_loop import Resilient
 from recipes.testing.starting import start_in_thread
 
 START_SECONDS_MAX = 60.0

@@ -17,7 +17,7 @@ from unittest.mock import patch
 
 from recipes._base.arguments import TimeLimit
 from recipes._base.lifecycle import first_of
-from recipes.client.settings import ChannelConfig
+from recipes.client.transport.settings import ChannelConfig
 from recipes.jobs.cron.cron import Fire
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.keys import DELAYED, HOOK_QUEUE, QUEUES, READY, id_in, queue_base
@@ -33,7 +33,7 @@ from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
 from recipes.service.internals import runtime_of
-from recipes.service.task import Task
+from recipes.service.tasks.task import Task
 
 T = TypeVar("T")
 

@@ -37,7 +37,7 @@ STARTED_ON_CALLING_THREAD = {
     "Queue": {"put", "put_many"},
     "Topic": {"publish", "publish_many"},
 }
-"""By class, the methods that follow the rules of :mod:`recipes.client.loop_bypass`."""
+"""By class, the methods that follow the rules of :mod:`recipes.client.event_loops.loop_bypass`."""
 
 RELEASING = frozenset({"ack", "close", "leave", "nack", "reject", "release", "resign"})
 """The names of methods that give up something held, and that must therefore start even after an interrupt."""

@@ -17,7 +17,7 @@ import trustme
 
 from recipes import Service
 from recipes.client.core import Core
-from recipes.client.settings import ChannelConfig, SocketFile
+from recipes.client.transport.settings import ChannelConfig, SocketFile
 from recipes.console.connection import Connection
 from recipes.ctl.cli import main
 from recipes.ctl.core import transport

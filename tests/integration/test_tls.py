@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from recipes.client.tls import Tls
+from recipes.client.transport.tls import Tls
 from recipes.sync import Client
 from tests.support.certificates import Pair, TestAuthority
 from tests.support.clusters import ClusterProcesses, MemberProcess

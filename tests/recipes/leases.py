@@ -8,8 +8,8 @@ from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection
 
-from recipes.client.keepalive import LeaseKeeper
 from recipes.client.lease_reuse import Spare, SpareLeases
+from recipes.client.transport.keepalive import LeaseKeeper
 
 _spare: set[int] = set()
 _keep, _take = SpareLeases.keep, SpareLeases.take

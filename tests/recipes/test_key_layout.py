@@ -23,7 +23,9 @@ def test_recipe_key_prefix_literals_appear_only_in_key_layout_modules() -> None:
         name = path.relative_to(PACKAGE).as_posix()
         if path.name == "keys.py" and not name.startswith("console/"):
             continue
-        if name == "client/permission_advice.py":  # below the recipes; its own test compares it with all grants
+        if (
+            name == "client/transport/permission_advice.py"
+        ):  # below the recipes; its own test compares it with all grants
             continue
         for node in ast.walk(ast.parse(path.read_bytes())):
             if isinstance(node, ast.Constant) and isinstance(node.value, str | bytes):

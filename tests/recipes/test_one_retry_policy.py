@@ -12,7 +12,12 @@ import recipes
 
 ROOT = Path(recipes.__file__).parent
 POLICY = {"errors.py", "client/retry.py"}
-TRANSPORT = {"client/channel.py", "client/keepalive.py", "client/watch.py", "routing/grpc_call.py"}
+TRANSPORT = {
+    "client/transport/channel.py",
+    "client/transport/keepalive.py",
+    "client/transport/watch.py",
+    "routing/grpc_call.py",
+}
 """They reconnect after failures of gRPC, below the error tree, and take only the delays from the policy."""
 
 OUTAGES = {"UnavailableError", "DeadlineExceededError", "OutcomeUnknownError"}

@@ -22,8 +22,8 @@ from recipes import (
     Topic,
 )
 from recipes._core import prefix_mirror
-from recipes.client import watch
-from recipes.client.store_identity import VALUE_BYTES_MAX, StoreIdentity
+from recipes.client.transport import watch
+from recipes.client.transport.store_identity import VALUE_BYTES_MAX, StoreIdentity
 from recipes.testing import EmbeddedNode, FaultProxy, compact
 from tests.support.etcd import GenuineEtcd
 

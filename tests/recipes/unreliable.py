@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import OutcomeUnknownError
-from recipes.client.channel import Channel
+from recipes.client.transport.channel import Channel
 
 Deliver = Callable[[], Awaitable[bytes]]
 

@@ -21,6 +21,9 @@ from tests.released.checkout import FIFTH, FOURTH, RELEASES, THIRD, checkout
 
 MOVED = {**_moved_modules.MOVED, **moved_modules.MOVED}
 
+DISSOLVED = {"recipes.service.scheduler_loop"}
+"""The supervisor of all loops logs what this one did."""
+
 NOT_IMPORTED = ("__main__", "windows", "windows_fs", "_build")
 """These run a program, or load only on Windows or under setuptools."""
 
@@ -93,10 +96,11 @@ def test_pickle_with_an_old_import_path_still_loads() -> None:
     assert pickle.loads(b"crecipes.instance\nStatus\n(Vup\ntR.") is recipes.Status.UP
 
 
-def test_moved_modules_keep_the_logger_names_of_earlier_releases() -> None:
+@pytest.mark.parametrize("commit", [THIRD, FIFTH])
+def test_moved_modules_keep_the_logger_names_of_earlier_releases(commit: str) -> None:
     changed = []
-    for name, path in modules(THIRD).items():
-        if name in MOVED and "getLogger(__name__)" in path.read_text():
+    for name, path in modules(commit).items():
+        if name in MOVED.keys() - DISSOLVED and "logger(__name__)" in path.read_text().lower():
             loggers = [one for one in vars(import_module(MOVED[name])).values() if isinstance(one, logging.Logger)]
             changed += [(name, one.name) for one in loggers if one.name != name]
     assert changed == []

@@ -18,7 +18,7 @@ import pytest
 from kvserver.commands.cert import main
 from kvserver.proto import rpc_pb2
 from kvserver.security.settings import client_environment
-from recipes.client.tls import Tls
+from recipes.client.transport.tls import Tls
 from recipes.sync import Client
 from tests.support.etcd import newest
 from tests.support.processes import NodeProcess

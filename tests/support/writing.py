@@ -6,7 +6,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from recipes.client.tls import Tls
+from recipes.client.transport.tls import Tls
 from recipes.errors import ClientError
 from recipes.sync import Client
 

@@ -12,7 +12,7 @@ import pytest
 
 from kvserver.system.tcp import KEEPALIVE_SECONDS, configure_tcp
 from recipes import sync
-from recipes.client.direct_connection import BUSY_CALLS
+from recipes.client.transport.direct_connection import BUSY_CALLS
 from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console

@@ -24,7 +24,7 @@ from kvserver.proto.rpc_pb2 import PutRequest, PutResponse, RangeResponse
 from kvserver.security import credentials
 from kvserver.security.cert_directory import CertDirectory
 from kvserver.wire.client import GrpcConnection, GrpcError
-from recipes.client.tls import offer_http2
+from recipes.client.transport.tls import offer_http2
 from tests.support.certificates import Pair, TestAuthority, bare_certificate
 from tests.support.processes import free_port
 from tests.support.waiting import SECONDS_MAX

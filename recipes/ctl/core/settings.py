@@ -27,8 +27,8 @@ from recipes.ctl.core.transport import (
 if TYPE_CHECKING:
     import ssl
 
-    from recipes.client.endpoints import Endpoint
-    from recipes.client.settings import ChannelConfig
+    from recipes.client.transport.endpoints import Endpoint
+    from recipes.client.transport.settings import ChannelConfig
 
 PORT_MAX = 65535
 
@@ -98,8 +98,8 @@ class ConnectionSettings:
 
     def _endpoint(self, text: str) -> Endpoint:
         """Return an endpoint as kvctl's own client reads it, which is as lenient as etcdctl."""
-        from recipes.client.endpoints import Endpoint
-        from recipes.client.settings import parse_address
+        from recipes.client.transport.endpoints import Endpoint
+        from recipes.client.transport.settings import parse_address
 
         target = Target(text, self.tls is not None)
         if isinstance(target.address, tuple) and target.address[1] <= PORT_MAX:
@@ -112,8 +112,8 @@ class ConnectionSettings:
         Raises:
             CommandError: An endpoint or a timeout is invalid.
         """
-        from recipes.client.settings import ChannelConfig
-        from recipes.client.tls import Tls, offer_http2
+        from recipes.client.transport.settings import ChannelConfig
+        from recipes.client.transport.tls import Tls, offer_http2
 
         if self.timeout <= 0 or self.dial_timeout <= 0:
             raise bad_args("--command-timeout and --dial-timeout must be above 0 seconds")
@@ -175,7 +175,7 @@ def tls_context(flags: FlagSet, whose: str = "") -> ssl.SSLContext | None:
     has_tls_flags = cert or key or cacert or skips_verify
     if not has_tls_flags and flags.on(f"{whose}insecure-transport"):
         return None
-    from recipes.client.tls import ReloadingContext, offer_http2
+    from recipes.client.transport.tls import ReloadingContext, offer_http2
 
     if bool(cert) != bool(key):
         raise bad_args(f"KeyFile and CertFile must both be present[key: {key}, cert: {cert}]")
@@ -200,7 +200,7 @@ def _load_context(
 ) -> ssl.SSLContext:
     import ssl
 
-    from recipes.client.tls import verify_like_go
+    from recipes.client.transport.tls import verify_like_go
 
     context = ssl.create_default_context()
     try:

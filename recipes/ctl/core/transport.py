@@ -131,7 +131,7 @@ def _reason(error: OSError, target: Target) -> str:
     if target.secure:
         import ssl
 
-        from recipes.client.tls import explain_handshake_error
+        from recipes.client.transport.tls import explain_handshake_error
 
         if isinstance(error, ssl.SSLError):
             return explain_handshake_error(error, "--cacert")
@@ -268,7 +268,7 @@ class Connection:
             configure_tcp(self.socket)
         if target.secure:
             if tls is None:
-                from recipes.client.tls import Tls, offer_http2
+                from recipes.client.transport.tls import Tls, offer_http2
 
                 tls = offer_http2(Tls().context())
             try:
@@ -453,7 +453,7 @@ class Client:
             is_final = not unavailable or attempts == ATTEMPTS_MAX
             if error.sent and is_final:
                 if error.code == Code.PERMISSION_DENIED:
-                    from recipes.client.permission_errors import missing_permission
+                    from recipes.client.transport.permission_errors import missing_permission
 
                     user = "" if self.credentials is None else self.credentials.user
                     self.missing_permission = missing_permission(path, payload, user)

@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 
-from recipes.client.cert_expiry import read_metrics
 from recipes.client.client import Client, client_for
+from recipes.client.transport.cert_expiry import read_metrics
 from recipes.ctl.core.application import connected
 from recipes.ctl.core.exit_codes import EXIT_BAD_FEATURE, EXIT_ERROR, EXIT_INVALID_INPUT, CommandError
 from recipes.ctl.core.gotext import quote

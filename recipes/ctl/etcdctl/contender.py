@@ -18,7 +18,7 @@ from recipes._base.arguments import author
 from recipes._base.lifecycle import first_of
 from recipes.client.client import Client, client_for
 from recipes.client.session import TTL_SECONDS_MIN, Session
-from recipes.client.settings import ChannelConfig
+from recipes.client.transport.settings import ChannelConfig
 from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_NOT_FREE, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.transport import CANCELLED_TEXT, CallError

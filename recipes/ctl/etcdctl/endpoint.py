@@ -133,7 +133,7 @@ def status(invocation: Invocation) -> None:
 
 def _read_metrics(invocation: Invocation, endpoint: str) -> tuple[bytes | None, str]:
     """Return a server's certificate and metrics, where available."""
-    from recipes.client.cert_expiry import read_metrics
+    from recipes.client.transport.cert_expiry import read_metrics
 
     tls = invocation.client().tls
     (address,) = invocation.settings().channel_config([endpoint]).endpoints
@@ -181,7 +181,7 @@ def _warn_of_disks(invocation: Invocation, pages: Mapping[str, tuple[bytes | Non
 def _warn_of_certificates(invocation: Invocation, pages: Mapping[str, tuple[bytes | None, str]]) -> None:
     """Warn about certificates that expire soon: the servers', and this client's, which no server tracks."""
     from kvserver.security.expiry import WARNING_DAYS, first_expiry, in_words
-    from recipes.client.cert_expiry import days_left
+    from recipes.client.transport.cert_expiry import days_left
 
     flags = invocation.flags
     for endpoint, page in pages.items():

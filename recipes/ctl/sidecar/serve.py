@@ -18,10 +18,10 @@ from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import RecipeError
 from recipes.service.base import BaseService
+from recipes.service.handlers.workload import Workload
 from recipes.service.internals import runtime_of
 from recipes.service.service import Service
 from recipes.service.shutdown import coordinator
-from recipes.service.workload import Workload
 
 
 def run(invocation: Invocation) -> None:

@@ -20,7 +20,7 @@ from kvserver.proto.rpc_pb2 import WatchCreateRequest, WatchProgressRequest, Wat
 from kvserver.wire.errors import GrpcError
 from recipes.client.client import Client
 from recipes.client.key_ranges import resolve
-from recipes.client.rpc import MessageStream
+from recipes.client.transport.rpc import MessageStream
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError, UnavailableError
 from recipes.inventory.undelete.recipe_keys import is_bookkeeping, is_routine
 

@@ -41,7 +41,7 @@ from recipes._core.handler_runner import Stoppable
 from recipes._core.host import Host
 from recipes._core.redelivery import is_store_full, retry_seconds
 from recipes.client.client import Client
-from recipes.client.forking import register_after_fork
+from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.idempotent_writes import fence
 from recipes.client.retry import Retry, is_transient
 from recipes.client.server_clock import clock_of

@@ -20,7 +20,7 @@ from recipes._base.loggers import get_logger
 from recipes._core.session_source import PrivateSession, SessionSource
 from recipes.client.cancellation import opening
 from recipes.client.client import Client
-from recipes.client.forking import Origin
+from recipes.client.event_loops.forking import Origin
 from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry
 from recipes.client.session import Session

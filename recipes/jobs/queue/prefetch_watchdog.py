@@ -12,12 +12,12 @@ from collections.abc import Callable
 from contextvars import Context
 
 from recipes._core.dispatcher import Lane
-from recipes.client.background import lease_loop
 from recipes.client.client import Client
-from recipes.client.cross_thread import post_unless_closed
+from recipes.client.event_loops.background import lease_loop
+from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.internals import core_of
-from recipes.client.keepalive import KeepaliveHub
 from recipes.client.lease_clock import now
+from recipes.client.transport.keepalive import KeepaliveHub
 from recipes.jobs.queue.claim_txn import ClaimTxn
 from recipes.jobs.queue.job_attempt import JobAttempt, releases
 

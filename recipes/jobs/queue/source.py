@@ -19,11 +19,11 @@ from recipes._core.handler_runner import Runner
 from recipes._core.leased_key import WakeSink
 from recipes._core.prefix_mirror import Mirror
 from recipes._core.stop_signal import StopReason
-from recipes.client.cross_thread import post_unless_closed
+from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.session import Session
-from recipes.client.watch import Subscription, WatchSpec
+from recipes.client.transport.watch import Subscription, WatchSpec
 from recipes.errors import ClientError
 from recipes.jobs.queue.consumer import Consumer
 from recipes.jobs.queue.job_attempt import JobAttempt

@@ -10,7 +10,7 @@ from kvserver.proto import kv_pb2
 from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.session import Session
-from recipes.client.watch import Subscription, WatchSink, WatchSpec
+from recipes.client.transport.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import ClientError, CompactedError
 from recipes.jobs.queue.keys import CLAIMS, DELAYED, PAUSED, READY, segment_end
 from recipes.jobs.queue.scan import QueueScan

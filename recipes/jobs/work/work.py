@@ -33,7 +33,7 @@ from recipes._core.prefetch_policy import check_prefetch
 from recipes._core.wait_until import wait_until
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
-from recipes.client.forking import Origin
+from recipes.client.event_loops.forking import Origin
 from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry
 from recipes.client.session import check_ttl

@@ -38,7 +38,7 @@ from recipes._core.prefix_mirror import Change, Mirror
 from recipes._core.session_source import PrivateSession, SessionSource
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
-from recipes.client.forking import Origin
+from recipes.client.event_loops.forking import Origin
 from recipes.client.idempotent_writes import shielded
 from recipes.client.internals import is_client_closed
 from recipes.client.key_ranges import to_bytes

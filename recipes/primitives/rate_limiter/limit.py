@@ -14,15 +14,15 @@ from recipes._base.arguments import check_client, check_timeout, duration, plain
 from recipes._base.loggers import get_logger
 from recipes._core.store_quota import store_quota
 from recipes.client.client import Client
+from recipes.client.event_loops.loop_bypass import to_loop
 from recipes.client.idempotent_writes import seconds_until
 from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
-from recipes.client.loop_bypass import to_loop
 from recipes.client.retry import Retry
 from recipes.client.server_clock import servers_now
-from recipes.client.settings import ChannelConfig
 from recipes.client.shared_lease import KEEP_SECONDS_MAX, SharedLease
+from recipes.client.transport.settings import ChannelConfig
 from recipes.errors import ClientError, OutcomeUnknownError, is_outage, is_transient
 from recipes.primitives.keys import LIMIT_WINDOWS
 from recipes.primitives.rate_limiter.windows import CountedCall, windows_max

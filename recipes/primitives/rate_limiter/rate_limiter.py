@@ -21,7 +21,7 @@ from recipes._base.lifecycle import Condition, Openable, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
-from recipes.client.forking import keep, register_after_fork
+from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.idempotent_writes import shielded
 from recipes.client.internals import is_client_closed
 from recipes.client.lease_clock import SessionState, now

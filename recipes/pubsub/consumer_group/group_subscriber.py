@@ -43,7 +43,7 @@ from recipes._core.telemetry import AttemptTrace
 from recipes._core.tracebacks import format_traceback
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
-from recipes.client.forking import Origin
+from recipes.client.event_loops.forking import Origin
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, Put
 from recipes.client.types import TxnResult

@@ -31,10 +31,10 @@ from recipes._core.dispatcher import Dispatched
 from recipes._core.first_write import create_key
 from recipes._core.redelivery import SHORT_ERROR_CHARS, is_store_full, is_too_large, retry_seconds
 from recipes._core.stop_signal import StopReason
-from recipes.client.background_cleanup import CUT_OFF
 from recipes.client.cancellation import closing
 from recipes.client.client import Client
-from recipes.client.cross_thread import post_unless_closed
+from recipes.client.event_loops.background_cleanup import CUT_OFF
+from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry, is_outage, is_transient
 from recipes.client.txn import Get, ModRevision, Put

@@ -9,12 +9,12 @@ from typing import Any
 
 from recipes._base.callables import check_function, perform
 from recipes.pubsub.subscriber import Resync
-from recipes.service.broadcast import Broadcast
-from recipes.service.declaration_record import Declaration
 from recipes.service.declarations.handlers import invoker
-from recipes.service.handler_signature import F, HandlerSignature
+from recipes.service.handlers.declaration_record import Declaration
+from recipes.service.handlers.handler_signature import F, HandlerSignature
 from recipes.service.runtime import Runtime
-from recipes.service.subscription import MessageParser
+from recipes.service.topics.broadcast import Broadcast
+from recipes.service.topics.subscription import MessageParser
 
 
 def broadcast_decorator(

@@ -8,11 +8,11 @@ from typing import Any, Literal
 
 from recipes._core.attempt import Handler
 from recipes.jobs.cron.cron import Cron, Fire, run_on_host
-from recipes.service.declaration_record import Declaration
 from recipes.service.declarations.handlers import invoker, name_of
-from recipes.service.handler_signature import F, HandlerSignature
+from recipes.service.handlers.declaration_record import Declaration
+from recipes.service.handlers.handler_signature import F, HandlerSignature
+from recipes.service.handlers.workload import pool_name
 from recipes.service.runtime import Runtime
-from recipes.service.workload import pool_name
 
 
 def declare_cron(

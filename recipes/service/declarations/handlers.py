@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from recipes.service.around_hooks import CallKind
-from recipes.service.handler_invocation import Invoker
-from recipes.service.handler_signature import HandlerSignature
+from recipes.service.declarations.handler_invocation import Invoker
+from recipes.service.handlers.around_hooks import CallKind
+from recipes.service.handlers.handler_signature import HandlerSignature
 from recipes.service.runtime import Runtime
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable
 
 from recipes.locks.election import Election, lead_on_host
-from recipes.service.declaration_record import Declaration
 from recipes.service.declarations.handlers import invoker
-from recipes.service.handler_signature import F, HandlerSignature
+from recipes.service.handlers.declaration_record import Declaration
+from recipes.service.handlers.handler_signature import F, HandlerSignature
+from recipes.service.handlers.workload import pool_name
 from recipes.service.runtime import Runtime
-from recipes.service.workload import pool_name
 
 
 def declare_leader(runtime: Runtime, election: str, function: F, *, pool: str) -> F:

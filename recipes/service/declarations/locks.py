@@ -14,12 +14,12 @@ from recipes.errors import AcquireTimeoutError, is_outage
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.service.declarations.handlers import check_handler
-from recipes.service.handler_signature import F, HandlerSignature
-from recipes.service.lock_name import LockNameTemplate
-from recipes.service.nested_locks import LOCKED, LockedCall
+from recipes.service.handlers.handler_signature import F, HandlerSignature
+from recipes.service.handlers.lock_name import LockNameTemplate
+from recipes.service.handlers.nested_locks import LOCKED, LockedCall
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.runtime import Runtime
-from recipes.service.task import C, P, R, Task
+from recipes.service.tasks.task import C, P, R, Task
 
 T = TypeVar("T", bound=Task[Any, Any, Any])
 

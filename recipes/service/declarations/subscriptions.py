@@ -12,12 +12,12 @@ from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber, run_on_host
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import SHARDS
-from recipes.service.declaration_record import Declaration
 from recipes.service.declarations.handlers import dead_letter_hook, invoker
-from recipes.service.handler_signature import F, HandlerSignature
+from recipes.service.handlers.declaration_record import Declaration
+from recipes.service.handlers.handler_signature import F, HandlerSignature
+from recipes.service.handlers.workload import pool_name
 from recipes.service.runtime import Runtime
-from recipes.service.subscription import MessageParser, reject_invalid
-from recipes.service.workload import pool_name
+from recipes.service.topics.subscription import MessageParser, reject_invalid
 
 
 def declare_subscription(

@@ -16,13 +16,13 @@ from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.retry_filter import RetryFilter
 from recipes.jobs.queue.worker_loop import RunOptions
 from recipes.jobs.schedules.store import ScheduleStore
-from recipes.service.backlog_advice import BacklogAdvice
-from recipes.service.declaration_record import Declaration
 from recipes.service.declarations.handlers import dead_letter_hook, invoker, name_of
-from recipes.service.handler_signature import HandlerSignature
+from recipes.service.handlers.declaration_record import Declaration
+from recipes.service.handlers.handler_signature import HandlerSignature
+from recipes.service.handlers.workload import TASK_CONCURRENCY, pool_name
 from recipes.service.runtime import Runtime
-from recipes.service.task import AsyncTask, Task
-from recipes.service.workload import TASK_CONCURRENCY, pool_name
+from recipes.service.tasks.backlog_advice import BacklogAdvice
+from recipes.service.tasks.task import AsyncTask, Task
 
 
 def declare_task(

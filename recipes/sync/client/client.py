@@ -19,8 +19,8 @@ if TYPE_CHECKING:
     from typing import Literal
 
     from recipes._base.serialization import Storable
-    from recipes.client.endpoints import Endpoint
-    from recipes.client.tls import Tls
+    from recipes.client.transport.endpoints import Endpoint
+    from recipes.client.transport.tls import Tls
     from recipes.client.txn import Compare, Operation, SortBy
     from recipes.client.types import DeleteResult, KeyValue, LeaseLike, PutResult, RangeResult, TxnResult
     from recipes.sync.client.auth import Auth
@@ -38,8 +38,8 @@ class Client(BlockingProxy):
         namespace: A prefix added to every key and stripped from results.
         timeout: The default deadline for each call, in seconds.
         dial_timeout: The connect timeout for each endpoint, in seconds.
-        tls: A :class:`~recipes.client.tls.Tls` with your certificate paths, or an ``ssl.SSLContext``. By default,
-            ``https://`` endpoints are verified against the system trust store.
+        tls: A :class:`~recipes.client.transport.tls.Tls` with your certificate paths, or an ``ssl.SSLContext``. By
+            default, ``https://`` endpoints are verified against the system trust store.
         user: The user name to authenticate with.
         password: The user's password.
 

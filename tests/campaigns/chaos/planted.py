@@ -55,7 +55,9 @@ BUGS = {
     ),
     # A debounced job runs without regard to the other jobs of its key.
     "debounced-jobs-unordered": PlantedBug(
-        mock.patch("recipes.service.task.take_turn", mock.AsyncMock(return_value=True)), "debounce", in_service=True
+        mock.patch("recipes.service.tasks.task.take_turn", mock.AsyncMock(return_value=True)),
+        "debounce",
+        in_service=True,
     ),
     # Cancelling a running job leaves its claim and does not notify its worker, which then acknowledges it.
     "cancel-leaves-claim": PlantedBug(

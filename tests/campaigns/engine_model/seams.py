@@ -15,7 +15,9 @@ from collections.abc import Callable
 from typing import Any
 
 from recipes._core import crash_isolation, threads
-from recipes.client import background, concurrency, http_date, lease_clock
+from recipes.client import lease_clock
+from recipes.client.event_loops import background, concurrency
+from recipes.client.transport import http_date
 from tests.campaigns.engine_model.network import Network
 from tests.campaigns.engine_model.world import Process, SimulatedThread, VirtualLoop, Wakeups, World
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, Put, Session
-from recipes.client.store_identity import StoreIdentity
+from recipes.client.transport.store_identity import StoreIdentity
 from recipes.ctl.sidecar import view as module
 from recipes.ctl.sidecar.view import Changes, Selection, StableView
 from recipes.testing import EmbeddedNode, FaultProxy

@@ -3,7 +3,7 @@
 import itertools
 import time
 
-from recipes.client.tls import Tls
+from recipes.client.transport.tls import Tls
 from recipes.errors import ClientError
 from recipes.sync import Client
 

@@ -14,9 +14,9 @@ import pytest_asyncio
 
 from kvserver.proto.rpc_pb2 import WatchCreateRequest
 from recipes import Cache, Client, ClientError, Cron, Job, Lock, Queue, Session
-from recipes.client import channel
 from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
+from recipes.client.transport import channel
 from recipes.ctl.core import transport
 from recipes.ctl.core.resuming_watches import next_events
 from recipes.errors import DeadlineExceededError

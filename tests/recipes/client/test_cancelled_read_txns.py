@@ -8,7 +8,7 @@ import pytest
 
 from kvserver.wire import client as wire
 from recipes import Client, Get, Put
-from recipes.client import connection_pool
+from recipes.client.transport import connection_pool
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.support.waiting import SECONDS_MAX
 

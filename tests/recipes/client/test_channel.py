@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.proto import lock_pb2
 from recipes import Client, DeadlineExceededError, OutcomeUnknownError, Put, UnavailableError, Version
-from recipes.client.channel import FAILOVER_TIMEOUT_SECONDS_MIN
+from recipes.client.transport.channel import FAILOVER_TIMEOUT_SECONDS_MIN
 from recipes.testing import FaultProxy, drop_connection
 from tests.recipes.conftest import Connect, free_port
 from tests.support.etcd import GenuineEtcd, newest

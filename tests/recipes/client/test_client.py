@@ -28,7 +28,7 @@ from recipes import (
     Version,
     sync,
 )
-from recipes.client.rpc import UnaryCall
+from recipes.client.transport.rpc import UnaryCall
 from recipes.testing import EmbeddedNode, compact
 from tests.recipes.conftest import free_port, not_through_proxy
 from tests.recipes.timeouts import why_unavailable

@@ -8,8 +8,8 @@ import threading
 
 import pytest
 
-from recipes.client.background import background_loop
-from recipes.client.cross_thread import run_blocking, run_on_loop
+from recipes.client.event_loops.background import background_loop
+from recipes.client.event_loops.cross_thread import run_blocking, run_on_loop
 from tests.support.waiting import eventually
 
 

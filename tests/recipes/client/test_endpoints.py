@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from recipes.client.endpoints import Endpoint, parse_endpoints
+from recipes.client.transport.endpoints import Endpoint, parse_endpoints
 
 
 @pytest.mark.parametrize(

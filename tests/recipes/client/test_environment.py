@@ -9,7 +9,7 @@ import pytest
 
 import recipes.sync
 from recipes import Client
-from recipes.client.environment import config_of
+from recipes.client.transport.environment import config_of
 from tests.recipes.client.secure import Certificates, SecureEtcd
 
 

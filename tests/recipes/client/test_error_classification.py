@@ -14,7 +14,7 @@ from kvserver.errors import Code
 from kvserver.wire.handlers import ServerStream, StreamHandler, StreamMethod
 from kvserver.wire.server import GrpcServer
 from recipes import Client, ClientError, OutcomeUnknownError, Session
-from recipes.client.connection_pool import Pool
+from recipes.client.transport.connection_pool import Pool
 from recipes.ctl.cli import main
 from tests.recipes.client.members import listen
 
@@ -55,7 +55,9 @@ async def kvctl(endpoints: str, *words: str) -> tuple[int, str]:
 async def test_client_fails_over_from_a_member_that_rejects_every_request(
     kv: Client, endpoint: str, namespace: str, status: tuple[int, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes.client.channel.Pool", lambda config, _, prepare: Pool(config, FIRST, prepare))
+    monkeypatch.setattr(
+        "recipes.client.transport.channel.Pool", lambda config, _, prepare: Pool(config, FIRST, prepare)
+    )
     lease, written = await kv.grant_lease(SECONDS), await kv.put("k", "v")
     async with refusing(*status) as first, asyncio.timeout(SECONDS):
 

@@ -11,10 +11,10 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, OutcomeUnknownError, UnavailableError
-from recipes.client import channel
-from recipes.client.connection_pool import AVOID_SECONDS_MAX, FAILURE_RESET_SECONDS, Pool, Server
-from recipes.client.endpoints import parse_endpoints
-from recipes.client.settings import ChannelConfig
+from recipes.client.transport import channel
+from recipes.client.transport.connection_pool import AVOID_SECONDS_MAX, FAILURE_RESET_SECONDS, Pool, Server
+from recipes.client.transport.endpoints import parse_endpoints
+from recipes.client.transport.settings import ChannelConfig
 from recipes.testing import FaultProxy
 from tests.recipes.client.members import FakeMember
 from tests.support.processes import free_port

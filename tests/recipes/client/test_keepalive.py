@@ -6,7 +6,7 @@ import pytest
 
 from recipes import Client, Session, SessionState
 from recipes.client import lease_clock
-from recipes.client.channel import Channel
+from recipes.client.transport.channel import Channel
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import not_through_proxy
 

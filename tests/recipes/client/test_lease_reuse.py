@@ -12,7 +12,7 @@ import pytest
 from recipes import Client, LeaseNotFoundError, Lock, SessionLostError
 from recipes._core import leased_key
 from recipes.client import lease_reuse
-from recipes.client.background import lease_loop
+from recipes.client.event_loops.background import lease_loop
 from recipes.testing import FaultProxy, expire_session, pause_session
 from tests.recipes.cancellation import CancelAt, Moment
 from tests.recipes.conftest import Connect

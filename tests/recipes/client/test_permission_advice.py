@@ -28,8 +28,8 @@ from recipes import (
     Topic,
 )
 from recipes.client.auth import Permission
-from recipes.client.permission_advice import Need, grant_command
-from recipes.client.permission_errors import missing_permission
+from recipes.client.transport.permission_advice import Need, grant_command
+from recipes.client.transport.permission_errors import missing_permission
 from recipes.ctl.cli import main as kvctl
 from recipes.errors import ClientError
 from recipes.inventory.permissions import RECIPES, permissions

@@ -7,7 +7,7 @@ import io
 import pytest
 
 from kvserver.proto import rpc_pb2 as pb
-from recipes.client.permission_errors import missing_permission
+from recipes.client.transport.permission_errors import missing_permission
 from recipes.ctl.cli import main as kvctl
 from recipes.errors import ClientError
 from recipes.sync import Client

@@ -11,7 +11,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from recipes.client.resilient_loop import ResilientLoop
+from recipes.client.event_loops.resilient_loop import ResilientLoop
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import pytest
 from kvserver.errors import Code
 from recipes import Client, ClientError, CompactedError, Put, WatchEvent
 from recipes.client import watcher
-from recipes.client.watch import RESUMING_MAX
+from recipes.client.transport.watch import RESUMING_MAX
 from recipes.testing import FaultProxy, compact, drop_connection
 from tests.recipes.conftest import THROUGH_PROXY, Connect
 

@@ -14,7 +14,7 @@ from unittest.mock import patch
 
 import recipes
 from recipes import Client
-from recipes.client.channel import Channel
+from recipes.client.transport.channel import Channel
 from recipes.primitives.keys import PARTITION_CLAIMS, partitioner_base
 
 Handler = Callable[..., Awaitable[None]]

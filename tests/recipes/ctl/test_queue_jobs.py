@@ -9,7 +9,7 @@ import shlex
 import pytest
 
 from recipes import Client, Queue, Service, Topic
-from recipes.client.channel import Channel
+from recipes.client.transport.channel import Channel
 from recipes.inventory.jobs import read_values
 from recipes.jobs.queue.listing import read_page
 from recipes.jobs.queue.store import QueueStore

@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from recipes import Client, ConfigStore, Queue, Topic
-from recipes.client import channel, watch
+from recipes.client.transport import channel, watch
 from recipes.errors import ClientError
 from recipes.inventory import services
 from tests.recipes.inventory import granted_services as app

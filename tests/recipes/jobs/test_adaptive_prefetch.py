@@ -21,7 +21,7 @@ from recipes._core.attempt import Handler
 from recipes._core.dispatcher import Dispatcher
 from recipes._core.host import Host
 from recipes._core.prefetch_policy import ADAPTIVE_ITEMS_MAX, GROWTH, SHORT_BACKLOG
-from recipes.client.channel import Channel
+from recipes.client.transport.channel import Channel
 from recipes.jobs.queue import ack_batcher
 from recipes.jobs.queue.candidates import JOBS_MAX
 from recipes.jobs.queue.internals import run_on_host

@@ -10,7 +10,7 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, OutcomeUnknownError, Queue
-from recipes.client.channel import Channel
+from recipes.client.transport.channel import Channel
 from recipes.jobs.queue import group_commit
 from recipes.testing import compact
 from tests.recipes.conftest import Connect

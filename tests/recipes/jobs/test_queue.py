@@ -27,8 +27,8 @@ from recipes import (
     SessionLostError,
 )
 from recipes.client import server_clock
-from recipes.client.channel import Channel
 from recipes.client.idempotent_writes import shielded
+from recipes.client.transport.channel import Channel
 from recipes.jobs.queue import scan
 from recipes.jobs.queue import search as queue_search
 from recipes.jobs.queue import store as queue_store

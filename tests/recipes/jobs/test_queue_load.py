@@ -16,7 +16,7 @@ import pytest
 from kvserver.errors import Code
 from kvserver.proto.rpc_pb2 import RangeResponse, TxnResponse
 from recipes import Client, Delete, Job, OutcomeUnknownError, Put, Queue
-from recipes.client.channel import Channel
+from recipes.client.transport.channel import Channel
 from recipes.jobs.queue import ack_batcher
 from recipes.jobs.queue import candidates as queue_candidates
 from recipes.jobs.queue import scan as queue_head

@@ -10,7 +10,7 @@ import pytest
 
 from kvserver.errors import Code, RequestTooLargeError
 from recipes import Client, ClientError, Job, JobFailedError, Put, Queue, Work, WorkJob, sync
-from recipes.client.channel import Channel
+from recipes.client.transport.channel import Channel
 from recipes.client.txn import Operation
 from tests.support.waiting import until
 

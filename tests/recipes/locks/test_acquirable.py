@@ -23,7 +23,7 @@ from recipes import (
     Session,
     SessionLostError,
 )
-from recipes.client.channel import Channel
+from recipes.client.transport.channel import Channel
 from recipes.client.txn import Compare
 from recipes.locks.acquirable import Acquirable
 from recipes.locks.contender import Contender

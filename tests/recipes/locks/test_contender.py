@@ -9,7 +9,7 @@ import pytest
 
 from recipes import Client, Lock
 from recipes._core import leased_key
-from recipes.client.channel import Channel
+from recipes.client.transport.channel import Channel
 from tests.recipes.conftest import Connect
 from tests.support.waiting import eventually
 

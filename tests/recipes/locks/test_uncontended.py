@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes import Client, Lock, Session
-from recipes.client.channel import Channel
+from recipes.client.transport.channel import Channel
 from recipes.locks import uncontended
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from recipes import Client, Session
-from recipes.client.channel import Channel
-from recipes.client.watch import WatchHub
+from recipes.client.transport.channel import Channel
+from recipes.client.transport.watch import WatchHub
 from tests.recipes.conftest import THROUGH_PROXY
 from tests.recipes.exclusion_checker import MAKERS
 

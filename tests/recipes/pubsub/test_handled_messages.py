@@ -8,7 +8,7 @@ import pytest
 
 from recipes import Client
 from recipes.pubsub import handled_messages, retention
-from recipes.service.default_topic import DefaultTopic
+from recipes.service.topics.default_topic import DefaultTopic
 from tests.recipes.conftest import Connect
 from tests.recipes.lock_costs import Costs
 from tests.support.waiting import eventually

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from recipes import Service
-from recipes.service import backlog_advice
+from recipes.service.tasks import backlog_advice
 from tests.support.waiting import eventually
 
 

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 import pytest
 
 from recipes import Client, Delivery, Message, Resync, Service, Topic, sync
-from recipes.service import broadcast
+from recipes.service.topics import broadcast
 from recipes.testing import FaultProxy
 from recipes.testing.plugin import kv_env, kv_service
 from tests.support.waiting import eventually

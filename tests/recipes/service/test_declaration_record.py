@@ -15,10 +15,10 @@ from types import SimpleNamespace
 import pytest
 
 from recipes import Leadership, Service, sync
-from recipes.service.handler_signature import HandlerSignature
+from recipes.service.handlers.handler_signature import HandlerSignature
+from recipes.service.handlers.workload import Workload
 from recipes.service.startup_report import report_start
 from recipes.service.worker_record import describe_handlers
-from recipes.service.workload import Workload
 
 KINDS = {
     "task": lambda svc: svc.task(name="a"),

@@ -14,8 +14,8 @@ import pytest
 
 import recipes.sync
 from recipes import Delivery, Fire, HeldLock, Job, Service
-from recipes.service.handler_signature import HandlerSignature
-from recipes.service.lock_name import LockNameTemplate
+from recipes.service.handlers.handler_signature import HandlerSignature
+from recipes.service.handlers.lock_name import LockNameTemplate
 
 if TYPE_CHECKING:
     from decimal import Decimal

@@ -8,7 +8,7 @@ import pytest
 
 from recipes import Client, Job, Queue, Service
 from recipes.jobs.queue.due_time import DEFERRAL_SECONDS_MIN, deferral_seconds
-from recipes.service.deferral import DEFERRAL_SECONDS
+from recipes.service.tasks.deferral import DEFERRAL_SECONDS
 from tests.support.waiting import eventually
 
 

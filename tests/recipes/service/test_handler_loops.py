@@ -10,8 +10,8 @@ from contextlib import suppress
 import pytest
 
 from recipes import Client, Leadership, Queue, Service
-from recipes.client import background_cleanup
 from recipes.client.cancellation import closing
+from recipes.client.event_loops import background_cleanup
 from recipes.service import handler_loops
 from tests.support.waiting import eventually
 

@@ -8,7 +8,7 @@ from types import ModuleType
 import pytest
 
 from recipes import Service, sync
-from recipes.service.task_arguments import SignatureMismatchError
+from recipes.service.tasks.task_arguments import SignatureMismatchError
 from tests.support.waiting import eventually
 
 PRELUDE = """

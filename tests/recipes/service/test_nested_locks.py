@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from recipes import AcquireTimeoutError, Client, HeldLock, Lock, Service, SessionLostError, sync
-from recipes.service.nested_locks import LockedCall
+from recipes.service.handlers.nested_locks import LockedCall
 from tests.support.waiting import eventually
 
 
@@ -65,7 +65,7 @@ def test_nested_blocking_locked_call_reenters_only_on_the_same_thread(make):
 async def test_asyncio_task_started_by_a_lock_holder_waits_for_the_lock_and_warns(
     make, kv: Client, caplog, monkeypatch
 ):
-    monkeypatch.setattr("recipes.service.nested_locks._warned", set())
+    monkeypatch.setattr("recipes.service.handlers.nested_locks._warned", set())
     svc, events = make(), []
 
     @svc.locked("orders/7")

@@ -18,8 +18,8 @@ from recipes.discovery import own_address
 from recipes.discovery.keys import requested_status_key, workers_prefix
 from recipes.discovery.process_identity import has_exited, own_identity
 from recipes.inventory.services import set_status
-from recipes.service import gunicorn_master
-from recipes.service.gunicorn_master import GunicornMaster
+from recipes.service.process import gunicorn_master
+from recipes.service.process.gunicorn_master import GunicornMaster
 from tests.support.platforms import needs_signals
 from tests.support.processes import free_port, refusing_port
 from tests.support.waiting import eventually

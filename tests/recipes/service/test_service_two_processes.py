@@ -13,9 +13,9 @@ from recipes import sync
 
 PROGRAM = """
 import asyncio, json, sys
-import recipes, recipes.sync, recipes.service.broadcast
+import recipes, recipes.sync, recipes.service.topics.broadcast
 
-recipes.service.broadcast.START_SECONDS = 60
+recipes.service.topics.broadcast.START_SECONDS = 60
 endpoint, namespace, style = sys.argv[1:]
 svc = (recipes if style == "async" else recipes.sync).Service("shop", endpoints=endpoint, namespace=namespace)
 

@@ -14,7 +14,7 @@ import pytest
 
 from recipes import sync
 from recipes.service import shutdown
-from recipes.service.stop_signals import Interception
+from recipes.service.process.stop_signals import Interception
 from tests.support.platforms import needs_fork, needs_signals
 from tests.support.waiting import until
 
@@ -419,7 +419,7 @@ def test_event_loop_signal_handler_added_after_service_start_gets_sigterm(launch
 def test_interpreter_exit_does_not_hang_on_an_abandoned_handlers_thread_pool(launch):
     program = launch("""
         import atexit
-        from recipes.service import exit_hooks
+        from recipes.service.process import exit_hooks
         exit_hooks.POOL_SECONDS_MAX = 0
         signal.signal(signal.SIGINT, signal.default_int_handler)
         atexit.register(say, "exit handlers ran")

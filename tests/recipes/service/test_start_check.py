@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from recipes import Service
-from recipes.service import start_check
+from recipes.service.process import start_check
 
 
 class FakeTimer:

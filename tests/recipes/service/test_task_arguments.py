@@ -17,8 +17,8 @@ import pydantic
 import pytest
 
 from recipes import Job
-from recipes.service.handler_signature import HandlerSignature, InvalidPayloadError
-from recipes.service.task_arguments import SignatureMismatchError, TaskArguments
+from recipes.service.handlers.handler_signature import HandlerSignature, InvalidPayloadError
+from recipes.service.tasks.task_arguments import SignatureMismatchError, TaskArguments
 
 
 @dataclass

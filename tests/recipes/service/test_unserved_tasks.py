@@ -8,7 +8,7 @@ import logging
 import pytest
 
 from recipes import Client, Service
-from recipes.service import unserved_tasks
+from recipes.service.tasks import unserved_tasks
 from tests.recipes.ctl.test_admin import Kvctl, kvctl
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -28,7 +28,7 @@ def make(kv: Client, namespace: str):
 
 
 def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
-    records = [one for one in caplog.records if one.name == unserved_tasks.__name__]
+    records = [one for one in caplog.records if one.name == unserved_tasks.logger.name]
     return [one.getMessage() for one in records if one.levelno == logging.WARNING]
 
 

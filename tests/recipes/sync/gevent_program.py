@@ -18,7 +18,7 @@ from dataclasses import dataclass
 import gevent
 from gevent.event import Event
 
-from recipes.client.tls import Tls, reloading_context
+from recipes.client.transport.tls import Tls, reloading_context
 from recipes.sync import Client, HotConfig, Lock, Service
 
 if sys.argv[3] == "last":  # as with gunicorn --preload

@@ -19,8 +19,8 @@ from gevent._hub_local import get_hub_if_exists
 from gevent.event import Event
 
 from recipes._core.threads import run_on_thread
-from recipes.client import gevent_loops
-from recipes.client.background import post
+from recipes.client.event_loops import gevent_loops
+from recipes.client.event_loops.background import post
 from recipes.sync import Client, Lock, Queue, Service
 from recipes.sync.callbacks import SerialExecutor
 

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 import recipes
 import recipes.testing
 from recipes._base.arguments import default_owner
-from recipes.client.background import background_loop
+from recipes.client.event_loops.background import background_loop
 from recipes.sync import (
     STM,
     AcquireTimeoutError,

@@ -133,7 +133,7 @@ import atexit
 atexit.register(lambda: run(asyncio.sleep(0)))
 
 import asyncio
-from recipes.client.background import lease_loop
+from recipes.client.event_loops.background import lease_loop
 from recipes.sync.bridge import run
 lease_loop()
 run(asyncio.sleep(0))

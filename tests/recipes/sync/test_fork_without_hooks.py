@@ -14,7 +14,7 @@ from tests.support.platforms import needs_fork
 SCRIPT = """
 import asyncio, ctypes, os, signal, sys, threading, types
 import recipes
-from recipes.client.background import background_loop
+from recipes.client.event_loops.background import background_loop
 from recipes.sync import Cache, Client, IdSequence, Lock
 
 master = os.getpid()

@@ -16,7 +16,8 @@ from unittest.mock import Mock, patch
 import pytest
 
 from recipes import DeadlineExceededError, OutcomeUnknownError, Put, Tls
-from recipes.client import background, direct_connection
+from recipes.client.event_loops import background
+from recipes.client.transport import direct_connection
 from recipes.sync import Client, Lock, Queue, Service, Topic, bridge
 from recipes.testing import EmbeddedNode, FaultProxy, drop_connection
 from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
@@ -178,7 +179,7 @@ def test_read_on_a_direct_connection_is_retried_until_its_deadline(
 
 
 def test_direct_connection_fails_over_from_a_silent_server(node: EmbeddedNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("recipes.client.health_check.CHECK_SECONDS", 0.1)
+    monkeypatch.setattr("recipes.client.transport.health_check.CHECK_SECONDS", 0.1)
     with (
         bridge.Within(FaultProxy(node.endpoint)) as one,
         bridge.Within(FaultProxy(node.endpoint)) as other,

@@ -10,8 +10,8 @@ from unittest.mock import Mock, patch
 import pytest
 
 from recipes._core import telemetry
-from recipes.client import direct_connection
-from recipes.client.keepalive import KeepaliveHub
+from recipes.client.transport import direct_connection
+from recipes.client.transport.keepalive import KeepaliveHub
 from recipes.routing.failures import Failure
 from recipes.routing.retry_policy import Attempts
 from tests.support.platforms import needs_signals

@@ -8,7 +8,7 @@ from datetime import UTC, date, datetime, timedelta, timezone
 import pytest
 
 from recipes import Queue, TaskStats, sync
-from recipes.client.channel import Channel
+from recipes.client.transport.channel import Channel
 from recipes.jobs.queue.store import Tries
 
 pytestmark = pytest.mark.asyncio
@@ -134,7 +134,7 @@ async def test_enqueuing_a_task_for_an_invalid_datetime_raises_an_error_that_nam
 
 
 async def test_task_jobs_yields_each_job_once_across_pages(kv, task, monkeypatch):
-    monkeypatch.setattr("recipes.service.task.BATCH_JOBS", 3)
+    monkeypatch.setattr("recipes.service.tasks.task.BATCH_JOBS", 3)
     queue = Queue(kv, "index")
     dead, running, *queued = await queue.put_many(["{}"] * 7)
     delayed = await queue.put("{}", delay=HOUR)
@@ -148,7 +148,7 @@ async def test_task_jobs_yields_each_job_once_across_pages(kv, task, monkeypatch
 
 
 async def test_blocking_task_jobs_is_an_iterator(endpoint, namespace, monkeypatch):
-    monkeypatch.setattr("recipes.service.task.BATCH_JOBS", 3)
+    monkeypatch.setattr("recipes.service.tasks.task.BATCH_JOBS", 3)
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
 
     def run() -> None:

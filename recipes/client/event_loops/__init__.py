@@ -1,0 +1,1 @@
+"""The library's event loops and threads, and how they work with the application's threads, forks and gevent."""

@@ -1,0 +1,319 @@
+"""The library's two daemon threads, each with an event loop, started on first use.
+
+The *lease loop* only renews leases. It runs no user code, so a blocked application cannot lose a lock. The *background
+loop* runs the recipes of ``recipes.sync``. A forked child starts its own threads. Under gevent, see
+:mod:`recipes.client.event_loops.gevent_loops` and :mod:`recipes.client.event_loops.concurrency`.
+
+At process exit, registered objects get a short time to clean up. ``atexit`` triggers this, except in children of
+``multiprocessing`` and Celery, which leave through ``os._exit`` and have their own hooks.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import atexit
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
+from typing import ParamSpec, Protocol, TypeVar
+from weakref import WeakSet
+
+from recipes._base.loggers import get_logger
+from recipes.client.event_loops.concurrency import (
+    forward_exit,
+    is_gevent_patched,
+    prepare_for_late_patch,
+    start_os_thread,
+    start_thread,
+    uses_gevent,
+)
+from recipes.client.event_loops.cross_thread import run_blocking
+from recipes.client.event_loops.forking import Origin, after_fork_in_child, is_fork_unnoticed, keep, notice_fork
+from recipes.client.event_loops.loop_shutdown import CLEANUP_ROUNDS, close_bound
+from recipes.client.event_loops.resilient_loop import Resilient, ResilientLoop
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+logger = get_logger("recipes.client.background")
+
+STOP_SECONDS_MAX = 2.0
+"""How long process exit waits for cleanup."""
+
+
+class ExitHook(Protocol):
+    """An object that must clean up before the process exits."""
+
+    async def end(self) -> None:
+        """Clean up. Runs on the lease loop."""
+        ...
+
+
+class _NoIdleThreads(ThreadPoolExecutor):
+    """An executor for DNS lookups and file writes whose threads exit after one job.
+
+    A child forked without Python's hooks would otherwise hang at exit, joining an idle thread of its parent. And
+    the standard executor rejects jobs once the main thread has ended, although other threads may still use the recipes.
+
+    Args:
+        runs_greenlets: Whether the loop waits in gevent's hub. On any other loop, a greenlet would never resume.
+    """
+
+    def __init__(self, *, runs_greenlets: bool) -> None:
+        super().__init__()
+        self._runs_greenlets = runs_greenlets
+
+    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        future: Future[T] = Future()
+
+        def work() -> None:
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(function(*args, **kwargs))
+                except BaseException as error:
+                    future.set_exception(error)
+
+        if self._runs_greenlets:
+            threading.Thread(target=work, name="recipes-blocking", daemon=False).start()
+        else:
+            start_os_thread(work, "recipes-blocking", daemon=False)
+        return future
+
+
+class _LoopThread:
+    """An event loop on a daemon thread."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._lock = _thread.RLock()  # gevent's is written in Python, so an interrupt can leave it held
+        self._expects_threads = False
+        self.started: tuple[asyncio.AbstractEventLoop, threading.Thread] | None = None
+
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """Return the loop, starting it if needed; safe on any thread and in a signal handler."""
+        notice_fork()
+        started = self.started
+        if started is not None:
+            return started[0]
+        with self._lock:
+            if self.started is None:
+                loop, thread = self._start()
+                if self.started is None:
+                    self.started = (loop, thread)
+                    if _is_uwsgi_master():
+                        from recipes.client.event_loops.uwsgi_master import park_during_forks
+
+                        park_during_forks(loop)
+                else:  # a signal handler on this thread started a loop first
+                    loop.call_soon_threadsafe(loop.stop)
+            return self.started[0]
+
+    def _start(self) -> tuple[asyncio.AbstractEventLoop, threading.Thread]:
+        self._expects_threads = not is_gevent_patched()
+        if uses_gevent():
+            from recipes.client.event_loops.gevent_loops import start_on_os_thread
+
+            return start_on_os_thread(self._name, _serve)
+        prepare_for_late_patch()
+        loop = ResilientLoop()
+        thread = threading.Thread(target=_serve, args=(loop,), name=self._name, daemon=True)
+        thread.start()
+        return loop, thread
+
+    def warn_if_patched_since(self) -> None:
+        """Warn once if gevent has patched the process since the loop started. A running loop cannot be moved."""
+        if self.started is not None and self._expects_threads and is_gevent_patched():
+            self._expects_threads = False
+            logger.warning(
+                "gevent patched this process after a client had started, so handlers may hang: call "
+                "gevent.monkey.patch_all() first, with gunicorn --preload at the top of gunicorn.conf.py"
+            )
+
+    def forget(self) -> None:
+        """Forget the parent's thread after a fork, and a lock that another thread may have held."""
+        self._lock = _thread.RLock()
+        if self.started is not None:
+            keep((self.started, asyncio.all_tasks(self.started[0])))
+        self.started = None
+
+    def stop(self) -> None:
+        """Stop the loop and wait briefly for its thread."""
+        if self.started is not None and not self.started[0].is_closed():
+            loop, thread = self.started
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join(STOP_SECONDS_MAX)
+
+
+_leases = _LoopThread("recipes-leases")
+_background = _LoopThread("recipes-background")
+_exit_hooks: WeakSet[ExitHook] = WeakSet()
+_exiting = False
+_child_hooks_installed = False
+_origin = Origin()
+
+
+def lease_loop() -> asyncio.AbstractEventLoop:
+    """Return the loop that renews leases, starting it if needed."""
+    return _leases.loop()
+
+
+def background_loop() -> asyncio.AbstractEventLoop:
+    """Return the loop of the blocking recipes, starting it if needed; safe on any thread and in a signal handler."""
+    notice_fork()
+    started = _background.started
+    if started is not None:
+        return started[0]
+    _leases.loop()  # now, because an atexit handler that takes the first lock may no longer start a thread
+    return _background.loop()
+
+
+def post_after_fork(function: Callable[[], object]) -> None:
+    """Schedule ``function()`` on a forked child's new background loop. For fork hooks."""
+
+    def start() -> None:
+        background_loop().call_soon_threadsafe(function)
+
+    if uses_gevent():
+        # gevent's subprocess runs the fork hooks too. Its child never yields, so it starts no thread before exec.
+        sys.modules["gevent"].spawn(start)
+    else:
+        start()
+
+
+def _is_uwsgi_master() -> bool:
+    worker_id = getattr(sys.modules.get("uwsgi"), "worker_id", None)
+    return worker_id is not None and worker_id() == 0
+
+
+def post(function: Callable[[T], object], argument: T) -> None:
+    """Schedule ``function(argument)`` on the background loop, if it is still running. For finalizers."""
+    started = _background.started
+    if started is not None:
+        try:
+            started[0].call_soon_threadsafe(function, argument)
+        except RuntimeError:
+            if not started[0].is_closed():
+                raise  # from a signal handler
+            logger.debug("the background loop has stopped")
+
+
+def on_background_thread() -> bool:
+    """Return whether the caller runs on the background loop's thread."""
+    started = _background.started
+    return started is not None and started[0] is asyncio._get_running_loop() and not is_fork_unnoticed()
+
+
+async def call_user_code(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    """Call a function that runs application code, such as a model's validators.
+
+    Asyncio programs run it directly on their own loop. Blocking programs run it on a separate thread: their code may
+    block, or refuse to run beside an event loop as Django's ORM does.
+    """
+    if not on_background_thread():
+        return function(*args, **kwargs)
+    context = copy_context()
+    done = asyncio.Event()
+    results: list[T] = []
+    errors: list[BaseException] = []
+
+    def work() -> None:
+        if not results and not errors:
+            try:
+                results.append(context.run(function, *args, **kwargs))
+            except BaseException as error:
+                errors.append(error)
+                forward_exit(error)
+        post(asyncio.Event.set, done)
+
+    start_thread(work, "recipes-blocking")
+    await done.wait()
+    if errors:
+        raise errors[0]
+    return results[0]
+
+
+def is_process_exiting() -> bool:
+    """Return whether the process is exiting, which stops the background loop."""
+    return _exiting
+
+
+def close_at_exit(thing: ExitHook) -> None:
+    """Register ``thing.end()`` to run at process exit. Keeps only a weak reference."""
+    _exit_hooks.add(thing)
+    _install_child_exit_hooks()
+    _background.warn_if_patched_since()
+
+
+def _after_fork() -> None:
+    global _child_hooks_installed
+    _child_hooks_installed = False
+    _leases.forget()
+    _background.forget()
+    _exit_hooks.clear()
+
+
+after_fork_in_child(_after_fork)
+
+
+def _serve(loop: Resilient) -> None:
+    loop.set_default_executor(_NoIdleThreads(runs_greenlets=not isinstance(loop, ResilientLoop)))
+    try:
+        loop.run_until_stopped()
+        for _ in range(CLEANUP_ROUNDS):
+            # A cancelled task may start another one to release its resources.
+            tasks = asyncio.all_tasks(loop)
+            if not tasks:
+                break
+            for task in tasks:
+                task.cancel()
+            loop.run_until_complete(asyncio.wait(tasks))
+        loop.run_until_complete(close_bound())
+    finally:
+        loop.close()
+
+
+def _install_child_exit_hooks() -> None:
+    """Install exit hooks for child processes that skip ``atexit``. Call this once the child runs its own code."""
+    global _child_hooks_installed
+    processes = sys.modules.get("multiprocessing.process")
+    celery = sys.modules.get("celery.signals")
+    is_child = _origin.is_parent or (processes is not None and processes.parent_process() is not None)
+    if _child_hooks_installed or not is_child:
+        return
+    _child_hooks_installed = True
+    if processes is not None:
+        from multiprocessing.util import Finalize
+
+        Finalize(None, _stop, exitpriority=0)  # after the application's finalizers, which have higher priority
+    if celery is not None:
+        celery.worker_process_shutdown.connect(_stop_with_celery, weak=False)
+
+
+def _stop_with_celery(**_: object) -> None:
+    _stop()
+
+
+async def _end_all() -> None:
+    things = list(_exit_hooks)
+    for outcome in await asyncio.gather(*(thing.end() for thing in things), return_exceptions=True):
+        if isinstance(outcome, Exception):
+            logger.warning("cleanup at process exit failed: %r", outcome)
+
+
+@atexit.register
+def _stop() -> None:
+    global _exiting
+    if _exiting:
+        return
+    _exiting = True
+    if _leases.started is None or _leases.started[0].is_closed() or is_fork_unnoticed():
+        return
+    try:
+        run_blocking(_end_all(), _leases.started[0], STOP_SECONDS_MAX)
+    except TimeoutError:
+        logger.warning("the cluster did not respond at process exit; held keys will expire with their leases")
+    _background.stop()  # first: its cleanup may still wait for the lease loop
+    _leases.stop()

@@ -1,0 +1,102 @@
+"""Keeps one thread's writes in the order of its calls, also after an interrupt.
+
+An interrupted call returns while its write may still be in flight. The thread's next write could overtake that one: on
+the other connection (:mod:`recipes.client.transport.direct_connection`), or in a server that handles requests
+concurrently. So a blocking caller's write is never reset once it is sent, and the thread's later writes wait for its
+response or its deadline. Reads and other threads do not wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from recipes.client.lease_clock import now
+from recipes.errors import DeadlineExceededError
+
+if TYPE_CHECKING:  # importing a recipe must not load HTTP/2
+    from kvserver.wire.client import UnaryFuture
+
+_KEY_VALUE_SERVICE = b"/etcdserverpb.KV/"
+
+
+@dataclass(slots=True, eq=False)
+class BlockingCall:
+    """One call of the blocking API, and the id of the thread that made it."""
+
+    thread: int
+    is_interrupted: bool = False
+
+
+blocking_call: ContextVar[BlockingCall | None] = ContextVar("recipes_blocking_call", default=None)
+"""The call for which a task on the background loop runs."""
+
+
+class WriteOrder:
+    """The writes that blocking calls have in flight on one channel. Only the background loop changes them."""
+
+    def __init__(self) -> None:
+        self._in_flight: dict[asyncio.Future[Any], BlockingCall] = {}
+
+    def add(self, write: UnaryFuture, path: bytes) -> None:
+        """Track a write that the current task has sent."""
+        call = blocking_call.get()
+        if call is not None and path.startswith(_KEY_VALUE_SERVICE):
+            write.runs_to_end = True
+            self._track(write, call)
+
+    def add_interrupted(self, outcome: asyncio.Future[Any]) -> None:
+        """Track a write that the current task's thread sent itself before it was interrupted."""
+        call = blocking_call.get()
+        assert call is not None
+        self._track(outcome, BlockingCall(call.thread, is_interrupted=True))
+
+    def _track(self, write: asyncio.Future[Any], call: BlockingCall) -> None:
+        self._in_flight[write] = call
+        write.add_done_callback(self._ended)
+
+    def _ended(self, write: asyncio.Future[Any]) -> None:
+        if (successor := _outcome_of(write)) is not write:
+            self._track(successor, self._in_flight[write])
+        elif not write.cancelled():
+            write.exception()  # an interrupted caller never retrieves it
+        del self._in_flight[write]
+
+    def is_clear(self) -> bool:
+        """Return whether the calling thread may send a write itself."""
+        return not self._in_flight or not self._interrupted(threading.get_ident(), None)
+
+    async def wait(self, path: bytes, timeout: float) -> float:
+        """Wait for the interrupted writes of the current task's thread, and return what is left of ``timeout``.
+
+        Raises:
+            DeadlineExceededError: the timeout expired first.
+        """
+        call = blocking_call.get()
+        if call is None or not path.startswith(_KEY_VALUE_SERVICE):
+            return timeout
+        if not (earlier := self._interrupted(call.thread, call)):
+            return timeout
+        deadline = now() + timeout
+        _, pending = await asyncio.wait(earlier, timeout=timeout)
+        if pending:
+            raise DeadlineExceededError(
+                f"the write was not sent in {timeout:g} s: an interrupted write of this thread is still in flight"
+            )
+        return deadline - now()
+
+    def _interrupted(self, thread: int, besides: BlockingCall | None) -> list[asyncio.Future[Any]]:
+        return [
+            _outcome_of(write)
+            for write, call in self._in_flight.copy().items()
+            if call.is_interrupted and call.thread == thread and call is not besides
+        ]
+
+
+def _outcome_of(write: asyncio.Future[Any]) -> asyncio.Future[Any]:
+    """Return the future that receives a write's response, which is another one after a cancellation."""
+    successor: UnaryFuture | None = getattr(write, "successor", None)
+    return write if successor is None else successor

@@ -1,0 +1,1 @@
+"""How requests reach a server: endpoints, TLS, connections, failover, and the watch and keep-alive streams."""

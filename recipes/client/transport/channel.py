@@ -1,0 +1,672 @@
+"""A channel: RPCs with failover across several endpoints.
+
+One connection at a time carries all calls (:mod:`recipes.client.transport.connection_pool`). When it fails or its
+server has no leader, the channel tries the next endpoint, with a jittered backoff once all have failed. A channel is
+bound to the event loop that first uses it, and is reset in a forked child. A blocking caller may make the first attempt
+of a unary call itself (:mod:`recipes.client.transport.direct_connection`).
+
+The retry rule (the *unknown outcome* rule):
+
+- a request known to have had no effect (it never reached a server, or :mod:`recipes._base.error_classification` marks
+  the error as retryable) is retried until its deadline;
+- a read-only request is retried after any UNAVAILABLE error, until its deadline;
+- a write that was sent but got no response is never retried: :class:`~recipes.errors.OutcomeUnknownError`.
+
+The delays come from :mod:`recipes.client.retry`, but the loop is not a ``Retry``: it works on gRPC failures, which say
+whether the request was sent, and it fails immediately if the next backoff would pass the deadline.
+
+``unary`` is hot: the success path creates no task, timer or closure. Message semantics belong in ``rpc``, and watches
+in ``watch``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from functools import partial
+
+from google.protobuf.message import Message
+
+from kvserver.errors import Code
+from kvserver.proto import auth_pb2, rpc_pb2
+from kvserver.wire.client import ClientStream, GrpcConnection, GrpcError, UnaryFuture
+from recipes._base.embedded.user import POLL_SECONDS
+from recipes._base.error_classification import (
+    AUTH_DISABLED_TEXT,
+    LEARNER_TEXT,
+    is_definite_failure,
+    is_overload,
+    needs_failover,
+    needs_new_token,
+)
+from recipes._base.lifecycle import result_of, start_detached
+from recipes._base.loggers import get_logger
+from recipes.client.event_loops.background import on_background_thread, post_after_fork
+from recipes.client.event_loops.forking import after_fork_hooks, keep, notice_fork, register_after_fork
+from recipes.client.event_loops.loop_bypass import on_error, running_loop, to_loop
+from recipes.client.event_loops.loop_shutdown import sweep_at_end
+from recipes.client.event_loops.write_order import WriteOrder
+from recipes.client.lease_clock import now
+from recipes.client.retry import BACKOFF_SECONDS_MAX, StreamBackoff, backoff_seconds
+from recipes.client.transport.connection_pool import Pool
+from recipes.client.transport.direct_connection import DirectCalls, DirectWrite
+from recipes.client.transport.embedded import RestartError
+from recipes.client.transport.endpoints import Endpoint
+from recipes.client.transport.health_check import ServerHealthCheck
+from recipes.client.transport.permission_errors import missing_permission
+from recipes.client.transport.settings import ChannelConfig
+from recipes.errors import (
+    ClientError,
+    DeadlineExceededError,
+    OutcomeUnknownError,
+    UnavailableError,
+    client_error,
+    protocol_code,
+)
+
+logger = get_logger("recipes.client.channel")
+
+RETRY_SECONDS_MAX = 0.5
+"""The maximum backoff between unavailable servers. An election takes a second or two."""
+
+FAILOVER_TIMEOUT_SECONDS_MIN = 1.0
+"""A call that times out with a shorter deadline than this does not count against its server."""
+
+OWN_PERMISSIONS_SECONDS = 5.0
+"""How long a permission error may wait for the user's roles, which make its message exact."""
+
+_AUTHENTICATE = b"/etcdserverpb.Auth/Authenticate"
+_TXN = b"/etcdserverpb.KV/Txn"
+
+Metadata = tuple[tuple[bytes, bytes], ...]
+
+_WITH_LEADER: Metadata = ((b"hasleader", b"true"),)
+"""Makes a member without a leader reject the call immediately instead of letting it time out."""
+
+
+class Channel:
+    """Unary calls and streams over the configured endpoints.
+
+    Args:
+        config: The endpoints and connection settings.
+        rng: The source of backoff jitter; tests pass a seeded one.
+        redial_seconds_max: The longest backoff while no endpoint is reachable.
+    """
+
+    __slots__ = (
+        "__weakref__",
+        "_authenticating",
+        "_closed",
+        "_connecting",
+        "_connection",
+        "_direct",
+        "_health_check",
+        "_in_background",
+        "_last_failure",
+        "_local_metadata",
+        "_loop",
+        "_metadata",
+        "_pool",
+        "_redial_seconds_max",
+        "_resuming",
+        "_rng",
+        "_rounds_failed",
+        "_several",
+        "_sweeper",
+        "_timeout",
+        "_token",
+        "_token_refused",
+        "_write_order",
+        "config",
+    )
+
+    def __init__(
+        self,
+        config: ChannelConfig,
+        *,
+        rng: random.Random | None = None,
+        redial_seconds_max: float = BACKOFF_SECONDS_MAX,
+    ) -> None:
+        self.config = config
+        self._redial_seconds_max = redial_seconds_max
+        self._timeout = config.timeout_seconds
+        self._several = len(config.endpoints) > 1
+        self._rng = rng if rng is not None else random.Random()
+        self._closed = False
+        self._in_background = False
+        self._resuming: list[Callable[[], None]] = []
+        self._begin()
+        register_after_fork(self)
+
+    def _begin(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._connection: GrpcConnection | None = None
+        self._connecting: asyncio.Task[GrpcConnection] | None = None
+        self._authenticating: asyncio.Task[None] | None = None
+        self._rounds_failed = 0
+        self._last_failure = ""
+        self._pool = Pool(self.config, self._rng, self._prepare)
+        self._direct = DirectCalls()
+        self._write_order = WriteOrder()
+        self._health_check = ServerHealthCheck(
+            self._elsewhere, lambda: self._metadata, self._leave, self._on_unresponsive
+        )
+        self._set_token(self.config.token)
+
+    def after_fork(self) -> None:
+        """Reset in a forked child; the connections belong to the parent."""
+        if self._in_background:
+            after_fork_hooks(self._resume_in_background)
+        elif self._loop is not None:
+            keep(asyncio.all_tasks(self._loop))  # collecting them would run their cleanup here
+        self._pool.abandon()
+        self._direct.abandon()
+        self._rng.seed()  # otherwise all workers of a prefork server retry in lockstep
+        self._begin()
+
+    def resume_in_child(self, resume: Callable[[], None]) -> None:
+        """Schedule ``resume()`` on the channel's loop in this forked child. For use in ``after_fork()``.
+
+        It runs immediately if the channel lived on the background loop, as in ``recipes.sync``. Otherwise it runs when
+        a loop first uses the channel or calls :meth:`wake`.
+        """
+        if resume not in self._resuming:  # the parent may itself have just been forked
+            self._resuming.append(resume)
+
+    def wake(self) -> None:
+        """In a forked child, run the pending resume callbacks if an event loop is running."""
+        if self._resuming and not self._closed:
+            try:
+                asyncio.get_running_loop()
+            except RuntimeError:
+                return
+            self._check_usable()
+
+    def _resume_in_background(self) -> None:
+        if self._resuming:
+            post_after_fork(self.wake)
+
+    @property
+    def connected_to(self) -> Endpoint | None:
+        """The endpoint in use, or None if not connected."""
+        server = self._pool.in_use
+        return None if server is None or self._connection is None else server.endpoint
+
+    @property
+    def open_connection(self) -> GrpcConnection | None:
+        """The connection in use, or None if there is no open one."""
+        connection = self._connection
+        return None if connection is None or connection.closed else connection
+
+    @property
+    def closed(self) -> bool:
+        """Whether the channel is closed."""
+        return self._closed
+
+    @property
+    def open_on(self) -> asyncio.AbstractEventLoop | None:
+        """The loop on which the channel must be closed, or None if there is nothing to close."""
+        return None if self._closed else self._loop
+
+    # calls
+
+    async def unary(
+        self, path: bytes, message: bytes, timeout: float | None = None, *, read_only: bool = False, local: bool = False
+    ) -> bytes:
+        """Call a unary method.
+
+        Args:
+            path: ``/package.Service/Method``.
+            message: The serialized request.
+            timeout: Deadline in seconds. Defaults to the channel's timeout.
+            read_only: The request changes nothing, so it can be retried.
+            local: A single member can serve the request, even without a leader.
+
+        Returns:
+            The serialized response.
+
+        Raises:
+            OutcomeUnknownError: a write was sent but its response was lost.
+            UnavailableError: no server was reachable in time.
+            DeadlineExceededError: a read got no response in time.
+            ClientError: the server rejected the request; the code and message are the server's.
+        """
+        connection = self._connection
+        if timeout is None:
+            timeout = self._timeout
+        metadata = self._local_metadata if local else self._metadata
+        call = None
+        if running_loop() is None:  # a blocking caller
+            if connection is not None and not connection.closed:
+                if read_only:
+                    call = self._direct.unary(connection, path, message, timeout, metadata, None)
+                elif self._write_order.is_clear():
+                    write = DirectWrite()
+                    await on_error(partial(self._recover, write, timeout))
+                    call = self._direct.unary(connection, path, message, timeout, metadata, write)
+                if call is not None and call.done() and call.exception() is None:
+                    return call.result()
+            await to_loop()
+            if call is not None and not call.done():
+                self._direct.adopt(call)
+                self._health_check.include(call)
+        if call is None and self._in_background:
+            if not read_only:
+                timeout = await self._write_order.wait(path, timeout)
+            connection = self._connection
+            metadata = self._local_metadata if local else self._metadata
+        # The slow path connects, or reports a call from another loop. A direct call has already been sent.
+        if connection is None or (call is None and (connection.closed or running_loop() is not self._loop)):
+            return await self._unary_with_retries(path, message, timeout, read_only, local, None)
+        if call is None:
+            call = connection.unary(path, message, timeout_seconds=timeout, metadata=metadata)
+        if read_only:
+            self._note_read(call, path, message)
+        elif self._in_background:
+            self._write_order.add(call, path)
+        try:
+            return await call
+        except GrpcError as error:
+            failed = error
+            failed.code = protocol_code(error.code, error.message)
+        await self._after_failure(connection, failed, metadata, timeout, read_only, (path, message))
+        if call.deadline is not None:
+            timeout = call.deadline - call.get_loop().time()
+        return await self._unary_with_retries(path, message, timeout, read_only, local, failed)
+
+    async def _unary_with_retries(
+        self, path: bytes, message: bytes, timeout: float, read_only: bool, local: bool, failed: GrpcError | None
+    ) -> bytes:
+        """The slow path: connect, fail over and back off until the deadline."""
+        deadline = now() + timeout
+        attempt = 0
+        while True:
+            if failed is not None and attempt > 0:
+                delay = backoff_seconds(attempt, self._rng, RETRY_SECONDS_MAX)
+                if now() + delay >= deadline:
+                    if needs_new_token(failed.message, had_token=False):  # renewed since, so not a permanent error
+                        raise DeadlineExceededError(f"not connected in {timeout:g} s: the auth token had expired")
+                    raise self._error_of(failed, read_only)
+                await asyncio.sleep(delay)
+            attempt += 1
+            rejection = failed.message if failed is not None and needs_failover(failed.message) else ""
+            start_seconds = self._start_seconds
+            connection = await self.connection(deadline - now(), rejection)
+            deadline += self._start_seconds - start_seconds
+            remaining = deadline - now()
+            if remaining <= 0:
+                if rejection:
+                    raise UnavailableError(rejection)
+                raise DeadlineExceededError(f"not connected in {timeout:g} s")
+            metadata = self._local_metadata if local else self._metadata
+            try:
+                call = connection.unary(path, message, timeout_seconds=remaining, metadata=metadata)
+                if read_only:
+                    self._note_read(call, path, message)
+                elif self._in_background:
+                    self._write_order.add(call, path)
+                return await call
+            except GrpcError as error:
+                failed = error
+                failed.code = protocol_code(error.code, error.message)
+            await self._after_failure(connection, failed, metadata, remaining, read_only, (path, message))
+
+    async def _recover(self, write: DirectWrite, timeout: float) -> None:
+        """Make the thread's later writes wait for one that it was sending when it was interrupted."""
+        if (outcome := self._direct.recover(write, timeout)) is not None:
+            self._write_order.add_interrupted(outcome)
+
+    def _note_read(self, call: UnaryFuture, path: bytes, message: bytes) -> None:
+        if self._several:
+            call.request = (path, message)
+        call.runs_to_end = path == _TXN  # early etcd 3.5 releases crash when a read-only txn is cancelled (etcd #14110)
+
+    async def stream(self, path: bytes, *, timeout: float | None = None, local: bool = False) -> ClientStream:
+        """Open a stream. It is bound to one connection and ends with it.
+
+        Args:
+            path: ``/package.Service/Method``.
+            timeout: Seconds to wait for a connection. Defaults to the channel's timeout.
+            local: A single member can serve the stream, even without a leader.
+
+        Raises:
+            ClientError: the credentials were rejected, or no server is reachable.
+        """
+        if timeout is None:
+            timeout = self._timeout
+        if self._token_refused:
+            await self._renew_token(await self.connection(timeout))
+        connection = self._connection
+        if connection is None or connection.closed or asyncio.get_running_loop() is not self._loop:
+            connection = await self.connection(timeout)
+        return connection.stream(path, metadata=self._local_metadata if local else self._metadata)
+
+    def stream_failed(self, stream: ClientStream, error: GrpcError) -> bool:
+        """Handle a stream's failure: make the next stream use another server or a new token, as the error requires.
+
+        Returns:
+            Whether a retry may succeed.
+        """
+        if error.code == Code.UNAUTHENTICATED or needs_new_token(error.message, had_token=self._token is not None):
+            return self.invalidate_token()
+        if error.code != Code.UNAVAILABLE and not needs_failover(error.message):
+            return False
+        if isinstance(stream.machine, GrpcConnection):
+            self._leave(stream.machine, error.message)
+        if self._is_lone_learner(error.message):
+            logger.warning("%s is a learner: add the other members to the client's endpoints", *self.config.endpoints)
+            return False
+        return True
+
+    async def request_on_stream(self, path: bytes, message: bytes) -> bytes | None:
+        """Send an idempotent request on a new stream and return the first response.
+
+        The caller enforces the deadline.
+
+        Raises:
+            ClientError: the request was rejected, or no server is reachable.
+        """
+        backoff = StreamBackoff(self._rng, RETRY_SECONDS_MAX)
+        while True:
+            stream = await self.stream(path)
+            try:
+                stream.send(message)
+                return await stream.recv()
+            except GrpcError as error:
+                if not self.stream_failed(stream, error):
+                    raise client_error(error.code, error.message) from None
+            finally:
+                stream.cancel()
+            await backoff.wait()
+
+    # failures
+
+    async def _after_failure(
+        self,
+        connection: GrpcConnection,
+        error: GrpcError,
+        metadata: Metadata,
+        waited: float,
+        read_only: bool,
+        request: tuple[bytes, bytes],
+    ) -> None:
+        """Fail over or renew the token after a failed call. Returns only if the call can be retried.
+
+        Raises:
+            ClientError: the call must not be retried.
+        """
+        code = error.code
+        message = error.message
+        if self.config.user is not None:
+            sent = dict(metadata).get(b"token")
+            if needs_new_token(message, had_token=sent is not None):
+                # The request was rejected before it had any effect. Another call may already have renewed the token.
+                if sent == self._token:
+                    await self._renew_token(connection)
+                if sent != self._token or connection is not self._connection:
+                    return
+        if code == Code.DEADLINE_EXCEEDED:
+            if waited >= FAILOVER_TIMEOUT_SECONDS_MIN:
+                if self._several:
+                    self._leave(connection, message, silent=True)
+                else:
+                    connection.probe()
+            raise self._error_of(error, read_only)
+        if read_only and is_overload(message):
+            return
+        refused = needs_failover(message) and not self._is_lone_learner(message)
+        had_no_effect = refused or not error.sent
+        is_retryable_read = read_only and code == Code.UNAVAILABLE
+        if not (had_no_effect or is_retryable_read):
+            if code == Code.UNAVAILABLE:
+                self._leave(connection, message)
+            if code == Code.PERMISSION_DENIED:
+                has_keys = request[0].startswith(b"/etcdserverpb.KV/")
+                granted = await self._own_permissions(connection, metadata, waited) if has_keys else None
+                error.message = f"{message}: {missing_permission(*request, self.config.user or '', granted)}"
+            raise self._error_of(error, read_only)
+        self._leave(connection, message)
+
+    async def _own_permissions(
+        self, connection: GrpcConnection, metadata: Metadata, timeout: float
+    ) -> list[auth_pb2.Permission] | None:
+        """Return the user's permissions, to tell which part of a request was denied; None if they are unknown."""
+        if not self.config.user:
+            return None
+        deadline = now() + min(timeout, OWN_PERMISSIONS_SECONDS)
+
+        def ask(method: bytes, request: Message) -> UnaryFuture:
+            path = b"/etcdserverpb.Auth/" + method
+            seconds = max(0.001, deadline - now())
+            return connection.unary(path, request.SerializeToString(), timeout_seconds=seconds, metadata=metadata)
+
+        granted: list[auth_pb2.Permission] = []
+        try:
+            user = await ask(b"UserGet", rpc_pb2.AuthUserGetRequest(name=self.config.user))
+            for name in rpc_pb2.AuthUserGetResponse.FromString(user).roles:
+                role = await ask(b"RoleGet", rpc_pb2.AuthRoleGetRequest(role=name))
+                granted += rpc_pb2.AuthRoleGetResponse.FromString(role).perm
+        except GrpcError as error:
+            logger.debug("the permissions of user %s are unknown: %s", self.config.user, error)
+            return None
+        return granted
+
+    def _is_lone_learner(self, message: str) -> bool:
+        return message == LEARNER_TEXT and not self._several
+
+    def _error_of(self, error: GrpcError, read_only: bool) -> ClientError:
+        code = error.code
+        message = error.message
+        if needs_failover(message) and not self._is_lone_learner(message):
+            return UnavailableError(message)
+        if read_only or not error.sent or is_definite_failure(code, message):
+            return client_error(code, message)
+        return OutcomeUnknownError(code, f"{message} (the write was sent, and may or may not have happened)")
+
+    # connections
+
+    @property
+    def _start_seconds(self) -> float:
+        """The time spent on starting an embedded server, which does not count against a call's timeout."""
+        return 0.0 if self._pool.embedded is None else self._pool.embedded.start_seconds
+
+    async def connection(self, timeout: float, rejection: str = "") -> GrpcConnection:
+        """Return an open connection, connecting to the next working endpoint if needed.
+
+        Args:
+            timeout: Seconds to wait.
+            rejection: Why the caller left the previous member. It is the error's text unless connecting has failed.
+
+        Raises:
+            UnavailableError: no endpoint was reachable in time.
+        """
+        self._check_usable()
+        deadline = now() + timeout
+        start_seconds = self._start_seconds
+        while True:
+            connection = self._connection
+            if connection is not None and not connection.closed:
+                return connection
+            if self._connecting is None or self._connecting.done():  # it may have been cancelled before it began
+                self._connecting = start_detached(self._connect())
+                self._connecting.add_done_callback(_mark_retrieved)
+            task = self._connecting
+            remaining = deadline - now()
+            done, _ = await asyncio.wait({task}, timeout=max(0.0, remaining))
+            if not done and (waited := self._start_seconds - start_seconds) > 0:
+                start_seconds += waited
+                deadline = max(deadline + waited, now() + POLL_SECONDS)
+                continue
+            if not done:
+                names = ", ".join(map(str, self.config.endpoints))
+                if self._pool.embedded is not None:
+                    raise UnavailableError(self._last_failure or self._pool.embedded.not_ready_reason)
+                raise UnavailableError(
+                    self._last_failure
+                    or rejection
+                    or f"no server reached at {names} in {max(timeout, 0):g} s: is one running there?"
+                )
+            if task.cancelled():
+                self._check_usable()
+                continue
+            error = task.exception()
+            if error is None:
+                continue
+            is_retryable = isinstance(error, UnavailableError) and not isinstance(error, RestartError)
+            if not is_retryable or now() >= deadline:
+                raise error
+
+    async def _connect(self) -> GrpcConnection:
+        """Try every endpoint once, after a backoff if the last round failed."""
+        try:
+            if self._rounds_failed:
+                await asyncio.sleep(backoff_seconds(self._rounds_failed, self._rng, self._redial_seconds_max))
+            try:
+                connection = await self._pool.connect()
+            except UnavailableError as error:
+                self._rounds_failed += 1
+                self._last_failure = error.message
+                raise
+            self._rounds_failed = 0
+            self._last_failure = ""
+            self._connection = connection
+            if self._several:
+                self._health_check.follow(connection)
+            if self._in_background:
+                embedded = self._pool.embedded
+                self._direct.follow(connection, None if embedded is None else embedded.dial_running)
+            return connection
+        finally:
+            self._connecting = None
+
+    async def _elsewhere(self, connection: GrpcConnection) -> GrpcConnection:
+        return await self._pool.connect(avoiding=connection)
+
+    def _leave(self, connection: GrpcConnection, reason: str, *, silent: bool = False) -> None:
+        """Stop using a connection; the next call goes to the next endpoint."""
+        if self._connection is connection:
+            logger.info("failing over from %s: %s", self.connected_to, reason)
+            self._connection = None
+            self._health_check.stop()
+        self._pool.leave(connection, silent=silent)
+
+    def _on_unresponsive(self, connection: GrpcConnection) -> None:
+        self._leave(connection, "it is not responding", silent=True)
+
+    def leave(self, reason: str) -> None:
+        """Abandon the current connection, which appears dead; the next call goes to the next endpoint."""
+        if self._connection is not None:
+            self._leave(self._connection, reason, silent=True)
+
+    def drop(self) -> None:
+        """Abort the current connection to simulate a network failure in tests."""
+        self._direct.abort()
+        if self._connection is not None:
+            self._connection.abort()
+
+    async def disconnect_if_idle(self) -> None:
+        """Close the connections unless they are in use. The next call connects again."""
+        if self._in_background:  # other threads may be about to send
+            return
+        if self._connection is not None and self._pool.is_idle():
+            self._connection = None
+            self._health_check.stop()
+            await self._pool.close()
+
+    async def close(self) -> None:
+        """Close all connections; calls in flight fail."""
+        if self._closed:
+            return
+        self._closed = True
+        self._connection = None
+        self._direct.abort()
+        await self._health_check.close()
+        for task in (self._connecting, self._authenticating):
+            if task is not None:
+                task.cancel()
+                await asyncio.wait({task})
+        await self._pool.close()
+
+    def _check_usable(self) -> None:
+        notice_fork()
+        if self._closed:
+            raise RuntimeError("the client is closed: open a new one")
+        loop = asyncio.get_running_loop()
+        if self._loop is None:
+            self._loop = loop
+            self._sweeper = sweep_at_end(loop)
+            self._in_background = on_background_thread()
+            resuming = self._resuming
+            self._resuming = []
+            for resume in resuming:
+                resume()
+        elif self._loop is not loop:
+            raise RuntimeError(
+                "the client belongs to another event loop: create one client per loop, or use recipes.sync from threads"
+            )
+
+    # authentication
+
+    async def _prepare(self, connection: GrpcConnection) -> None:
+        if self.config.user is not None and self._token is None:
+            await self._authenticate(connection)
+
+    async def _renew_token(self, connection: GrpcConnection) -> None:
+        """Get a new token; concurrent callers share one request."""
+        if self._authenticating is None or self._authenticating.done():
+            self._authenticating = start_detached(self._authenticate_again(connection))
+            self._authenticating.add_done_callback(_mark_retrieved)
+        await result_of(self._authenticating)
+
+    async def _authenticate_again(self, connection: GrpcConnection) -> None:
+        try:
+            await self._authenticate(connection)
+        except GrpcError:
+            self._set_token(None)  # the next connection authenticates again
+            self._leave(connection, "could not renew the auth token")
+        finally:
+            self._authenticating = None
+
+    async def _authenticate(self, connection: GrpcConnection) -> None:
+        """Exchange the credentials for a token, which is sent with every later call.
+
+        Raises:
+            ClientError: the credentials were rejected.
+            GrpcError: this server cannot authenticate right now.
+        """
+        request = rpc_pb2.AuthenticateRequest(name=self.config.user or "", password=self.config.password)
+        try:
+            response = await connection.unary(
+                _AUTHENTICATE,
+                request.SerializeToString(),
+                timeout_seconds=self.config.dial_timeout_seconds,
+                metadata=_WITH_LEADER,
+            )
+        except GrpcError as error:
+            if error.message == AUTH_DISABLED_TEXT:
+                self._set_token(None)  # like etcd's client: send no token until one is required
+                return
+            code = protocol_code(error.code, error.message)
+            transient = code == Code.RESOURCE_EXHAUSTED or needs_failover(error.message)
+            if is_definite_failure(code, error.message) and not transient:
+                raise client_error(code, error.message) from None
+            raise
+        self._set_token(rpc_pb2.AuthenticateResponse.FromString(response).token.encode())
+
+    def _set_token(self, token: bytes | None) -> None:
+        self._token = token
+        self._token_refused = False
+        self._local_metadata: Metadata = () if token is None else ((b"token", token),)
+        self._metadata: Metadata = _WITH_LEADER + self._local_metadata
+
+    def invalidate_token(self) -> bool:
+        """Reauthenticate before the next stream is opened. Return False if no user is configured."""
+        self._token_refused = self.config.user is not None
+        return self._token_refused
+
+
+def _mark_retrieved(task: asyncio.Task[GrpcConnection] | asyncio.Task[None]) -> None:
+    """Suppress asyncio's "exception was never retrieved" log when all waiters have left."""
+    if not task.cancelled():
+        task.exception()

@@ -1,0 +1,332 @@
+"""A channel's connections, at most one per endpoint, and endpoint selection.
+
+One connection carries all calls until the channel fails over. The next endpoint is one that has not failed recently, or
+else the one whose failure is oldest. A failed endpoint is avoided with exponential backoff. The old connection stays
+open for its calls in flight, and is reused if its endpoint is chosen again, unless it stopped responding.
+
+Connection attempts are staggered, as in Happy Eyeballs: each starts shortly after the previous one, or as soon as that
+one fails, and the first to succeed wins. A refused connection therefore costs nothing, and a black-holed endpoint costs
+250 ms. The first endpoint is random, which spreads clients across the members.
+
+Calls, deadlines and retries belong in ``channel``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import ssl
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextvars import Context
+
+from kvserver.errors import Code
+from kvserver.wire.client import GrpcConnection, GrpcError
+from kvserver.wire.client_connection import Completion
+from kvserver.wire.limits import WireLimits
+from recipes._base.environment import DEFAULT_ENDPOINT, EMBEDDED_HINT
+from recipes._base.loggers import get_logger
+from recipes.client import lease_clock
+from recipes.client.event_loops.forking import disown, keep
+from recipes.client.transport.embedded import EmbeddedDialer
+from recipes.client.transport.endpoints import Endpoint
+from recipes.client.transport.settings import ChannelConfig, EmbeddedEndpoint, SocketFile
+from recipes.client.transport.tls import explain_handshake_error, offer_http2
+from recipes.errors import UnavailableError
+
+logger = get_logger("recipes.client.pool")
+
+STAGGER_SECONDS = 0.25
+"""How long a connection attempt may take before the next endpoint is tried concurrently."""
+
+AVOID_SECONDS_MIN = 0.25
+AVOID_SECONDS_MAX = 30.0
+"""Bounds of the exponential backoff during which a failed endpoint is the last choice."""
+
+FAILURE_RESET_SECONDS = 60.0
+"""An endpoint's failure count is reset after this long without a failure."""
+
+SPARE_SECONDS = 30.0
+"""How long an unused connection stays open; longer if it has calls in flight."""
+
+CLOSE_SECONDS_MAX = 2.0
+"""How long a graceful close may take before the connection is aborted."""
+
+PING_SECONDS = 10.0
+PING_TIMEOUT_SECONDS = 10.0
+PING_TIMEOUT_SECONDS_WITH_OTHERS = 5.0
+"""Keep-alive pings for a server that is silent while calls are open; etcd allows one every 5 s. A ping that times out
+drops the connection. The timeout is shorter if there are other endpoints to fail over to.
+"""
+
+
+class _LimitedConnection(GrpcConnection):
+    """A connection that rejects large requests. A subclass, so that other clients do not pay for the check."""
+
+    request_bytes_max = 0
+
+    def start_unary(
+        self,
+        completion: Completion,
+        path: bytes,
+        message: bytes,
+        timeout_seconds: float | None = None,
+        metadata: tuple[tuple[bytes, bytes], ...] = (),
+    ) -> None:
+        if len(message) > self.request_bytes_max:
+            text = f"trying to send message larger than max ({len(message)} vs. {self.request_bytes_max})"
+            # Not gRPC's RESOURCE_EXHAUSTED, which may refer to a response and so leaves a write's outcome unknown.
+            completion.set_exception(GrpcError(Code.INVALID_ARGUMENT, text))
+        else:
+            super().start_unary(completion, path, message, timeout_seconds, metadata)
+
+
+class Server:
+    """An endpoint with its connection and failure state."""
+
+    __slots__ = ("avoid_until", "connection", "endpoint", "failed_at", "failures")
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self.endpoint = endpoint
+        self.connection: GrpcConnection | None = None
+        self.failures = 0
+        self.failed_at = 0.0
+        self.avoid_until = 0.0
+
+    def failed(self, now: float) -> None:
+        """Record a failure and avoid the endpoint for a while. Concurrent failures count as one."""
+        if now - self.failed_at > FAILURE_RESET_SECONDS:
+            self.failures = 0
+        self.failed_at = now
+        if now < self.avoid_until:
+            return
+        self.avoid_until = now + min(AVOID_SECONDS_MAX, AVOID_SECONDS_MIN * (1 << min(self.failures, 16)))
+        self.failures += 1
+
+    @property
+    def open_connection(self) -> GrpcConnection | None:
+        """The connection, if it can accept new calls."""
+        connection = self.connection
+        return None if connection is None or connection.closed else connection
+
+
+class Pool:
+    """Connections to the configured endpoints; bound to one event loop.
+
+    Args:
+        rng: Chooses the first endpoint.
+        prepare: Awaited with each new connection before use. A :class:`GrpcError` or ``OSError`` counts as a failure of
+            the endpoint; any other exception aborts connecting.
+    """
+
+    def __init__(
+        self, config: ChannelConfig, rng: random.Random, prepare: Callable[[GrpcConnection], Awaitable[None]]
+    ) -> None:
+        start = rng.randrange(len(config.endpoints))
+        self._config = config
+        self._prepare = prepare
+        self._servers = [Server(endpoint) for endpoint in config.endpoints[start:] + config.endpoints[:start]]
+        self._spares: set[GrpcConnection] = set()
+        self._closing: set[asyncio.Task[None]] = set()
+        self.in_use: Server | None = None
+        first = config.endpoints[0]
+        self.embedded = EmbeddedDialer(first.data_dir) if isinstance(first, EmbeddedEndpoint) else None
+
+    def order(self, now: float) -> list[Server]:
+        """Return the endpoints in order of preference."""
+        return sorted(self._servers, key=lambda server: server.failed_at if server.avoid_until > now else 0.0)
+
+    async def connect(self, avoiding: GrpcConnection | None = None) -> GrpcConnection:
+        """Return a connection to the best reachable endpoint, and make it the active one.
+
+        Args:
+            avoiding: Return a connection other than this one, and leave the active connection unchanged.
+
+        Raises:
+            UnavailableError: every endpoint failed.
+        """
+        now = lease_clock.now()
+        candidates = [server for server in self.order(now) if avoiding is None or server.connection is not avoiding]
+        for server in candidates:
+            if server.avoid_until <= now and server.open_connection is not None:
+                break
+        else:
+            server = await self._dial(candidates)
+        connection = server.connection
+        assert connection is not None
+        if avoiding is None:
+            self.in_use = server
+        elif server is not self.in_use:
+            self._spare(connection)
+        return connection
+
+    async def _dial(self, candidates: Sequence[Server]) -> Server:
+        waiting = deque(candidates)
+        dialing: dict[asyncio.Task[None], Server] = {}
+        reasons = []
+        hint = self._hint()
+        loop = asyncio.get_running_loop()
+        try:
+            while waiting or dialing:
+                if waiting:
+                    server = waiting.popleft()
+                    dialing[loop.create_task(self._open(server))] = server
+                stagger = STAGGER_SECONDS if waiting else None
+                done, _ = await asyncio.wait(dialing, timeout=stagger, return_when=asyncio.FIRST_COMPLETED)
+                for task in done:
+                    server = dialing.pop(task)
+                    error = task.exception()
+                    if error is None:
+                        return server
+                    if not isinstance(error, TimeoutError | OSError | GrpcError):
+                        raise error
+                    server.failed(lease_clock.now())
+                    reasons.append(f"{server.endpoint} ({_reason(error, server.endpoint)})")
+                    if isinstance(error.__cause__, ssl.SSLError):
+                        hint = ""
+        finally:
+            if dialing:
+                for task in dialing:
+                    task.cancel()
+                await asyncio.wait(dialing)
+                for task, server in dialing.items():
+                    if not task.cancelled() and task.exception() is None and server.connection is not None:
+                        self._spare(server.connection)
+        raise UnavailableError(f"no server reached: {', '.join(reasons) or 'no other endpoint'}{hint}")
+
+    def _hint(self) -> str:
+        if self.embedded is not None:
+            return ""
+        if list(map(str, self._config.endpoints)) == [DEFAULT_ENDPOINT]:
+            return f"; is one running there? {EMBEDDED_HINT}"
+        return "; is one running there?"
+
+    async def _open(self, server: Server) -> None:
+        """Connect to one endpoint, unless it already has a usable connection."""
+        if server.open_connection is not None:
+            return
+        config = self._config
+        endpoint = server.endpoint
+        ping_seconds, ping_timeout_seconds = config.keepalive or (
+            PING_SECONDS,
+            PING_TIMEOUT_SECONDS if len(self._servers) == 1 else PING_TIMEOUT_SECONDS_WITH_OTHERS,
+        )
+        context = config.tls_for(endpoint)
+        kind = _LimitedConnection if config.request_bytes_max else GrpcConnection
+        connected = None if self.embedded is None else await self.embedded.dial()
+        try:
+            connection = await kind.connect(
+                endpoint.host,
+                endpoint.port,
+                socket_file=endpoint.path if isinstance(endpoint, SocketFile) else "",
+                connected=connected,
+                ssl=context,
+                server_name=config.server_name,
+                timeout_seconds=config.dial_timeout_seconds,
+                keepalive_seconds=ping_seconds,
+                keepalive_timeout_seconds=ping_timeout_seconds,
+                limits=WireLimits(message_bytes_max=config.response_bytes_max) if config.response_bytes_max else None,
+            )
+        except GrpcError as error:
+            if context is not None and not isinstance(error.__cause__, ConnectionRefusedError):
+                offer_http2(context)  # a program may share its context with a library that sets another protocol
+            raise
+        if isinstance(connection, _LimitedConnection):
+            connection.request_bytes_max = config.request_bytes_max
+        try:
+            await self._prepare(connection)
+        except BaseException:
+            await _close_quietly(connection)
+            raise
+        if server.connection is not None:
+            self._spare(server.connection)  # it accepts no new calls, but some may be in flight
+        server.connection = connection
+
+    def leave(self, connection: GrpcConnection, *, silent: bool) -> None:
+        """Stop using a connection after a failure, and avoid its endpoint for a while.
+
+        Args:
+            silent: The connection stopped responding, so never reuse it. A new one to the same endpoint may work.
+        """
+        now = lease_clock.now()
+        for server in self._servers:
+            if server.connection is not connection:
+                continue
+            server.failed(now)
+            if silent:
+                server.connection = None
+            if self.in_use is server:
+                self.in_use = None
+                self._spare(connection)
+
+    def _spare(self, connection: GrpcConnection) -> None:
+        """Keep an unused connection open until its calls in flight have finished."""
+        self._spares.add(connection)
+        asyncio.get_running_loop().call_later(SPARE_SECONDS, self._retire, connection, context=Context())
+
+    def _retire(self, connection: GrpcConnection) -> None:
+        if connection not in self._spares:
+            return
+        if self.in_use is not None and self.in_use.connection is connection:
+            self._spares.discard(connection)
+            return
+        if connection.stream_count:
+            self._spare(connection)
+            return
+        self._spares.discard(connection)
+        for server in self._servers:
+            if server.connection is connection:
+                server.connection = None
+        task = asyncio.get_running_loop().create_task(_close_quietly(connection))
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)
+
+    def is_idle(self) -> bool:
+        """Return whether no connection has a call or a stream in flight."""
+        return not any(connection.stream_count for connection in self._all())
+
+    def _all(self) -> set[GrpcConnection]:
+        return self._spares | {server.connection for server in self._servers if server.connection is not None}
+
+    def take_all(self) -> set[GrpcConnection]:
+        """Remove and return all connections."""
+        connections = self._all()
+        self._spares = set()
+        for server in self._servers:
+            server.connection = None
+        self.in_use = None
+        if self.embedded is not None:
+            self.embedded.leave()
+        return connections
+
+    async def close(self) -> None:
+        """Close all connections; calls in flight fail."""
+        for connection in self.take_all():
+            await _close_quietly(connection)
+        if self._closing:
+            await asyncio.wait(self._closing)
+
+    def abandon(self) -> None:
+        """Forget the connections without touching them: they belong to the parent of this process."""
+        for connection in self.take_all():
+            keep(connection)
+            disown(connection.transport)
+
+
+async def _close_quietly(connection: GrpcConnection) -> None:
+    try:
+        await asyncio.wait_for(connection.close(), CLOSE_SECONDS_MAX)
+    except (TimeoutError, OSError, GrpcError):
+        connection.abort()
+
+
+def _reason(error: BaseException, endpoint: Endpoint) -> str:
+    if isinstance(error.__cause__, ssl.SSLError):
+        return explain_handshake_error(error.__cause__, "Tls(ca=...), --cacert or ETCDCTL_CACERT")
+    if isinstance(error, GrpcError):
+        return error.message.removeprefix(f"connecting to {endpoint.host}:{endpoint.port}: ")
+    if isinstance(error, TimeoutError):
+        return "timed out"
+    if isinstance(error, OSError) and error.strerror:
+        return error.strerror
+    return str(error) or type(error).__name__

@@ -1,0 +1,398 @@
+"""A second connection of a busy blocking client, on which the calling thread sends a request and reads the response.
+
+It leads to the same address as the channel's connection and serves one thread at a time; other threads use the loop.
+It carries only first attempts. The channel handles a failure like any other, and a call that takes longer than
+:data:`~recipes.client.event_loops.loop_bypass.WAIT_SECONDS` moves to the loop together with its connection. A
+connection whose caller was interrupted carries no further call.
+
+Which calls avoid the background loop, and the rules for their code, are in
+:mod:`recipes.client.event_loops.loop_bypass`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import select
+import socket
+import ssl
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context
+from typing import Any, NamedTuple, cast
+
+from kvserver.system.tcp import configure_tcp
+from kvserver.wire.client import GrpcConnection, UnaryFuture
+from kvserver.wire.hpack_decoder import Field
+from recipes._base.callables import comes_from_signal
+from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
+from recipes.client.event_loops.background import post
+from recipes.client.event_loops.concurrency import uses_gevent
+from recipes.client.event_loops.loop_bypass import WAIT_SECONDS
+from recipes.client.lease_clock import now
+
+logger = get_logger("recipes.client.direct")
+
+BUSY_CALLS = 20
+"""A client opens the connection once it has made this many calls within :data:`IDLE_SECONDS`."""
+
+IDLE_SECONDS = 2.0
+"""The connection is closed after one to two such periods without a call, long before a NAT or proxy would drop it."""
+
+SHARED_CALLS = 100
+"""How many calls use the loop after two threads collided. The loop batches concurrent calls, which is faster."""
+
+REDIAL_CALLS = 1000
+"""How many calls use the loop after a failed connect."""
+
+REQUEST_BYTES_MAX = 8192
+"""Larger requests use the loop. Smaller ones always fit into the buffer of an idle socket."""
+
+_RECEIVE_BYTES = 65536  # more than a TLS record, so no data stays in the TLS layer, where polling would miss it
+
+
+class _Transport:
+    """The part of an asyncio transport that a connection uses, over a non-blocking socket."""
+
+    def __init__(self, sock: socket.socket, lost: Callable[[Exception | None], None]) -> None:
+        self.socket = sock
+        self.reader: asyncio.AbstractEventLoop | None = None
+        self._lost = weakref.WeakMethod(lost)  # no cycle, so that dropping the connection closes the socket
+
+    def write(self, data: bytes) -> None:
+        try:
+            if self.socket.send(data) < len(data):
+                self.close(ConnectionError("the server does not read"))
+        except OSError as error:
+            self.close(_from_socket(error))
+
+    def close(self, error: Exception | None = None) -> None:
+        if self.reader is not None and self.socket.fileno() >= 0:
+            self.reader.remove_reader(self.socket)
+        self.socket.close()
+        if (lost := self._lost()) is not None:
+            lost(error)
+
+    abort = close
+
+
+class _Address(NamedTuple):
+    """Where a channel's connection leads."""
+
+    connection: GrpcConnection
+    family: int
+    peer: Any
+    context: ssl.SSLContext | None
+    server_name: str | None
+    dial: Callable[[], socket.socket] | None
+
+
+class _DirectConnection(GrpcConnection):
+    """A connection that its caller drives, until the loop adopts it. Creating it connects, or raises ``OSError``."""
+
+    def __init__(self, address: _Address) -> None:
+        self.parent = address.connection
+        options = self.parent.options
+        super().__init__(
+            options.loop,
+            options.loop.create_future(),
+            options.authority,
+            options.scheme,
+            options.limits,
+            options.keepalive_seconds,
+            options.keepalive_timeout_seconds,
+        )
+        self._greeted_future = None
+        self.is_aborted = False
+        self.awaited: UnaryFuture | None = None  # None while an interrupt could leave the protocol state inconsistent
+        sock = socket.socket(address.family) if address.dial is None else address.dial()
+        weakref.finalize(self, sock.close).atexit = False
+        if address.dial is None:
+            sock.setblocking(False)
+            configure_tcp(sock)
+            sock.connect_ex(address.peer)
+        until = now() + WAIT_SECONDS
+        self._poller = select.poll()
+        self._poller.register(sock, select.POLLOUT)
+        self._wait(until)
+        self._poller.modify(sock, select.POLLIN)
+        sock.getpeername()  # raises unless connected
+        if address.context is not None:
+            sock = address.context.wrap_socket(sock, server_hostname=address.server_name, do_handshake_on_connect=False)
+            weakref.finalize(self, sock.close).atexit = False
+        while isinstance(sock, ssl.SSLSocket) and sock.version() is None:
+            try:
+                sock.do_handshake()
+            except ssl.SSLWantReadError:
+                if not self._wait(until):
+                    raise
+        self.wire = _Transport(sock, self.connection_lost)
+        self._transport = cast(asyncio.Transport, self.wire)
+        self._flush()
+        while not (self.greeted or self.closing) and self._wait(until):
+            self._read()
+
+    def _wait(self, until: float) -> bool:
+        seconds = until - now()
+        return seconds > 0 and bool(self._poller.poll(seconds * 1000))
+
+    def _read(self) -> None:
+        try:
+            data = self.wire.socket.recv(_RECEIVE_BYTES)
+        except (BlockingIOError, ssl.SSLWantReadError):
+            return
+        except OSError as error:
+            self.wire.close(_from_socket(error))
+            return
+        if data:
+            self.data_received(data)
+        else:
+            self.wire.close()
+
+    def is_usable(self) -> bool:
+        """Process what arrived since the last call, such as a GOAWAY, and return whether a call can start."""
+        while not self.closing and self._poller.poll(0):
+            self._read()
+        return not self.closed
+
+    def send_and_wait(self, call: UnaryFuture) -> None:
+        """Send the call that was just started, and read until it has ended or the loop has to take over."""
+        self._flush()
+        self.awaited = call
+        until = now() + WAIT_SECONDS
+        while not call.done() and self._wait(until):
+            self.awaited = None
+            self._read()
+            self.awaited = call
+
+    def shut_down(self) -> None:
+        """Shut the socket down, below TLS. Unlike closing, this is safe while another thread polls it."""
+        with suppress(OSError):  # it has already ended
+            socket.socket.shutdown(self.wire.socket, socket.SHUT_RDWR)
+
+    async def drain(self, timeout: float) -> None:
+        """Stop sending, wait until the server has read everything and closed its side, and close the socket.
+
+        This needs no protocol state, so it works wherever the caller was interrupted.
+        """
+        with self.wire.socket as sock, socket.socket(fileno=sock.detach()) as plain:
+            plain.setblocking(False)
+            with suppress(OSError):  # a reset or the timeout ends the wait too
+                plain.shutdown(socket.SHUT_WR)
+                async with asyncio.timeout(timeout):
+                    while await self._loop.sock_recv(plain, _RECEIVE_BYTES):
+                        pass
+
+    def adopt(self) -> None:
+        """Let the loop finish the call in flight, and then close the connection."""
+        self.wire.reader = self._loop
+        self._loop.add_reader(self.wire.socket, self._read)
+        self.draining = True
+        self.connection_made(cast(asyncio.Transport, self.wire))
+        self._expire()
+
+    def _schedule(self) -> None:
+        if self.wire.reader is not None:
+            super()._schedule()
+
+    def _arm(self, deadline: float) -> None:
+        if self.wire.reader is not None:
+            super()._arm(deadline)
+
+
+class DirectWrite:
+    """The connection on which a write is in flight, if any, for :meth:`DirectCalls.recover`."""
+
+    connection: _DirectConnection | None = None
+
+
+class DirectCalls:
+    """Opens, lends and closes a channel's direct connection. Only :meth:`unary` runs on the calling thread."""
+
+    def __init__(self) -> None:
+        self._address: _Address | None = None
+        self._current: _DirectConnection | None = None
+        self._idle: list[_DirectConnection] = []  # popping the connection is what makes a thread its user
+        self._adopted: set[GrpcConnection] = set()
+        self._lent: weakref.WeakSet[_DirectConnection] = weakref.WeakSet()  # those that a thread may be using
+        self._draining: set[asyncio.Task[None]] = set()
+        self._calls = 0
+        self._counted_since = 0.0
+        self._used = False
+        self._skips = 0
+
+    def follow(self, connection: GrpcConnection, dial: Callable[[], socket.socket] | None = None) -> None:
+        """Connect to this connection's peer from now on: with ``dial``, or else at the peer's address."""
+        self._forget()
+        # Windows has no poll. A TLS context that was created before gevent's patches cannot wrap a socket afterwards.
+        if connection.transport is None or not hasattr(select, "poll") or uses_gevent():
+            return
+        info = connection.transport.get_extra_info
+        sock = info("socket")
+        peer = info("peername")
+        tls = info("ssl_object")
+        if sock is not None and peer is not None:
+            server_name = tls and tls.server_hostname
+            self._address = _Address(connection, sock.family, peer, tls and tls.context, server_name, dial)
+
+    def unary(
+        self,
+        parent: GrpcConnection,
+        path: bytes,
+        message: bytes,
+        timeout: float,
+        metadata: tuple[Field, ...],
+        write: DirectWrite | None,
+    ) -> UnaryFuture | None:
+        """Make a call, or return None if it has to use the loop. Pass a call that is not done to :meth:`adopt`.
+
+        Args:
+            write: None for a read. After an exception, pass it to :meth:`recover`.
+        """
+        if len(message) > REQUEST_BYTES_MAX or not timeout > WAIT_SECONDS:
+            return None
+        if self._skips > 0:
+            self._skips -= 1
+            return None
+        try:
+            direct = self._idle.pop()
+        except IndexError:
+            if self._current is None:
+                self._dial_if_busy()
+            else:
+                self._skips = SHARED_CALLS
+            return None
+        try:
+            if direct is not self._current or direct.parent is not parent or not direct.is_usable():
+                self._discard(direct)
+                return None
+            self._used = True
+            if write is not None:
+                direct.awaited = None
+                write.connection = direct
+            call = direct.unary(path, message, timeout_seconds=timeout, metadata=metadata)
+            direct.send_and_wait(call)
+        except BaseException:
+            if write is None or write.connection is None:
+                self._discard(direct)
+            raise
+        if call.done():
+            if write is not None:
+                write.connection = None
+            self._idle.append(direct)
+            if direct is not self._current:  # it was closed meanwhile
+                self._close_idle()
+        return call
+
+    def _discard(self, direct: _DirectConnection) -> None:
+        """Close a connection that the calling thread has borrowed."""
+        direct.wire.socket.close()
+        if direct is self._current:
+            self._current = None
+
+    def _dial_if_busy(self) -> None:
+        present = now()
+        if self._calls >= 0 and present - self._counted_since > IDLE_SECONDS:
+            self._calls = 0
+            self._counted_since = present
+        self._calls += 1
+        if self._calls < BUSY_CALLS or (address := self._address) is None:
+            return
+        self._calls = -REDIAL_CALLS  # before connecting, so that a failure or an interrupt postpones the next attempt
+        try:
+            direct = _DirectConnection(address)
+        except OSError as error:
+            logger.debug("no direct connection to %s: %s", address.peer, _from_socket(error))
+            return
+        if direct.greeted:
+            post(self._lend, direct)
+
+    def _lend(self, direct: _DirectConnection) -> None:
+        if self._address is not None and self._address.connection is direct.parent:
+            self._forget()
+            self._current = direct
+            self._used = True
+            self._lent.add(direct)
+            self._idle.append(direct)
+            self._close_if_idle(weakref.ref(direct))
+        else:
+            direct.wire.socket.close()
+
+    def _close_if_idle(self, reference: weakref.ref[_DirectConnection]) -> None:
+        if self._current is None or self._current is not reference():
+            return
+        if self._used:
+            self._used = False
+            self._skips = max(self._skips, 1)  # or a NAT or proxy would drop the channel's idle connection
+            asyncio.get_running_loop().call_later(IDLE_SECONDS, self._close_if_idle, reference, context=Context())
+        else:
+            self._forget()
+
+    def _forget(self) -> None:
+        """Stop lending the connection. It is closed as soon as no thread uses it."""
+        self._current = None
+        self._calls = 0
+        self._close_idle()
+
+    def _close_idle(self) -> None:
+        # Explicitly: an exception's traceback may keep the connection alive until the garbage collector runs.
+        while self._idle:
+            with suppress(IndexError):  # another thread took it
+                self._idle.pop().wire.socket.close()
+
+    def recover(self, write: DirectWrite, timeout: float) -> asyncio.Future[Any] | None:
+        """Take over an interrupted write. Return a future that is done once no later write can overtake it."""
+        direct = write.connection
+        if direct is None or direct not in self._lent or direct.wire.socket.fileno() < 0:
+            return None  # it was not sent, has ended, or has already moved to the loop
+        if (call := direct.awaited) is not None and not call.done():
+            self.adopt(call)
+            return call
+        self._take_back(direct)
+        task = start_detached(direct.drain(timeout), name="recipes-draining an interrupted write")
+        self._draining.add(task)
+        task.add_done_callback(self._draining.discard)
+        return task
+
+    def _take_back(self, direct: _DirectConnection) -> None:
+        self._lent.discard(direct)
+        if direct is self._current:
+            self._forget()
+
+    def adopt(self, call: UnaryFuture) -> None:
+        """Finish a slow call on the loop."""
+        direct = cast(_DirectConnection, call.connection)
+        self._take_back(direct)
+        if direct.is_aborted or self._address is None:
+            direct.abort()
+        else:
+            self._adopted.add(direct)
+            direct.on_close(self._adopted.discard)
+            direct.adopt()
+
+    def abort(self) -> None:
+        """Close the connections; calls in flight fail."""
+        if (current := self._current) is not None:
+            current.is_aborted = True
+        self._address = None
+        self._forget()
+        for lent in self._lent:
+            lent.shut_down()
+        for direct in list(self._adopted):
+            direct.abort()
+        for task in self._draining:
+            task.cancel()
+
+    def abandon(self) -> None:
+        """Close the inherited sockets in a forked child, which does not affect the parent's."""
+        for direct in (self._current, *self._adopted):
+            if isinstance(direct, _DirectConnection):
+                direct.wire.socket.close()
+
+
+def _from_socket(error: OSError) -> OSError:
+    """Return the error, or raise it if it came from a signal handler, such as the ``TimeoutError`` of an alarm."""
+    if error.errno is None or comes_from_signal(error):
+        raise error
+    return error

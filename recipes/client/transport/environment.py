@@ -1,0 +1,86 @@
+"""Client settings from the environment variables of etcdctl and ``kvctl``."""
+
+from __future__ import annotations
+
+import re
+import ssl
+from collections.abc import Callable, Mapping
+from functools import cache
+from typing import TypeVar
+
+from recipes._base.environment import DEFAULT_ENDPOINT, endpoints_conflict, split_user, variables_of
+from recipes._base.loggers import get_logger
+from recipes.client.transport.settings import ChannelConfig
+from recipes.client.transport.tls import Tls, reloading_context
+
+logger = get_logger("recipes.client.environment")
+
+T = TypeVar("T")
+
+ENDPOINT = DEFAULT_ENDPOINT
+TIMEOUT_SECONDS = 5.0
+DIAL_TIMEOUT_SECONDS = 2.0
+"""Defaults for unset variables."""
+
+
+def config_of(environ: Mapping[str, str], timeout: float | None) -> ChannelConfig:
+    """Build a configuration from environment variables.
+
+    Args:
+        timeout: The default deadline for each call, in seconds. If None, it is read from the variables.
+
+    Raises:
+        ValueError: a value is invalid or unsupported; the message names the variable.
+    """
+
+    def read(flag: str, parse: Callable[[str], T], default: T) -> T:
+        for variable in variables_of(flag):
+            if text := environ.get(variable):
+                try:
+                    return parse(text)
+                except ValueError as error:
+                    raise ValueError(f"{variable}={text!r}: {error}") from None
+        return default
+
+    if conflict := endpoints_conflict(environ):
+        _warn_once(conflict)
+    if read("discovery-srv", str, ""):
+        raise ValueError("ETCDCTL_DISCOVERY_SRV is not supported: list the servers in ETCDCTL_ENDPOINTS")
+    user, password = split_user(read("user", str, ""), read("password", str, ""))
+    if user and password is None:
+        raise ValueError(f"no password for user {user!r}: set ETCDCTL_PASSWORD, or ETCDCTL_USER to name:password")
+    files = [read(flag, str, "") or None for flag in ("cacert", "cert", "key")]
+    tls: ssl.SSLContext | None = None
+    verify = not read("insecure-skip-tls-verify", _boolean, False)
+    if any(files) or not read("insecure-transport", _boolean, True) or not verify:
+        tls = reloading_context(Tls(*files), verify=verify)
+    return ChannelConfig.parse(
+        read("endpoints", str, ENDPOINT),
+        timeout=read("command-timeout", _seconds, TIMEOUT_SECONDS) if timeout is None else timeout,
+        dial_timeout=read("dial-timeout", _seconds, DIAL_TIMEOUT_SECONDS),
+        tls=tls,
+        user=user or None,
+        password=password or "",
+    )
+
+
+@cache
+def _warn_once(text: str) -> None:
+    logger.warning("%s", text)
+
+
+_UNIT_SECONDS = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
+_PART = r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)"
+
+
+def _seconds(text: str) -> float:
+    seconds = sum(float(number) * _UNIT_SECONDS[unit] for number, unit in re.findall(_PART, text))
+    if not re.fullmatch(f"(?:{_PART})+", text) or seconds <= 0:
+        raise ValueError("expected a positive duration with a unit, such as 5s or 1m30s")
+    return seconds
+
+
+def _boolean(text: str) -> bool:
+    if text.lower() not in ("1", "t", "true", "0", "f", "false"):
+        raise ValueError("expected true or false")
+    return text.lower() in ("1", "t", "true")

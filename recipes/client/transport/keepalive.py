@@ -1,0 +1,363 @@
+"""Lease keep-alives: one stream for all of a client's leases, on the process's lease loop or the caller's loop.
+
+Each lease is renewed every TTL/3, minus jitter so that renewals do not synchronize. A response is matched to the oldest
+pending request for its lease on the stream. ``etcd grpc-proxy`` renews each lease on its own timer and responds only
+then, so when responses are late, the next request is timed just before the proxy's next renewal. That timer ticks only
+twice per second, too coarse for half of a short TTL, so such leases get a grace period.
+
+When the stream breaks or a renewal is overdue (SUSPENDED), the stream is reopened on the next endpoint and the lease is
+kept. The states are defined in :mod:`recipes.client.lease_clock`.
+
+A hub is bound to one loop. ``add``, ``remove``, ``poke``, ``revoke_soon``, ``txn_soon`` and ``close`` are
+thread-safe; a keeper's ``notify`` is called on the hub's loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from collections.abc import Callable
+from contextvars import Context
+from typing import TYPE_CHECKING, ParamSpec
+
+from kvserver.errors import Code
+from kvserver.proto import rpc_pb2
+from kvserver.wire.errors import GrpcError
+from recipes._base.loggers import get_logger
+from recipes.client.event_loops.background import close_at_exit, lease_loop
+from recipes.client.event_loops.cross_thread import run_on_loop
+from recipes.client.lease_clock import LeaseClock, SessionState, now
+from recipes.client.retry import Retry, StreamBackoff
+from recipes.errors import ClientError, LeaseNotFoundError
+
+if TYPE_CHECKING:
+    from kvserver.wire.client import ClientStream
+    from recipes.client.transport.channel import Channel
+
+logger = get_logger("recipes.client.keepalive")
+
+P = ParamSpec("P")
+
+TIMER_SECONDS_MIN = 0.01
+"""The minimum delay between two checks of a lease, to guard against timer rounding."""
+
+LATE_SECONDS = 0.1
+"""A slower response may come from a proxy, whose next renewal is TTL/3 away."""
+
+PROXY_STEP = 0.8
+"""The point in the proxy's interval at which to send the next request. A late request waits for the following renewal,
+and an early one leaves little time before the lease is overdue.
+"""
+
+PROXY_GRACE_SECONDS = 1.0
+"""Time beyond TTL/2 before a lease behind a proxy is overdue, capped at 90% of the TTL in total."""
+
+_SHORT_TTL_SECONDS = 10  # from this TTL up, a proxy's renewals arrive in time without a grace period
+
+RECONNECT_SECONDS_MAX = 0.5
+"""The longest backoff before reconnecting. Any time between a server's return and the renewal is taken from the TTL."""
+
+CLOSE_SECONDS_MAX = 1.0
+"""How long closing waits for revocations in flight; the leases expire anyway."""
+
+_REJECTIONS = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
+
+_KEEPALIVE = b"/etcdserverpb.Lease/LeaseKeepAlive"
+_MEMBERS = b"/etcdserverpb.Cluster/MemberList"
+_REVOKE = b"/etcdserverpb.Lease/LeaseRevoke"
+_TXN = b"/etcdserverpb.KV/Txn"
+
+
+class LeaseKeeper:
+    """One lease to keep alive.
+
+    Args:
+        clock: The lease's local state, shared with the session.
+        notify: Called on the hub's loop with each new state.
+    """
+
+    __slots__ = ("clock", "due_at", "lease_id", "notify", "state", "timer", "unanswered")
+
+    def __init__(self, lease_id: int, clock: LeaseClock, notify: Callable[[SessionState], None]) -> None:
+        self.lease_id = lease_id
+        self.clock = clock
+        self.notify = notify
+        self.state = SessionState.CONNECTED
+        self.due_at = 0.0
+        self.unanswered: deque[float] = deque()
+        self.timer: asyncio.TimerHandle | None = None
+
+
+class KeepaliveHub:
+    """Keeps one client's leases alive.
+
+    Args:
+        channel: A dedicated channel, which the hub closes.
+        loop: The hub's loop. Defaults to the running loop.
+        rng: The source of renewal jitter.
+    """
+
+    def __init__(
+        self,
+        channel: Channel,
+        loop: asyncio.AbstractEventLoop | None = None,
+        *,
+        rng: random.Random | None = None,
+    ) -> None:
+        self._loop = loop if loop is not None else asyncio.get_running_loop()
+        self._rng = rng if rng is not None else random.Random()
+        self._channel = channel
+        self._keepers: dict[int, LeaseKeeper] = {}
+        self._stream: ClientStream | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._is_proxied = False
+        self._detecting: asyncio.Task[None] | None = None  # once for each stream
+        self._revoking: set[asyncio.Task[bool]] = set()
+
+    # from any thread
+
+    def add(self, keeper: LeaseKeeper) -> None:
+        """Start renewing a lease."""
+        self._call(self._add, keeper)
+
+    def remove(self, keeper: LeaseKeeper) -> None:
+        """Stop renewing a lease."""
+        self._call(self._remove, keeper)
+
+    def poke(self, keeper: LeaseKeeper) -> None:
+        """Renew a lease now, to find out whether it still exists."""
+        self._call(self._poke, keeper)
+
+    def revoke_soon(self, lease_id: int, within_seconds: float) -> None:
+        """Revoke a lease in the background, best effort, for callers that cannot wait."""
+        self._call(self._begin_revoke, lease_id, within_seconds)
+
+    def txn_soon(self, request: rpc_pb2.TxnRequest) -> None:
+        """Send a txn once, best effort, for a holder of leased keys whose own loop may be blocked."""
+        self._call(self._begin_txn, request)
+
+    def drop(self) -> None:
+        """Abort the connection to simulate a network failure in tests."""
+        self._call(self._channel.drop)
+
+    async def close(self) -> None:
+        """Stop renewing everything and close the connection."""
+        if self._loop is asyncio.get_running_loop():
+            await self._close()
+        elif not self._loop.is_closed():
+            await run_on_loop(self._close(), self._loop)
+
+    def _call(self, function: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
+        try:
+            self._loop.call_soon_threadsafe(lambda: function(*args, **kwargs), context=Context())
+        except RuntimeError:
+            if not self._loop.is_closed():
+                raise  # from a signal handler
+            logger.debug("keepalive: the loop is closed, so its leases expire")
+
+    # on the hub's loop
+
+    def _add(self, keeper: LeaseKeeper) -> None:
+        self._keepers[keeper.lease_id] = keeper
+        keeper.due_at = keeper.clock.acknowledged_at + self._interval(keeper)
+        if self._task is None or self._task.done():
+            self._task = self._loop.create_task(self._run(), name="recipes-keepalive")
+        self._tick(keeper)
+
+    def _remove(self, keeper: LeaseKeeper) -> None:
+        if self._keepers.get(keeper.lease_id) is keeper:
+            del self._keepers[keeper.lease_id]
+        if keeper.timer is not None:
+            keeper.timer.cancel()
+            keeper.timer = None
+
+    def _poke(self, keeper: LeaseKeeper) -> None:
+        if keeper.lease_id in self._keepers:
+            keeper.due_at = 0.0
+            self._tick(keeper)
+
+    def _interval(self, keeper: LeaseKeeper) -> float:
+        return keeper.clock.ttl / 3 * (0.8 + 0.2 * self._rng.random())
+
+    def _tick(self, keeper: LeaseKeeper) -> None:
+        """Check one lease: report its state, renew it if due, and schedule the next check."""
+        if keeper.timer is not None:
+            keeper.timer.cancel()
+            keeper.timer = None
+        if self._keepers.get(keeper.lease_id) is not keeper:
+            return
+        present = now()
+        clock = keeper.clock
+        is_short = clock.ttl < _SHORT_TTL_SECONDS
+        clock.grace = min(PROXY_GRACE_SECONDS, 0.4 * clock.ttl) if is_short and self._is_proxied else 0.0
+        if self._report(keeper, clock.state(present)) is SessionState.LOST:
+            return
+        wake_at = clock.deadline if keeper.state is SessionState.SUSPENDED else clock.suspends_at
+        if self._stream is not None:
+            if present >= keeper.due_at:
+                keeper.due_at = present + self._interval(keeper)
+                keeper.unanswered.append(present)
+                if is_short and self._detecting is None:
+                    self._detecting = self._loop.create_task(self._detect_proxy())
+                request = rpc_pb2.LeaseKeepAliveRequest(ID=keeper.lease_id)
+                try:
+                    self._stream.send(request.SerializeToString())
+                except GrpcError:
+                    pass  # the reader sees the end of the stream
+            wake_at = min(wake_at, keeper.due_at)
+        keeper.timer = self._loop.call_later(max(TIMER_SECONDS_MIN, wake_at - present), self._tick, keeper)
+
+    async def _detect_proxy(self) -> None:
+        """Find out whether the server is ``etcd grpc-proxy``, which lists itself as the only member, with no header."""
+        try:
+            response = await self._channel.unary(_MEMBERS, b"", read_only=True, local=True)
+        except ClientError as error:
+            logger.info("keepalive: %s; cannot determine whether the server is a proxy", error)
+            return
+        self._is_proxied = not rpc_pb2.MemberListResponse.FromString(response).HasField("header")
+        for keeper in list(self._keepers.values()):
+            self._tick(keeper)
+
+    def _report(self, keeper: LeaseKeeper, state: SessionState, *, gone: bool = False) -> SessionState:
+        if state is not keeper.state:
+            keeper.state = state
+            if state is SessionState.LOST:
+                self._remove(keeper)
+                if not gone:  # the server may still hold it; spare other clients the wait
+                    self._begin_revoke(keeper.lease_id, keeper.clock.ttl)
+            elif state is SessionState.SUSPENDED and keeper.unanswered and self._stream is not None:
+                logger.warning("keepalive: lease %x is overdue, trying another connection", keeper.lease_id)
+                self._channel.leave("a keepalive is overdue")
+                self._stream.cancel()
+            keeper.notify(state)
+        return state
+
+    async def _run(self) -> None:
+        backoff = StreamBackoff(self._rng, RECONNECT_SECONDS_MAX)
+        try:
+            while self._keepers:
+                try:
+                    stream = await self._channel.stream(_KEEPALIVE)
+                except Exception as error:  # of any type, such as a mocked clock's: renewals must go on
+                    logger.warning("keepalive: %s", error.message if isinstance(error, ClientError) else repr(error))
+                    await backoff.wait()
+                    continue
+                try:
+                    self._open(stream)
+                    while (message := await stream.recv()) is not None:
+                        backoff.reset()
+                        self._receive(rpc_pb2.LeaseKeepAliveResponse.FromString(message))
+                except GrpcError as error:
+                    logger.info("keepalive stream broke: %s", error.message)
+                    if not self._channel.stream_failed(stream, error) and error.code in _REJECTIONS:
+                        self._defer_rejected(error)
+                finally:
+                    self._stream = None
+                    if self._detecting is not None:
+                        self._detecting.cancel()
+                        self._detecting = None
+                    stream.cancel()
+                if self._keepers:
+                    await backoff.wait()
+        finally:
+            if self._task is asyncio.current_task():
+                self._task = None
+
+    def _defer_rejected(self, error: GrpcError) -> None:
+        """Defer the lease whose renewal ended the stream to its next interval, or it would end every new stream too."""
+        if waiting := [keeper for keeper in self._keepers.values() if keeper.unanswered]:
+            refused = min(waiting, key=lambda keeper: keeper.unanswered[0])
+            refused.unanswered.clear()
+            logger.warning("keepalive: could not renew lease %x: %s", refused.lease_id, error.message)
+
+    def _open(self, stream: ClientStream) -> None:
+        self._stream = stream
+        for keeper in list(self._keepers.values()):
+            if keeper.unanswered:
+                keeper.unanswered.clear()
+                keeper.due_at = 0.0
+            self._tick(keeper)
+
+    def _receive(self, response: rpc_pb2.LeaseKeepAliveResponse) -> None:
+        keeper = self._keepers.get(response.ID)
+        if keeper is None:
+            return
+        if response.TTL <= 0:
+            keeper.clock.lose("the server says that the lease expired or was revoked")
+            self._report(keeper, SessionState.LOST, gone=True)
+            return
+        if not keeper.unanswered:
+            return  # a stale response whose send time is unknown
+        sent_at = keeper.unanswered.popleft()
+        present = now()
+        self._report(keeper, keeper.clock.acknowledge(sent_at, response.TTL, present))
+        if present - sent_at > LATE_SECONDS:
+            keeper.due_at = min(present + keeper.clock.ttl / 3 * PROXY_STEP, sent_at + keeper.clock.ttl / 2)
+
+    def _begin_revoke(self, lease_id: int, within_seconds: float) -> None:
+        task = self._loop.create_task(revoke_quietly(self._channel, lease_id, within_seconds))
+        self._revoking.add(task)
+        task.add_done_callback(self._revoking.discard)
+
+    def _begin_txn(self, request: rpc_pb2.TxnRequest) -> None:
+        async def send() -> bool:
+            try:
+                await self._channel.unary(_TXN, request.SerializeToString())
+            except (ClientError, RuntimeError) as error:  # the latter if the client was closed meanwhile
+                logger.info("keepalive: a background txn failed: %s", error)
+                return False
+            return True
+
+        task = self._loop.create_task(send())
+        self._revoking.add(task)
+        task.add_done_callback(self._revoking.discard)
+
+    async def end(self) -> None:
+        """Revoke all remaining leases at process exit, so that other clients need not wait for their TTLs."""
+        for keeper in list(self._keepers.values()):
+            self._remove(keeper)
+            self._begin_revoke(keeper.lease_id, keeper.clock.ttl)
+        await self._close()
+
+    async def _close(self) -> None:
+        for keeper in list(self._keepers.values()):
+            self._remove(keeper)
+        if self._revoking:
+            await asyncio.wait(self._revoking, timeout=CLOSE_SECONDS_MAX)
+        task = self._task
+        self._task = None
+        pending: list[asyncio.Task[bool] | asyncio.Task[None]] = [*self._revoking, *([] if task is None else [task])]
+        for each in pending:
+            each.cancel()
+        if pending:
+            await asyncio.wait(pending)
+        await self._channel.close()
+
+
+def background_hub(channel: Channel) -> KeepaliveHub:
+    """Return a hub on the process's lease loop."""
+    hub = KeepaliveHub(channel, lease_loop())
+    close_at_exit(hub)
+    return hub
+
+
+async def revoke_quietly(channel: Channel, lease_id: int, within_seconds: float) -> bool:
+    """Revoke a lease, retrying through outages. Return whether it is known to be gone."""
+    request = rpc_pb2.LeaseRevokeRequest(ID=lease_id).SerializeToString()
+    retry = Retry(logger, f"revocation of lease {lease_id:x}", seconds=within_seconds)
+    while (remaining := retry.remaining) > 0:
+        try:
+            # Repeating a revocation is harmless: a revoked lease cannot come back.
+            await channel.unary(_REVOKE, request, min(remaining, channel.config.timeout_seconds), read_only=True)
+            return True
+        except LeaseNotFoundError:
+            return True
+        except ClientError as error:
+            if error.code in (Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED):
+                logger.warning("lease %x could not be revoked: %s", lease_id, error)
+                return False
+            await retry.backoff()
+        except RuntimeError:
+            return False  # the client was closed meanwhile; the lease expires
+    return False

@@ -1,0 +1,549 @@
+"""Resumable watches, multiplexed on one stream per client that is reopened when it breaks.
+
+Each :class:`Subscription` of a :class:`WatchHub` tracks the next revision it needs. Earlier events are dropped, and
+after an interruption the watch is recreated from that revision. Its sink therefore sees every event once and in order,
+across reconnects and failovers, or gets an error because the revision was compacted or the store was replaced
+(:mod:`recipes.client.transport.store_identity`). Like the server, the hub delivers whole revisions: it reassembles
+fragmented responses.
+
+Watches are created concurrently, with IDs chosen by the hub. ``etcd grpc-proxy`` assigns its own IDs and responds in
+any order. When the hub detects that, it reopens the stream and creates one watch at a time, so that each response can
+be matched to its request.
+
+The reader calls sinks on the loop, so they must not block. :mod:`recipes.client.watcher` is the sink behind
+``Client.watch``.
+
+This module does not interpret keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from kvserver.errors import Code
+from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.wire.errors import GrpcError
+from recipes._base.error_classification import needs_new_token
+from recipes._base.instruments import instruments
+from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
+from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
+from recipes.client.retry import StreamBackoff
+from recipes.client.transport.permission_errors import missing_permission
+from recipes.client.transport.store_identity import StoreIdentity
+from recipes.errors import (
+    ClientError,
+    CompactedError,
+    DeadlineExceededError,
+    StoreReplacedError,
+    UnavailableError,
+    client_error,
+)
+
+if TYPE_CHECKING:
+    from kvserver.wire.client import ClientStream
+    from recipes.client.transport.channel import Channel
+
+logger = get_logger("recipes.client.watch")
+
+_WATCH = b"/etcdserverpb.Watch/Watch"
+
+RESUMING_MAX = 32
+"""How many watches are resumed concurrently. After a restart every client resumes all its watches. A batch shares its
+system calls; its limit protects the lease renewals on servers that do not let them go first."""
+
+LEARN_SECONDS = 1.0
+"""The delay before fetching a record to identify the store, so that short-lived watches skip the request."""
+
+WATCH_ID_FIRST = 1 << 32
+"""High enough never to collide with the IDs of a server that assigns its own, counting from 0."""
+
+_FINAL = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.UNIMPLEMENTED, Code.INVALID_ARGUMENT})
+"""Stream errors that a retry cannot fix."""
+
+
+@dataclass(frozen=True, slots=True)
+class WatchSpec:
+    """What to watch; see ``Client.watch``. Keys are absolute."""
+
+    key: bytes
+    range_end: bytes = b""
+    previous: bool = False
+    puts: bool = True
+    deletes: bool = True
+    progress: bool = False
+
+
+class WatchSink:
+    """Receives a watch's callbacks; subclasses override the ones they need. They run on the loop and must not block."""
+
+    __slots__ = ()
+
+    def on_started(self, revision: int) -> None:
+        """The watch started; every event after ``revision`` will be delivered. Called once, not after resuming."""
+
+    def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
+        """Events of whole revisions, in order."""
+
+    def on_interrupted(self) -> None:
+        """The stream broke or could not be opened; the watch will resume or start without a gap. May repeat."""
+
+    def on_resumed(self) -> None:
+        """The watch resumed."""
+
+    def on_failed(self, error: ClientError) -> None:
+        """The watch ended with an error.
+
+        :class:`CompactedError` means that its next revision was compacted; the subclass :class:`StoreReplacedError`
+        means that the store was replaced. In both cases, read the current state and watch from there.
+        """
+
+    def on_forked(self) -> None:
+        """The process forked, and the watch belongs to the parent. No loop is running yet, so only update state."""
+
+
+class Subscription:
+    """One watch of a hub, which manages its fields.
+
+    Attributes:
+        next_revision: The first undelivered revision; 0 until a watch "from now" has started.
+    """
+
+    __slots__ = (
+        "_hub",
+        "_is_proxied",
+        "_parts",
+        "_refused",
+        "_started",
+        "closed",
+        "created",
+        "next_revision",
+        "paused",
+        "sink",
+        "spec",
+        "watch_id",
+    )
+
+    def __init__(self, hub: WatchHub, spec: WatchSpec, sink: WatchSink, next_revision: int) -> None:
+        self._hub = hub
+        self._is_proxied = False
+        self._parts: list[kv_pb2.Event] = []
+        self._refused = False
+        self._started = False
+        self.spec = spec
+        self.sink = sink
+        self.next_revision = next_revision
+        self.watch_id = 0
+        self.created = False
+        self.paused = False
+        self.closed = False
+
+    def pause(self) -> None:
+        """Cancel the server-side watch; :meth:`resume` continues without a gap."""
+        if not self.closed and not self.paused:
+            self.paused = True
+            self._hub._detach(self)
+
+    def resume(self) -> None:
+        """Resume a paused watch."""
+        if not self.closed and self.paused:
+            self.paused = False
+            self._hub._attach(self)
+
+    def close(self) -> None:
+        """Close the watch; nothing is delivered afterwards. Idempotent."""
+        if not self.closed:
+            self.closed = True
+            self._hub._remove(self)
+
+
+class WatchHub:
+    """All watches of one client, on one stream.
+
+    Args:
+        rng: The source of backoff jitter.
+    """
+
+    def __init__(self, channel: Channel, *, rng: random.Random | None = None) -> None:
+        self._channel = channel
+        self._store = StoreIdentity(channel)
+        self._rng = rng if rng is not None else random.Random()
+        self._closed = False
+        self._begin()
+        register_after_fork(self)
+
+    def _begin(self) -> None:
+        self._subscriptions: dict[Subscription, None] = {}
+        self._by_id: dict[int, Subscription] = {}
+        self._creating: deque[tuple[int, Subscription]] = deque()
+        self._unsent: dict[Subscription, None] = {}
+        self._last_id = WATCH_ID_FIRST
+        self._one_at_a_time = False
+        self._stream: ClientStream | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._checking: set[asyncio.Task[None]] = set()
+        self._was_interrupted = False
+        self.unread_bytes = 0
+        """Bytes buffered by all of the client's watchers, which update this count."""
+
+    @property
+    def closed(self) -> bool:
+        """Whether the hub and all its watches are closed."""
+        return self._closed
+
+    def after_fork(self) -> None:
+        """Reset in a forked child; the watches belong to the parent."""
+        keep((self._subscriptions, self._stream, self._task))
+        inherited = self._subscriptions
+        self._begin()
+        self._store.forget()
+        for subscription in inherited:
+            subscription.closed = True
+            subscription.sink.on_forked()
+
+    def add(self, spec: WatchSpec, sink: WatchSink, start_revision: int = 0) -> Subscription:
+        """Start a watch.
+
+        Args:
+            start_revision: The first revision to deliver, or 0 to start from now.
+        """
+        if self._closed:
+            raise RuntimeError("the client is closed: open a new one")
+        notice_fork()
+        subscription = Subscription(self, spec, sink, start_revision)
+        self._subscriptions[subscription] = None
+        self._attach(subscription)
+        return subscription
+
+    def saw_listing(self, revision: int, newest: kv_pb2.KeyValue | None) -> None:
+        """Update the store's fingerprint, for callers that list keys before watching them.
+
+        Args:
+            revision: The revision of the listing.
+            newest: The most recently modified record in the listing.
+        """
+        if not self._was_interrupted:  # otherwise the listing may come from a replaced store
+            self._store.saw(revision, newest)
+
+    async def end_idle_stream(self) -> None:
+        """End the stream if no watch uses it. The next watch opens another."""
+        task = self._task
+        if task is not None and not self._subscriptions:
+            task.cancel()
+            task.add_done_callback(self._resume_if_needed)
+            await asyncio.wait({task})
+
+    def _resume_if_needed(self, _: object) -> None:
+        """Serve the watches that were added while the idle stream was ending."""
+        if self._subscriptions and not self._closed:
+            self._ensure_running()
+
+    def _ensure_running(self) -> None:
+        if self._task is None or self._task.done():  # it may have been cancelled before it began
+            self._task = start_detached(self._run(), name="recipes-watch")
+
+    async def close(self) -> None:
+        """Close the stream and all watches."""
+        self._closed = True
+        task = self._task
+        self._task = None
+        if task is not None:
+            task.cancel()
+            await asyncio.wait({task})
+        checking = list(self._checking)
+        for check in checking:
+            check.cancel()
+        if checking:
+            await asyncio.wait(checking)
+        for subscription in list(self._subscriptions):
+            self._fail(subscription, ClientError(Code.CANCELLED, "the client was closed"))
+
+    # subscriptions
+
+    def _attach(self, subscription: Subscription) -> None:
+        if self._stream is not None:
+            self._send_create(self._stream, subscription)
+        else:
+            self._ensure_running()
+
+    def _may_create(self, subscription: Subscription) -> bool:
+        """Return whether a create request may be sent beside those in flight."""
+        if self._one_at_a_time:
+            return not self._creating
+        return not subscription._started or len(self._creating) < RESUMING_MAX
+
+    def _send_create(self, stream: ClientStream, subscription: Subscription) -> None:
+        if not self._may_create(subscription):
+            self._unsent[subscription] = None
+            return
+        self._last_id += 1
+        watch_id = self._last_id
+        subscription.watch_id = watch_id
+        subscription.created = False
+        subscription._parts.clear()
+        self._by_id[watch_id] = subscription
+        self._creating.append((watch_id, subscription))
+        spec = subscription.spec
+        create = rpc_pb2.WatchCreateRequest(
+            key=spec.key,
+            range_end=spec.range_end,
+            start_revision=subscription.next_revision,
+            progress_notify=spec.progress,
+            prev_kv=spec.previous,
+            watch_id=watch_id,
+            fragment=True,
+        )
+        if not spec.puts:
+            create.filters.append(rpc_pb2.WatchCreateRequest.NOPUT)
+        if not spec.deletes:
+            create.filters.append(rpc_pb2.WatchCreateRequest.NODELETE)
+        _send(stream, rpc_pb2.WatchRequest(create_request=create))
+
+    def _detach(self, subscription: Subscription) -> None:
+        self._unsent.pop(subscription, None)
+        watch_id = subscription.watch_id
+        subscription.watch_id = 0
+        if self._by_id.pop(watch_id, None) is not None and self._stream is not None:
+            _send_cancel(self._stream, watch_id)
+
+    def _remove(self, subscription: Subscription) -> None:
+        self._subscriptions.pop(subscription, None)
+        self._detach(subscription)
+
+    def _fail(self, subscription: Subscription, error: ClientError) -> None:
+        subscription.closed = True
+        self._subscriptions.pop(subscription, None)
+        self._by_id.pop(subscription.watch_id, None)
+        subscription.sink.on_failed(error)
+
+    # the stream
+
+    async def _run(self) -> None:
+        """Keep a stream open while there are subscriptions."""
+        backoff = StreamBackoff(self._rng)
+        try:
+            while self._subscriptions and not self._closed:
+                try:
+                    stream = await self._channel.stream(_WATCH)
+                except UnavailableError as error:
+                    logger.warning("watch: %s", error.message)
+                    self._interrupt()
+                    continue
+                except ClientError as error:
+                    self._fail_all(error)
+                    return
+                learning = start_detached(self._learn_record(), name="recipes-watch")
+                retryable = False
+                try:
+                    if self._was_interrupted:
+                        await self._check_store()
+                    self._open(stream)
+                    while (message := await stream.recv()) is not None:
+                        response = rpc_pb2.WatchResponse.FromString(message)
+                        if not response.canceled:
+                            backoff.reset()
+                        self._receive(response)
+                    failure = GrpcError(Code.UNAVAILABLE, "the server ended the watch stream")
+                except GrpcError as error:
+                    failure = error
+                    retryable = self._channel.stream_failed(stream, error)
+                except (UnavailableError, DeadlineExceededError) as error:
+                    failure = GrpcError(Code.UNAVAILABLE, f"could not check the store: {error.message}")
+                finally:
+                    self._lost(stream)
+                    learning.cancel()
+                    await asyncio.wait({learning})
+                if failure.code in _FINAL and not retryable:
+                    self._fail_all(client_error(failure.code, failure.message))
+                    return
+                logger.info("watch stream broke: %s", failure.message)
+                await backoff.wait()
+        except Exception as error:  # a bug: do not leave readers waiting forever for events
+            logger.exception("watch: the reader failed")
+            self._fail_all(ClientError(Code.INTERNAL, f"the client's watch reader failed: {error!r}"))
+        finally:
+            if self._task is asyncio.current_task():
+                self._task = None
+                self._was_interrupted = False
+                self._store.forget()
+
+    async def _check_store(self) -> None:
+        """Fail the watches that were following a store that has since been replaced."""
+        if not await self._store.is_another(dict.fromkeys(each.spec.key for each in self._subscriptions)):
+            return
+        logger.warning("the cluster's store was replaced: it was wiped, or restored from a backup")
+        self._store.forget()
+        for subscription in list(self._subscriptions):
+            if subscription.next_revision:
+                self._fail(subscription, StoreReplacedError())
+
+    async def _learn_record(self) -> None:
+        """Fetch a record to identify the store before the stream breaks, unless an event or listing supplied one."""
+        if not self._one_at_a_time:  # the proxy does not even report the store's revision
+            await asyncio.sleep(LEARN_SECONDS)
+        if self._store.record is None and self._subscriptions:
+            spec = next(iter(self._subscriptions)).spec
+            await self._store.learn_record(spec.key, spec.range_end)
+
+    def _open(self, stream: ClientStream) -> None:
+        self._stream = stream
+        self._was_interrupted = False
+        for subscription in list(self._subscriptions):
+            if not subscription.paused:
+                self._send_create(stream, subscription)
+
+    def _lost(self, stream: ClientStream) -> None:
+        self._stream = None
+        stream.cancel()
+        self._forget_ids()
+        self._interrupt()
+
+    def _interrupt(self) -> None:
+        """Notify the watches that were running, and those that the outage keeps from starting."""
+        self._was_interrupted = True
+        instruments()  # creates the staleness gauge, if metrics were configured after the views were opened
+        for subscription in list(self._subscriptions):
+            subscription.watch_id = 0
+            if subscription.created or not subscription._started:
+                subscription.created = False
+                subscription.sink.on_interrupted()
+
+    def _forget_ids(self) -> None:
+        self._by_id.clear()
+        self._creating.clear()
+        self._unsent.clear()
+
+    def _fail_all(self, error: ClientError) -> None:
+        for subscription in list(self._subscriptions):
+            self._fail(subscription, error)
+
+    def _receive(self, response: rpc_pb2.WatchResponse) -> None:
+        if response.created:
+            self._receive_created(response)
+            return
+        subscription = self._by_id.get(response.watch_id)
+        if subscription is None:
+            return  # already cancelled, or an unknown ID
+        if response.canceled:
+            self._receive_cancelled(subscription, response)
+        elif response.events:
+            self._receive_events(subscription, response)
+        elif not response.fragment and response.header.revision >= subscription.next_revision > 0:
+            subscription.next_revision = response.header.revision + 1  # progress: all up to there was delivered
+            self._store.saw(response.header.revision)
+
+    def _receive_created(self, response: rpc_pb2.WatchResponse) -> None:
+        """Match a create response to its request. Responses arrive in order, and rejections carry no ID."""
+        stream = self._stream
+        if not self._creating or stream is None:
+            return
+        asked, subscription = self._creating.popleft()
+        is_wanted = self._by_id.pop(asked, None) is subscription
+        watch_id = asked if response.canceled else response.watch_id
+        if watch_id != asked and not self._one_at_a_time:
+            logger.info("watch: the server assigns its own watch IDs; creating one at a time")
+            self._one_at_a_time = True
+            self._forget_ids()
+            stream.cancel()
+            return
+        if watch_id == asked and not response.canceled:
+            self._one_at_a_time = False
+        while self._unsent and self._may_create(following := next(iter(self._unsent))):
+            del self._unsent[following]
+            self._send_create(stream, following)
+        if not is_wanted:
+            if watch_id != asked:
+                _send_cancel(stream, watch_id)
+            return
+        self._by_id[watch_id] = subscription
+        subscription.watch_id = watch_id
+        subscription._is_proxied = watch_id != asked
+        if response.canceled:
+            self._receive_cancelled(subscription, response)
+            return
+        subscription.created = True
+        subscription._refused = False
+        if watch_id != asked and subscription.next_revision:
+            task = start_detached(self._check_history(subscription))
+            self._checking.add(task)
+            task.add_done_callback(self._checking.discard)
+        if watch_id == asked:  # the proxy echoes the requested revision, not the store's
+            self._store.saw(response.header.revision)
+        if subscription.next_revision == 0:
+            subscription.next_revision = response.header.revision + 1
+        if subscription._started:
+            subscription.sink.on_resumed()
+        else:
+            subscription._started = True
+            subscription.sink.on_started(subscription.next_revision - 1)
+
+    async def _check_history(self, subscription: Subscription) -> None:
+        """Fail a watch whose start was compacted. The proxy may silently merge it into a watch that has ended."""
+        revision = subscription.next_revision
+        is_compacted = await self._store.is_compacted(subscription.spec.key, revision)
+        if is_compacted and not subscription.closed and subscription.next_revision == revision:
+            self._remove(subscription)
+            self._fail(subscription, CompactedError())
+
+    def _receive_cancelled(self, subscription: Subscription, response: rpc_pb2.WatchResponse) -> None:
+        if subscription._is_proxied and self._stream is not None:
+            # The proxy keeps a watch that the server has ended, and merges later watches of the same keys into it,
+            # which then receive nothing.
+            _send_cancel(self._stream, subscription.watch_id)
+        error: ClientError
+        if response.compact_revision:
+            error = CompactedError(compact_revision=response.compact_revision)
+        else:
+            reason = response.cancel_reason or "the server cancelled the watch"
+            denied = "permission denied" in reason
+            # Older servers also report an expired token as "permission denied", so retry once.
+            may_have_expired = needs_new_token(reason) or (denied and not subscription._refused)
+            if may_have_expired and self._reauthenticate():
+                subscription._refused = denied
+                return
+            if denied:
+                keys = rpc_pb2.WatchCreateRequest(key=subscription.spec.key, range_end=subscription.spec.range_end)
+                reason += f": {missing_permission(b'Watch', keys.SerializeToString(), self._channel.config.user or '')}"
+            error = ClientError(Code.PERMISSION_DENIED if denied else Code.CANCELLED, reason)
+        self._fail(subscription, error)
+
+    def _reauthenticate(self) -> bool:
+        """Move all watches to a stream with a fresh token; return whether that can be done."""
+        if self._stream is None or not self._channel.invalidate_token():
+            return False
+        self._stream.cancel()
+        return True
+
+    def _receive_events(self, subscription: Subscription, response: rpc_pb2.WatchResponse) -> None:
+        events: Sequence[kv_pb2.Event] = response.events
+        if response.fragment or subscription._parts:
+            subscription._parts.extend(events)
+            if response.fragment:
+                return
+            events = subscription._parts
+            subscription._parts = []
+        next_revision = subscription.next_revision
+        if events[0].kv.mod_revision < next_revision:
+            events = [event for event in events if event.kv.mod_revision >= next_revision]
+            if not events:
+                return
+        newest = events[-1]
+        subscription.next_revision = newest.kv.mod_revision + 1
+        self._store.saw(newest.kv.mod_revision, newest.kv if newest.type == kv_pb2.Event.PUT else None)
+        subscription.sink.on_events(events)
+
+
+def _send_cancel(stream: ClientStream, watch_id: int) -> None:
+    _send(stream, rpc_pb2.WatchRequest(cancel_request=rpc_pb2.WatchCancelRequest(watch_id=watch_id)))
+
+
+def _send(stream: ClientStream, request: rpc_pb2.WatchRequest) -> None:
+    try:
+        stream.send(request.SerializeToString())
+    except GrpcError:
+        pass  # the stream has ended; its reader notices and reopens it

@@ -1,0 +1,116 @@
+"""How every handler is invoked: an async function on the event loop, a plain one on a thread."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import closing
+from functools import partial, wraps
+from types import MappingProxyType
+from typing import Any
+
+from recipes._base.callables import call_checked
+from recipes._core.django_connections import close_old_connections, own_connections
+from recipes._core.stop_signal import current_stop
+from recipes._core.threads import OnThread
+from recipes.service.handlers.around_hooks import CallKind, HandlerCall
+from recipes.service.handlers.handler_scope import HandlerScope
+from recipes.service.handlers.handler_signature import HandlerSignature
+from recipes.service.handlers.nested_locks import LOCKED
+from recipes.service.runtime import Runtime
+
+
+class Invoker:
+    """Calls a handler inside the service's hooks, and cleans up after it where it ran.
+
+    Args:
+        function: The handler.
+        signature: Its signature.
+        runtime: The service's runtime.
+        kind: What the service's hooks are told about the call. None if they do not wrap it.
+        name: Likewise.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        signature: HandlerSignature,
+        runtime: Runtime,
+        kind: CallKind | None,
+        name: str,
+    ) -> None:
+        self._function = function
+        self._signature = signature
+        self._runtime = runtime
+        self._kind = kind
+        self._name = name
+
+    def wrap(self, decorator: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
+        """Apply a decorator that keeps the handler's signature."""
+        self._function = decorator(self._function)
+
+    def handler(
+        self, parse: Callable[[Any], Mapping[str, Any]] = lambda _: {}, *, is_context: bool = True
+    ) -> Callable[[Any], Awaitable[object]]:
+        """Return the function that a recipe calls with each item.
+
+        Args:
+            parse: Returns an item's arguments. It runs where the handler does, since validators may block, but outside
+                the hooks: an invalid call never reaches the application.
+            is_context: Whether the item is a job, delivery, cron run or leadership, which the handler may ask for.
+        """
+        runtime = self._runtime
+
+        @wraps(self._function, updated=())  # warnings name the function that it runs
+        async def on_loop(item: object) -> object:
+            with HandlerScope(runtime):
+                arguments = parse(item)
+                context = runtime.expose(item) if is_context else None
+                return await self._await_in_hooks(context, arguments, lambda: self._bind(context, arguments)())
+
+        @wraps(self._function, updated=())
+        def on_thread(item: object) -> object:
+            close_old_connections()
+            try:
+                with HandlerScope(runtime):
+                    arguments = parse(item)
+                    context = runtime.expose(item) if is_context else None
+                    result = None
+                    with runtime.hooks.on_thread(self._for_hooks(context, arguments)):
+                        result = call_checked(self._bind(context, arguments), ())
+                        if runtime.is_blocking and inspect.iscoroutine(result):
+                            result = asyncio.run(result)
+                return self._await_result(context, arguments, result) if inspect.iscoroutine(result) else result
+            finally:
+                close_old_connections()
+
+        return on_loop if self._signature.is_async else OnThread(on_thread, lambda: runtime.deadline)
+
+    def _bind(self, context: object, arguments: Mapping[str, Any]) -> Callable[[], Any]:
+        """Return the call, unless the attempt was stopped during the hooks."""
+        if (signal := current_stop.get()) is not None:
+            signal.check()
+            signal.has_begun = not hasattr(self._function, LOCKED)
+        bound = self._signature.bind(context, arguments)
+        return partial(self._function, *bound.args, **bound.kwargs)
+
+    def _for_hooks(self, context: object, arguments: Mapping[str, Any]) -> HandlerCall | None:
+        """Return what the hooks get, or None if there are none to run."""
+        if self._kind is None or not self._runtime.hooks:
+            return None
+        return HandlerCall(self._kind, self._name, MappingProxyType(arguments), context)
+
+    async def _await_in_hooks(
+        self, context: object, arguments: Mapping[str, Any], begin: Callable[[], Awaitable[object]]
+    ) -> object:
+        async with own_connections(), self._runtime.hooks.on_loop(self._for_hooks(context, arguments)):
+            return await begin()
+        return None  # a hook has caught the handler's exception
+
+    async def _await_result(
+        self, context: object, arguments: Mapping[str, Any], result: Coroutine[Any, Any, object]
+    ) -> object:
+        """Await the coroutine that a lambda or a plain wrapper returned. The hooks wrap it again, on the loop."""
+        with closing(result), HandlerScope(self._runtime):  # a hook may fail before it is awaited
+            return await self._await_in_hooks(context, arguments, lambda: result)

@@ -1,0 +1,1 @@
+"""What all kinds of handlers have in common: signatures, records, hooks, locks, and which ones a process runs."""

@@ -1,0 +1,158 @@
+"""One record for each handler of a service, and the registry that the runtime, the test harness and tools read."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import timedelta, tzinfo
+from types import FunctionType, MethodType
+from typing import Literal
+
+from recipes.jobs.schedules.store import ScheduleStore
+from recipes.service.handlers.declaration_site import DeclarationSite
+from recipes.service.handlers.handler_signature import Invoke
+
+Kind = Literal["task", "subscription", "broadcast", "cron", "leader"]
+
+DEFAULT_POOL = "default"
+
+WRAPPERS_MAX = 50
+"""Ends the search through a function's wrappers, which may refer to each other."""
+
+_DUPLICATE_FIXES: dict[Kind, str] = {
+    "task": "give one of them another name=",
+    "subscription": "the two would split the messages, so give one of them another group=",
+    "broadcast": "give one of the functions another name",
+    "cron": "give one of them another name=",
+    "leader": "give one of them another name",
+}
+
+
+class Undeclared(int):
+    """A default that can be distinguished from the same number passed explicitly."""
+
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
+class Declaration:
+    """A function that a service runs as a task, a subscription, a broadcast subscription, a cron job or a leader.
+
+    Attributes:
+        kind: Which of them it is.
+        name: The name of its queue, topic, cron job or election.
+        function: The function that was decorated.
+        invoke: Calls the function once.
+        run: Handles work until it is cancelled.
+        resolve: Resolves the annotations of its arguments, or raises ``TypeError``.
+        concurrency: How many calls one process runs concurrently. None for a cron job whose runs may overlap.
+        pool: The pool that it belongs to.
+        group: A subscription's consumer group, or the function's name for a broadcast.
+        schedule: A cron job's expression or interval, as it was declared.
+        zone: A cron job's time zone, as it was declared.
+        schedules: A task's stored schedules.
+        site: Where it was declared.
+        applied_wrappers: The wrappers above the declaration that workers apply too.
+    """
+
+    kind: Kind
+    name: str
+    function: Callable[..., object]
+    invoke: Invoke
+    run: Callable[[], Awaitable[None]]
+    resolve: Callable[[], object] | None = None
+    concurrency: int | None = 1
+    pool: str = DEFAULT_POOL
+    group: str = ""
+    schedule: str | int | timedelta | None = None
+    zone: str | tzinfo | None = None
+    schedules: ScheduleStore | None = None
+    site: DeclarationSite = field(default_factory=DeclarationSite.current)
+    applied_wrappers: list[object] = field(default_factory=list)
+
+    @property
+    def description(self) -> str:
+        """What logs and errors call it. Unique within a service."""
+        if self.kind == "subscription":
+            return f"subscription to {self.name!r} in group {self.group!r}"
+        if self.kind == "broadcast":
+            return f"broadcast subscription to {self.name!r} by {self.group}"
+        return f"{'cron job' if self.kind == 'cron' else self.kind} {self.name!r}"
+
+    def describe(self) -> dict[str, object]:
+        """Return what tools can know about the handler, as JSON. An interval is given in seconds."""
+        fields: dict[str, object] = {"kind": self.kind, "name": self.name, "concurrency": self.concurrency}
+        fields["pool"] = "" if self.kind == "broadcast" else self.pool
+        if self.kind == "subscription":
+            fields["group"] = self.group
+        if self.kind == "cron":
+            schedule = self.schedule
+            fields["schedule"] = int(schedule.total_seconds()) if isinstance(schedule, timedelta) else schedule
+            fields["zone"] = str(self.zone)
+        return fields
+
+    @property
+    def decorator(self) -> str:
+        """How the declaration is written."""
+        return "@svc.subscribe" if self.kind in ("subscription", "broadcast") else f"@svc.{self.kind}"
+
+    def wrappers_in(self, outer: object) -> list[object] | None:
+        """Return the layers that further decorators have put around the function to make ``outer``, outermost first.
+
+        Returns None if ``outer`` is not made from the function.
+        """
+        function = self.function.__func__ if type(self.function) is staticmethod else self.function
+        layers: list[object] = []
+        while outer is not None and len(layers) < WRAPPERS_MAX:
+            # Each access to a method creates a new bound object, so identity is not enough.
+            is_same_method = type(outer) is MethodType and outer == function
+            if outer is function or is_same_method:
+                return layers
+            layers.append(outer)
+            outer = _wrapped_by(outer)
+        return None
+
+
+def _wrapped_by(wrapper: object) -> object | None:
+    """Return what a decorator's result wraps. Runs no code of the object, which may be a lazy proxy."""
+    if type(wrapper) is staticmethod:
+        return wrapper.__func__
+    wrapped: object | None = inspect.getattr_static(wrapper, "__wrapped__", None)
+    # Without functools.wraps, a wrapper shows by its *args and by the function in its closure.
+    if wrapped is None and type(wrapper) is FunctionType and wrapper.__code__.co_flags & inspect.CO_VARARGS:
+        enclosed = []
+        for cell in wrapper.__closure__ or ():
+            with suppress(ValueError):  # a variable that is not assigned yet
+                enclosed.append(cell.cell_contents)
+        return next(filter(callable, enclosed), None)
+    return wrapped
+
+
+class Declarations:
+    """The handlers of one service, in the order of their declaration."""
+
+    def __init__(self, service: str) -> None:
+        self._service = service
+        self._records: dict[str, Declaration] = {}
+
+    def add(self, declaration: Declaration) -> None:
+        """Add a record. That of a second import replaces the first, since the application uses the later module.
+
+        Raises:
+            ValueError: Another handler has the same name.
+        """
+        earlier = self._records.get(declaration.description)
+        if earlier is not None and not declaration.site.repeats(earlier.site):
+            fix = _DUPLICATE_FIXES[declaration.kind]
+            raise ValueError(f"service {self._service!r} already has the {declaration.description}; {fix}")
+        self._records[declaration.description] = declaration
+
+    def of_kind(self, *kinds: Kind) -> list[Declaration]:
+        """Return the records of the given kinds."""
+        return [declaration for declaration in self if declaration.kind in kinds]
+
+    def __iter__(self) -> Iterator[Declaration]:
+        return iter(list(self._records.values()))  # a copy: another thread may be importing a module
+
+    def __len__(self) -> int:
+        return len(self._records)

@@ -1,0 +1,244 @@
+"""Reading a handler's parameters: which one receives the job, lock or leadership, and which ones are its arguments."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import sys
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
+from functools import partial
+from types import NoneType, SimpleNamespace, UnionType
+from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar, Union, get_args, get_origin, get_type_hints
+
+from recipes._base.callables import check_function
+from recipes.client.txn import Compare
+from recipes.service.handlers.annotation_origin import library_name
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
+
+if sys.version_info >= (3, 14):
+    from annotationlib import Format
+
+    _signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+else:
+    _signature = inspect.signature
+
+F = TypeVar("F", bound=Callable[..., object])
+
+_PROVIDERS = {"Job": "task", "Delivery": "subscribe", "Fire": "cron", "Leadership": "leader"}
+_PROVIDERS.update(dict.fromkeys(("Held", "HeldLock", "HeldPermit"), "locked"))
+"""The decorator that provides each context type. They go by name, since async and blocking classes differ."""
+
+_UNRESOLVED = (NameError, AttributeError, TypeError, SyntaxError)
+"""What evaluating an annotation raises too early, or if only a type checker understands it."""
+
+
+class Invoke(Protocol):
+    """Calls a handler; see :class:`recipes.service.declarations.handler_invocation.Invoker`."""
+
+    def wrap(self, decorator: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None: ...
+
+    def handler(self, parse: Callable[[Any], Mapping[str, Any]] = ...) -> Callable[[Any], Awaitable[object]]: ...
+
+
+class InvalidPayloadError(Exception):
+    """A stored call or message does not match its handler's annotations. It never reaches the application."""
+
+
+class UnresolvedAnnotationError(TypeError):
+    """An annotation has a name that is not defined, or not yet: the handler's module may still be importing."""
+
+
+class Fenced(Protocol):
+    """How type checkers recognize a parameter that receives a job or a lock."""
+
+    @property
+    def fencing_token(self) -> int: ...
+
+    def guard(self) -> Compare: ...
+
+
+class HandlerSignature:
+    """A handler's signature, split into the injected context and the remaining parameters.
+
+    Args:
+        function: The handler.
+        decorator: The name of the decorator that is being applied.
+
+    Attributes:
+        label: The decorator and the function, for error messages.
+        context: The parameter that receives the context, if there is one.
+        public: The signature without that parameter. Annotations are resolved where that is possible already.
+
+    Raises:
+        TypeError: The function is a generator, an unbound method or not callable, or asks for a context twice.
+    """
+
+    def __init__(self, function: Callable[..., object], decorator: str) -> None:
+        # A staticmethod is callable, but hides whether its function is async.
+        target = function.__func__ if isinstance(function, staticmethod | classmethod) else function
+        check_function(f"@{decorator}", target)
+        self.label = f"@{decorator} {getattr(target, '__qualname__', None) or repr(target)}"
+        self.is_async = inspect.iscoroutinefunction(target) or inspect.iscoroutinefunction(target.__call__)  # type: ignore[operator]
+        namespace = _globals_of(target)
+        self._namespace = namespace
+        declared = _declared_signature(target)
+        if decorator != "locked" and _is_unbound_method(function, declared):  # only a lock's caller is the application
+            raise TypeError(
+                f"{self.label}: a worker has no instance or class to call a method on; declare a module-level "
+                "function, a @staticmethod, or the bound method of an object"
+            )
+        parameters = [
+            one.replace(annotation=_resolve_if_possible(one.annotation, namespace))
+            for one in declared.parameters.values()
+        ]
+        self._full = declared.replace(
+            parameters=parameters, return_annotation=_resolve_if_possible(declared.return_annotation, namespace)
+        )
+        contexts = [one.name for one in parameters if _provider(one.annotation, namespace) == decorator]
+        if len(contexts) > 1:
+            raise TypeError(f"{self.label}: {' and '.join(contexts)} ask for the same object; remove one")
+        self.context = contexts[0] if contexts else None
+        self._has_positional_only = any(one.kind is one.POSITIONAL_ONLY for one in parameters)
+        self._var_positional = next((one.name for one in parameters if one.kind is one.VAR_POSITIONAL), None)
+        self.public = self._full.replace(parameters=[one for one in parameters if one.name != self.context])
+
+    def arguments(self, *, variadic: bool = False) -> Collection[inspect.Parameter]:
+        """Return the parameters that are filled from stored data.
+
+        Args:
+            variadic: Whether to allow ``*args`` and ``**kwargs``.
+
+        Raises:
+            TypeError: One is variadic, or asks for another decorator's context.
+        """
+        for one in self.public.parameters.values():
+            if provider := _provider(one.annotation, self._namespace):
+                fix = "apply @locked below this decorator" if provider == "locked" else "remove it"
+                raise TypeError(f"{self.label}: only @{provider} provides the parameter {one.name!r}; {fix}")
+            if not variadic and one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
+                raise TypeError(f"{self.label}: '{one}' cannot be validated; declare each parameter by name")
+        return self.public.parameters.values()
+
+    def annotation(self, parameter: inspect.Parameter) -> Any:
+        """Return the type of a parameter, with the names that its module has now.
+
+        Raises:
+            UnresolvedAnnotationError: A name is missing.
+        """
+        try:
+            return Any if parameter.annotation is parameter.empty else _resolve(parameter.annotation, self._namespace)
+        except _UNRESOLVED as error:
+            raise self._unresolved(parameter, error) from None
+
+    def adapter(self, parameter: inspect.Parameter) -> TypeAdapter[Any]:
+        """Return a validator for a parameter.
+
+        Raises:
+            UnresolvedAnnotationError: A name is missing in its annotation, or in a class that this refers to.
+            TypeError: The type has no JSON form.
+        """
+        import pydantic
+
+        annotation = self.annotation(parameter)
+        try:
+            return complete_adapter(annotation)
+        except pydantic.PydanticUndefinedAnnotation as error:
+            raise self._unresolved(parameter, error.message) from None
+        except pydantic.PydanticSchemaGenerationError as error:
+            raise TypeError(
+                f"{self.label}: the parameter '{parameter}' cannot be stored as JSON; take an id, plain data, a "
+                "dataclass or a pydantic model"
+            ) from error
+
+    def _unresolved(self, parameter: inspect.Parameter, cause: object) -> UnresolvedAnnotationError:
+        return UnresolvedAnnotationError(
+            f"{self.label}: cannot resolve the annotation of {parameter.name!r} ({cause}); define or import the type "
+            "at module level, outside TYPE_CHECKING"
+        )
+
+    def check_no_arguments(self) -> None:
+        """Raise ``TypeError`` if the handler requires arguments."""
+        for one in self.arguments():
+            if one.default is one.empty:
+                raise TypeError(f"{self.label}: nothing provides {one.name!r}; remove it or give it a default")
+
+    def bind(self, context: object, values: Mapping[str, Any]) -> inspect.BoundArguments:
+        """Return the arguments of a call: values by parameter name, and the context if the handler asks for it."""
+        bound = inspect.BoundArguments(self._full, dict(values))
+        if self.context is not None:
+            bound.arguments[self.context] = context
+        # Positions must have no gaps. Otherwise omitted arguments stay omitted: a wrapper may supply them.
+        if self._has_positional_only or self._var_positional in values:
+            bound.apply_defaults()
+        return bound
+
+
+def complete_adapter(annotation: Any, **options: Any) -> TypeAdapter[Any]:
+    """Return a ``TypeAdapter``. Raises for a missing name, which newer pydantic reports only at the first use."""
+    import pydantic
+
+    if hasattr(annotation, "model_rebuild"):  # pydantic 2.9 checks a bare model only at the first use too
+        annotation.model_rebuild()
+    adapter: TypeAdapter[Any] = pydantic.TypeAdapter(annotation, **options)
+    if not getattr(adapter, "pydantic_complete", True):
+        adapter.rebuild()
+    return adapter
+
+
+def _declared_signature(function: Callable[..., object]) -> inspect.Signature:
+    """Return the signature that callers see."""
+    # Django's method_decorator passes a partial of a bound method that claims to wrap the unbound one.
+    inner = inspect.unwrap(function, stop=lambda layer: isinstance(layer, partial) or hasattr(layer, "__signature__"))
+    if isinstance(inner, partial) and not inner.keywords:
+        return _signature(partial(inner.func, *inner.args))
+    return _signature(function)
+
+
+def _globals_of(function: Callable[..., object]) -> dict[str, Any]:
+    """Return the namespace in which the annotations of a function, a partial or a callable object were written."""
+    inner = inspect.unwrap(function)
+    if isinstance(inner, partial):
+        return _globals_of(inner.func)
+    return getattr(inner, "__globals__", None) or getattr(type(inner).__call__, "__globals__", {})
+
+
+def _is_unbound_method(function: object, signature: inspect.Signature) -> bool:
+    """Return whether a function expects an instance or a class. It is decorated before its class exists."""
+    if isinstance(function, staticmethod | classmethod):
+        return isinstance(function, classmethod)
+    scope = getattr(function, "__qualname__", "").rpartition(".")[0]
+    is_in_class = bool(scope) and not scope.endswith("<locals>") and not inspect.ismethod(function)
+    return is_in_class and next(iter(signature.parameters), None) in ("self", "cls")
+
+
+def _resolve(annotation: object, namespace: dict[str, Any]) -> object:
+    """Return an annotation with its names resolved, also inside generics."""
+    holder = SimpleNamespace(__annotations__={"value": annotation})
+    # Separate locals disable the cache of ForwardRef, in which all modules share the meaning of Optional["Order"].
+    resolved = get_type_hints(holder, namespace, {}, include_extras=True)["value"]
+    return None if resolved is NoneType else resolved  # FastAPI would take NoneType for a response model
+
+
+def _resolve_if_possible(annotation: object, namespace: dict[str, Any]) -> object:
+    with suppress(*_UNRESOLVED):
+        return _resolve(annotation, namespace)
+    return annotation
+
+
+def _provider(annotation: object, namespace: dict[str, Any]) -> str | None:
+    """Return the decorator that provides a parameter of this type, or None for an ordinary one."""
+    if get_origin(annotation) is Annotated:
+        return _provider(get_args(annotation)[0], namespace)
+    if get_origin(annotation) in (Union, UnionType):
+        kinds = [kind for kind in get_args(annotation) if kind is not NoneType]
+        return _provider(kinds[0], namespace) if len(kinds) == 1 else None
+    annotation = getattr(annotation, "__forward_arg__", annotation)
+    if isinstance(annotation, str):  # imported under TYPE_CHECKING
+        dotted = re.sub(r"(\w+\.)?Optional\[|\]|\| None|None \||[ '\"]", "", annotation)
+        return _PROVIDERS.get(library_name(dotted, namespace) or "")
+    if isinstance(annotation, type) and annotation.__module__.startswith("recipes."):
+        return _PROVIDERS.get(annotation.__name__)
+    return None

@@ -1,0 +1,134 @@
+"""Calls of ``@locked`` functions from within each other, which would otherwise wait for their own caller.
+
+A context variable lists the locks that enclosing calls hold. If a call needs one of them:
+
+- in the task or thread that holds it, it reenters the lock;
+- in another task that the holder started, it waits with a warning. The holder need not be waiting for that task, and
+  sharing the lock would let both run concurrently;
+- across a bridge between async and blocking code, such as ``asyncio.to_thread``, it raises, since a bridge waits.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Coroutine
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar
+
+from recipes._base.loggers import get_logger
+from recipes._core.owner import current_caller
+from recipes._core.stop_signal import current_stop
+from recipes.client.event_loops.loop_bypass import on_calling_thread
+
+logger = get_logger("recipes.service.nested_locks")
+
+T = TypeVar("T")
+
+LOCKED = "_recipes_locked"
+"""An attribute of each locked function. An attempt has not begun while it waits for that function's lock."""
+
+_enclosing: ContextVar[tuple[LockedCall, ...]] = ContextVar("recipes_locked_calls", default=())
+
+_warned: set[str] = set()
+"""The functions that were reported as waiting for the call that started them."""
+
+
+@dataclass(slots=True, kw_only=True)
+class LockedCall:
+    """One call of a locked function.
+
+    Attributes:
+        label: The function, for messages.
+        service: The service that declared it.
+        keyspace: Equal for services that share their locks.
+        name: The lock's name.
+        limit: The number of concurrent holders.
+        skips: Whether the call returns instead of waiting indefinitely, so that it cannot deadlock.
+        has_begun: Whether the function was called.
+        held: The lock's handle while the function runs. Tasks that outlive the call still see this object.
+    """
+
+    label: str
+    service: object
+    keyspace: object
+    name: str
+    limit: int
+    skips: bool = False
+    has_begun: bool = False
+    held: Any = None
+    owner: object = field(default_factory=current_caller)
+    is_blocking: bool = field(default_factory=on_calling_thread)
+    pid: int = field(default_factory=os.getpid)  # a forked child inherits the context, but not the locks
+
+    def reenter(self) -> object | None:
+        """Return the handle of an enclosing call that holds this lock, or None if the lock must be acquired.
+
+        Raises:
+            RuntimeError: Acquiring it would deadlock.
+            SessionLostError: The enclosing call has lost it.
+        """
+        for outer in reversed(_holding()):
+            is_same_lock = (outer.service, outer.name, outer.limit) == (self.service, self.name, self.limit)
+            if is_same_lock and outer.owner is self.owner:
+                held: object = outer.held
+                outer.held.check()
+                return held
+            if self.skips or not self._waits_for(outer):
+                continue
+            if outer.owner is self.owner or outer.is_blocking != self.is_blocking:
+                raise RuntimeError(
+                    f"{self.label}: lock {self.name!r} would wait forever for its caller, {outer.label}, which holds "
+                    f"{outer.name!r}; move the shared code to a function without a lock, or use names that do not nest"
+                )
+            if self.label not in _warned:
+                _warned.add(self.label)
+                logger.warning(
+                    "%s waits for lock %r, which is held by the call that started its task, %s; if that call waits "
+                    "for the task they deadlock, so await the function directly",
+                    self.label,
+                    self.name,
+                    outer.label,
+                )
+        return None
+
+    def _waits_for(self, outer: LockedCall) -> bool:
+        """Return whether this call cannot start before ``outer`` ends. Lock ``a`` also waits for ``a/b``."""
+        return self.limit == 1 and self.keyspace == outer.keyspace and f"{outer.name}/".startswith(f"{self.name}/")
+
+    def begin(self, held: object) -> None:
+        """Record that the lock is held. A thread cannot be cancelled, so it checks whether its attempt was stopped."""
+        if (signal := current_stop.get()) is not None:
+            if self.is_blocking:
+                signal.check()
+            signal.has_begun = True
+        self.has_begun = True
+        self.held = held
+        _enclosing.set((*_holding(), self))
+
+    def end(self) -> None:
+        """Record that the function has ended. Idempotent."""
+        self.held = None
+
+
+def _holding() -> list[LockedCall]:
+    return [call for call in _enclosing.get() if call.held is not None and call.pid == os.getpid()]
+
+
+def with_callers_locks(work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+    """Let a coroutine reenter the locks of the current thread, which must block until the coroutine ends."""
+    owned = [call for call in _holding() if call.owner is current_caller()]
+    if not owned:
+        return work
+
+    async def borrow() -> T:
+        borrowed = [replace(call, owner=current_caller(), is_blocking=False) for call in owned]
+        others = [call for call in _holding() if call not in owned]
+        _enclosing.set((*others, *borrowed))
+        try:
+            return await work
+        finally:
+            for call in borrowed:
+                call.end()
+
+    return borrow()

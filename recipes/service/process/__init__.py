@@ -1,0 +1,1 @@
+"""The process around a service: its signals, its exit and its application server."""

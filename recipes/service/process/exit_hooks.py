@@ -1,0 +1,66 @@
+"""Runs code at the two stages of the interpreter's exit.
+
+When the main thread ends, the interpreter shuts the executors of ``concurrent.futures`` down, joins the other threads,
+and only then runs ``atexit``. The standard library has no public hook before that, so its private ones are used here.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from importlib import import_module
+
+from recipes._base.loggers import get_logger
+from recipes.client.event_loops.concurrency import start_os_thread
+from recipes.service.process.stop_signals import flush_output
+
+logger = get_logger("recipes.service.exit_hooks")
+
+POOL_SECONDS_MAX = 5.0
+"""How long the exit waits for executors after a handler was abandoned, whose stuck call may be in one of them."""
+
+_POOL_THREADS = {"concurrent.futures.thread": "_threads_queues", "concurrent.futures.process": "_threads_wakeups"}
+
+
+def add_exit_hooks(*, before_pools: Callable[[], None], at_exit: Callable[[], None]) -> None:
+    """Call ``before_pools`` while executors still accept work, and ``at_exit`` after all threads have ended."""
+    with suppress(RuntimeError):  # the main thread has ended already
+        for module in _POOL_THREADS:  # hooks run in reverse order, so theirs must be registered first
+            import_module(module)
+        threading._register_atexit(before_pools)  # type: ignore[attr-defined]
+    atexit.register(at_exit)
+    if "multiprocessing.process" in sys.modules:
+        # A child may skip atexit, and stops the library's loops in a finalizer of lower priority. A spawned one does
+        # not know that it is a child while it imports the main module.
+        import_module("multiprocessing.util").Finalize(None, at_exit, exitpriority=100)
+
+
+def has_other_threads() -> bool:
+    """Return whether a thread that is neither a daemon nor an executor's keeps the program running."""
+    pools = [getattr(sys.modules[module], threads) for module, threads in _POOL_THREADS.items()]
+    return any(
+        not thread.daemon and thread is not threading.main_thread() and not any(thread in pool for pool in pools)
+        for thread in threading.enumerate()
+    )
+
+
+def limit_wait_for_pools() -> None:
+    """Complete the exit from another thread if the executors do not end soon. Call it from ``before_pools``."""
+    ended = threading.Event()
+
+    def watch() -> None:
+        if not ended.wait(POOL_SECONDS_MAX):
+            logger.warning(
+                "exiting without waiting for a thread pool, which may be running an abandoned handler's call"
+            )
+            atexit._run_exitfuncs()
+            flush_output()
+            os._exit(1)
+
+    atexit.register(ended.set)
+    with suppress(RuntimeError):  # Python 3.12.0 to 3.12.2 start no threads at this stage
+        start_os_thread(watch, "recipes-exit", daemon=True)

@@ -1,0 +1,219 @@
+"""Puts a handler in front of a stop signal's current one, so that the signal can be passed on later.
+
+This module knows the ways in which a program can handle a signal. What a signal means for the services is decided in
+:mod:`recipes.service.shutdown`. Python installs and runs signal handlers only on the main thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context
+from types import FrameType
+
+from recipes.client.event_loops.concurrency import is_gevent_patched
+
+STOP_SIGNALS = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGBREAK") if hasattr(signal, name))
+
+REINSTALL_SECONDS = 0.25
+"""How often to check that an event loop has not taken its wakeup descriptor back; nothing reports that."""
+
+
+class Interception:
+    """A signal handler that reports the signal and holds it back from the handler that it replaced.
+
+    Attributes:
+        number: The signal.
+    """
+
+    def __init__(self, number: int, on_signal: Callable[[Interception, FrameType | None], None]) -> None:
+        self.number = number
+        self._on_signal = on_signal
+        self._previous = signal.getsignal(number)
+        self._filter: _WakeupFilter | None = None
+        self._is_removed = False
+
+    @property
+    def is_installed(self) -> bool:
+        """Whether this is the signal's current handler."""
+        return not self._is_removed and signal.getsignal(self.number) is self
+
+    @property
+    def is_handled(self) -> bool:
+        """Whether the program has a handler of its own. Ctrl-C's from Python and ``asyncio.run`` do not count."""
+        if self.number != signal.SIGINT:  # a program may reuse those for SIGTERM
+            return callable(self._previous)
+        is_from_runner = getattr(getattr(self._previous, "func", None), "__module__", "") == "asyncio.runners"
+        return callable(self._previous) and self._previous is not signal.default_int_handler and not is_from_runner
+
+    @property
+    def is_fatal(self) -> bool:
+        """Whether passing the signal on kills the process."""
+        return self._previous is signal.SIG_DFL
+
+    @property
+    def can_hold(self) -> bool:
+        """Whether the signal waits for :meth:`pass_on`. Otherwise it reaches an event loop's handler immediately."""
+        return not self.is_loop_handler or (self._filter is not None and self._filter.is_installed())
+
+    @property
+    def is_loop_handler(self) -> bool:
+        """Whether the previous handler is the placeholder of ``add_signal_handler()``, in asyncio or uvloop."""
+        return "sighandler" in getattr(self._previous, "__name__", "")
+
+    def install(self) -> None:
+        """Become the signal's handler.
+
+        Raises:
+            ValueError: This is not the main thread.
+        """
+        signal.signal(self.number, self)
+        loop = asyncio._get_running_loop()
+        if self.is_loop_handler and loop is not None and self.number != signal.SIGINT:  # Ctrl-C is never delayed
+            self._filter = _WakeupFilter(loop, self)
+
+    def remove(self) -> None:
+        """Restore the previous handler. If the program has installed another since, pass on whatever that one chains.
+
+        Raises:
+            ValueError: This is not the main thread.
+        """
+        if self._filter is not None:
+            self._filter.close()
+            self._filter = None
+        if self.is_installed:
+            signal.signal(self.number, signal.SIG_DFL if self._previous is None else self._previous)
+        self._is_removed = True
+
+    def after_fork(self) -> None:
+        """Restore the previous handler in a forked child, without touching the parent's event loop."""
+        if self._filter is not None:
+            signal.set_wakeup_fd(-1)
+            self._filter = None
+        self.remove()
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        if self._is_removed:
+            self.pass_on(frame)
+        else:
+            self._on_signal(self, frame)
+
+    def pass_on(self, frame: FrameType | None) -> None:
+        """Do what the signal would have done. Call it from the signal handler."""
+        if self._filter is not None and self._filter.is_installed():
+            self._filter.deliver()
+        if callable(self._previous):
+            self._previous(self.number, frame)
+        elif self.is_fatal:
+            _die(self.number)
+
+    def resend(self) -> None:
+        """Make the main thread run this handler again. Safe on any thread."""
+        if is_gevent_patched():  # a thread's ident is that of a greenlet, and the handler must not run in a callback
+            from recipes.client.event_loops.gevent_loops import spawn
+
+            spawn(signal.raise_signal, self.number)
+        elif hasattr(signal, "pthread_kill"):  # interrupts the system call in which the main thread may be blocked
+            signal.pthread_kill(threading.main_thread().ident or 0, self.number)
+        else:
+            signal.raise_signal(self.number)
+
+
+class _WakeupFilter:
+    """Holds one signal back from ``loop.add_signal_handler``.
+
+    An event loop does not learn of signals from their handler, but from the numbers that the interpreter writes to the
+    wakeup descriptor. This takes the descriptor's place, and forwards all the other numbers.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, interception: Interception) -> None:
+        self._loop = loop
+        self._interception = interception
+        self._number = bytes([interception.number])
+        self._reader, self._writer = socket.socketpair()
+        self._reader.setblocking(False)
+        self._writer.setblocking(False)
+        loop.add_reader(self._reader.fileno(), self._forward)
+        self._target = signal.set_wakeup_fd(self._writer.fileno())
+        self._timer = loop.call_later(REINSTALL_SECONDS, self._reinstall, context=Context())
+
+    def _reinstall(self) -> None:
+        """Take the descriptor again. uvloop resets it whenever it resumes, as under granian after the lifespan."""
+        if self._interception.is_installed and not self.is_installed():
+            self._target = signal.set_wakeup_fd(self._writer.fileno())
+        self._timer = self._loop.call_later(REINSTALL_SECONDS, self._reinstall, context=Context())
+
+    def is_installed(self) -> bool:
+        """Return False if the loop has taken the descriptor back, as asyncio's ``add_signal_handler`` does."""
+        current = signal.set_wakeup_fd(self._writer.fileno())  # there is no getter
+        signal.set_wakeup_fd(current)
+        return current == self._writer.fileno()
+
+    def _forward(self) -> None:
+        with suppress(BlockingIOError):
+            numbers = self._reader.recv(4096)
+            if self._interception.is_installed:  # otherwise nothing would deliver it later
+                numbers = numbers.replace(self._number, b"")
+            self._write(numbers)
+
+    def deliver(self) -> None:
+        """Let the loop see the signal."""
+        self._write(self._number)
+
+    def _write(self, numbers: bytes) -> None:
+        if numbers and self._target >= 0 and not self._loop.is_closed():
+            os.write(self._target, numbers)
+
+    def close(self) -> None:
+        """Give the descriptor back to the loop."""
+        self._timer.cancel()
+        if self.is_installed():
+            signal.set_wakeup_fd(-1 if self._loop.is_closed() else self._target)
+        if not self._loop.is_closed():
+            self._loop.remove_reader(self._reader.fileno())
+        self._forward()
+        self._reader.close()
+        self._writer.close()
+
+
+def is_out_of_reach(number: int) -> bool:
+    """Return whether a signal is ignored, or handled by native code to which Python could not pass it on."""
+    handler = signal.getsignal(number)
+    if handler is not signal.SIG_DFL:
+        return not callable(handler)
+    # Python does not notice the handlers that uWSGI or gevent.signal_handler() install.
+    try:
+        import ctypes
+
+        get_handler = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int)(("PyOS_getsig", ctypes.pythonapi))
+    except (ImportError, AttributeError):  # a build without ctypes, or an embedded one that does not export its API
+        return False
+    return get_handler(number) is not None
+
+
+def restore_defaults() -> None:
+    """Give the stop signals the handlers of a new Python process, unless they are ignored."""
+    signal.set_wakeup_fd(-1)
+    for number in STOP_SIGNALS:
+        if callable(signal.getsignal(number)):
+            signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
+
+
+def flush_output() -> None:
+    """Flush the standard streams, before an exit that would not."""
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(AttributeError, OSError, RuntimeError, ValueError):  # missing, broken, interrupted or closed
+            stream.flush()
+
+
+def _die(number: int) -> None:
+    flush_output()
+    signal.signal(number, signal.SIG_DFL)
+    signal.raise_signal(number)
+    os._exit(128 + number)  # the kernel does not apply default actions to PID 1

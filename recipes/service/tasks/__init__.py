@@ -1,0 +1,1 @@
+"""The ``Task`` that ``@svc.task`` returns: enqueueing, arguments, stored schedules and warnings."""

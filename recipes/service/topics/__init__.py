@@ -1,0 +1,1 @@
+"""A service's topics, and its subscriptions to them."""

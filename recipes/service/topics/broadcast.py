@@ -1,0 +1,219 @@
+"""Broadcast subscriptions: each started process follows a topic itself, and stores nothing about it.
+
+They maintain a process's own state, such as a cache, so they are not work that instances divide. They run with
+``workers=False`` and in every pool, take no slot of the dispatcher, and go on until the other handlers have finished.
+The position is kept in memory: a restart of the service and a forked child continue from it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from datetime import timedelta
+from typing import TypeVar
+
+from recipes._base.arguments import plain_name
+from recipes._base.callables import UNWIND_SECONDS
+from recipes._base.lifecycle import first_of
+from recipes._base.loggers import get_logger
+from recipes._core.attempt import Attempt, Handler
+from recipes._core.dispatcher import Dispatcher
+from recipes._core.handler_runner import Runner
+from recipes._core.stop_signal import StopReason
+from recipes._core.telemetry import AttemptTrace
+from recipes.client.client import Client
+from recipes.client.retry import Retry
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.subscriber import Message, Resync, Subscriber
+from recipes.service.supervisor import Supervisor
+
+logger = get_logger("recipes.service.broadcast")
+
+T = TypeVar("T")
+
+START_SECONDS = 2.0
+"""How long a start waits for the subscriptions. One that begins later reports a gap."""
+
+
+class _Call(Attempt[T]):
+    """An attempt that has nothing to settle, and a slot of its own."""
+
+    def __init__(self, handler: Handler[T], item: T, trace: AttemptTrace, failure_text: str) -> None:
+        super().__init__(Runner(Dispatcher(), 1), handler, item, trace)
+        self._failure_text = failure_text
+        self._has_failed = False
+
+    async def run(self) -> bool:
+        """Return whether the function succeeded. A cancellation abandons a plain one."""
+        await self._runner.reserve()
+        self._runner.lane.start(self)
+        try:
+            await self._runner.until_idle()
+        except asyncio.CancelledError:
+            self.stop(StopReason.DRAIN)
+            if self._thread is not None:
+                self.abandon()
+            await self._runner.until_idle()
+            raise
+        return not self._has_failed
+
+    def _ack_later(self) -> bool:
+        return True
+
+    async def _settle(self, failure: BaseException | None) -> None:
+        self._has_failed = True
+
+    def _report(self, name: str, error: Exception) -> None:
+        self.trace.failed(error)
+        logger.error("%s", self._failure_text, exc_info=error, extra=self.trace.fields)
+
+
+class Broadcast:
+    """One handler's subscription.
+
+    Args:
+        client: The service's client.
+        topic: The topic's name.
+        handle: Calls the handler with a message.
+        on_gap: Called where messages were missed.
+        timeout: Seconds after which a call of either function fails.
+
+    Attributes:
+        keys: The topic's keys.
+        position: The revision up to which messages were handled, or None before the subscription has begun.
+        failures: How many calls of either function have failed.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        topic: str,
+        handle: Callable[[Message], Awaitable[object]],
+        on_gap: Callable[[Resync], Awaitable[object]],
+        timeout: float | timedelta | None,
+    ) -> None:
+        self._client = client
+        self._handle = Handler.checked(handle, timeout)
+        self._on_gap = Handler.checked(on_gap, timeout)
+        self._has_missed_start = False
+        self._began = asyncio.Event()
+        self._stop = asyncio.Event()
+        self.keys = TopicKeys(plain_name("topic", topic))
+        self.position: int | None = None
+        self.failures = 0
+
+    def reset(self) -> None:
+        """Forget everything about the cluster, which a test is replacing."""
+        self._has_missed_start = False
+        self.position = None
+        self.failures = 0
+
+    def note_service_runs(self) -> None:
+        """Note that the application is active. If the subscription begins only later, it reports a gap first."""
+        if self.position is None:
+            self._has_missed_start = True
+
+    def prepare(self, stop: asyncio.Event) -> asyncio.Event:
+        """Prepare a :meth:`run` that ends with ``stop``. Return an event that is set once no message can be missed."""
+        self._stop = stop
+        self._began = asyncio.Event()
+        return self._began
+
+    async def run(self) -> None:
+        """Handle messages one at a time, from the last position."""
+        stop = self._stop
+        try:
+            if self.position is None:
+                await first_of(self._find_position(), stop.wait())
+        finally:
+            self._began.set()  # also after an error: the start need not wait for a missing permission
+        if self.position is None:
+            return
+        if self._has_missed_start:
+            await self._report(Resync(after=0, trimmed=self.position))
+            self._has_missed_start = False
+        async with Subscriber(self._client, self.keys, after=self.position) as subscriber:
+            while not stop.is_set():
+                reading = asyncio.ensure_future(subscriber.next())
+                await first_of(reading, stop.wait())
+                if reading.cancelled():
+                    return
+                found = reading.result()
+                await (self._report(found) if isinstance(found, Resync) else self._deliver(found))
+                self.position = subscriber.offset
+
+    async def _find_position(self) -> None:
+        retry = Retry(logger, f"topic {self.keys.name}")
+        self.position = (await retry.call(lambda: self._client.range(self.keys.floor))).revision
+
+    async def _deliver(self, message: Message) -> None:
+        """Call the handler once. A retry would hold up the messages behind it, so a failure counts as a gap."""
+        fields = {"topic": message.topic, "group": "", "message_id": message.id, "attempt": 1}
+        what = f"topic {message.topic}: a broadcast handler failed on {message.id}"
+        if await _Call(self._handle, message, AttemptTrace(fields, message), what).run():
+            return
+        self.failures += 1
+        await self._call_on_gap(Resync(after=self.position or 0, trimmed=message.offset))
+
+    async def _report(self, gap: Resync) -> None:
+        logger.warning("topic %s: this process may have missed broadcasts: %s", self.keys.name, gap)
+        await self._call_on_gap(gap)
+
+    async def _call_on_gap(self, gap: Resync) -> None:
+        if not await _Call(self._on_gap, gap, AttemptTrace({}), f"topic {self.keys.name}: on_gap failed").run():
+            self.failures += 1
+
+
+class BroadcastLoops:
+    """Runs a service's broadcast subscriptions, from a start to the next stop.
+
+    Args:
+        broadcasts: By description. The service may add more, and then calls :meth:`add_missing`.
+        drain: Seconds that a running handler gets to finish.
+        hurried: Set when the shutdown must not wait any longer.
+        supervisor: Restarts a subscription that fails.
+    """
+
+    def __init__(
+        self, broadcasts: Mapping[str, Broadcast], drain: float, hurried: asyncio.Event, supervisor: Supervisor
+    ) -> None:
+        self._broadcasts = broadcasts
+        self._drain = drain
+        self._hurried = hurried
+        self._supervisor = supervisor
+        self._stop = asyncio.Event()
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._began: list[asyncio.Event] = []
+
+    async def start(self) -> None:
+        """Start the subscriptions, and wait briefly until they have begun."""
+        self._start_tasks()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(START_SECONDS):
+                for began in self._began:
+                    await began.wait()
+
+    def add_missing(self) -> None:
+        """Start the subscriptions that were declared since. The application runs now, so late ones report a gap."""
+        self._start_tasks()
+        for broadcast in list(self._broadcasts.values()):
+            broadcast.note_service_runs()
+
+    def _start_tasks(self) -> None:
+        for description, broadcast in list(self._broadcasts.items()):  # a copy: another thread may be importing
+            if description not in self._tasks:
+                self._began.append(broadcast.prepare(self._stop))
+                self._tasks[description] = self._supervisor.start(description, broadcast.run, self._stop)
+
+    async def close(self) -> None:
+        """Let running handlers finish, and abandon them after the drain period."""
+        self._stop.set()
+        if not self._tasks:
+            return
+        try:
+            await first_of(asyncio.wait(self._tasks.values(), timeout=self._drain), self._hurried.wait())
+        finally:
+            for task in self._tasks.values():
+                task.cancel()
+        await asyncio.wait(self._tasks.values(), timeout=UNWIND_SECONDS)
