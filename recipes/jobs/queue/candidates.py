@@ -4,8 +4,8 @@ A consumer without competitors takes the items of its last scan in order. Under 
 gives each wanted job a *chain* of candidates, of which the server claims the first free one. A chain starts at the
 head of the queue, and continues at random so that consumers that have made the same scan do not collide again.
 
-A consumer whose jobs are quick enough for full batches uses no spares, which would leave gaps that break up the other
-consumers' batches. A few such consumers saturate the queue, so one that keeps losing the head is crowded out.
+Random spares would leave gaps that break up full batches. So a consumer whose jobs are quick enough for those has the
+next batch as its spares, which lets two of them win at the same time. One that keeps losing is crowded out.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ PREFETCH_CHOICES = 128
 
 LINKS_MAX = 3
 CANDIDATES_MAX = 48
-"""Maximum candidates per chain, and per txn. A full batch has no spares, so it keeps the flat encoding."""
+"""Maximum candidates per chain, and per txn, if the spares are random."""
 
 FRESH_SECONDS = 0.02
 """Lifetime of a cached scan under contention."""
@@ -59,7 +59,8 @@ class Candidates:
         self._until = 0.0
         self._is_contended = False
         self._won_at = 0  # the revision of this consumer's last claims
-        self._losses = self._head_losses = 0
+        self._losses = 0
+        self._shared_until = 0.0  # a scan does not show a competitor's claim that is in flight
 
     @property
     def backlog(self) -> int:
@@ -74,30 +75,40 @@ class Candidates:
     @property
     def crowded(self) -> bool:
         """Whether the consumer should stop competing, because it keeps losing to the others."""
-        losses = self._head_losses if self.takes_full_batches else self._losses
-        return self._is_contended and losses >= LOSSES_MAX and self._unlisted > 0
+        return self._is_contended and self._losses >= LOSSES_MAX and self._unlisted > 0
+
+    @property
+    def _batches(self) -> int:
+        """The number of consecutive batches that a claim tries."""
+        return 2 if self.takes_full_batches and now() < self._shared_until else 1
+
+    @property
+    def _has_random_spares(self) -> bool:
+        return self._is_contended and not self.takes_full_batches
 
     def suffice(self, wanted: int) -> bool:
         """Return whether ``wanted`` jobs can be claimed without another scan."""
-        needed = wanted if self._unlisted and not self.untried else 1
+        needed = wanted * self._batches if self._unlisted and not self.untried else 1
         return now() < self._until and len(self.free) >= needed
 
     def to_read(self, wanted: int) -> int:
         """Return how many free items the next scan should find."""
-        return self._choices(wanted) if self._is_contended else max(FREE_ITEMS, SCANNED_CLAIMS * wanted)
+        return self._choices(wanted) if self._has_random_spares else max(FREE_ITEMS, SCANNED_CLAIMS * wanted)
 
     def _choices(self, wanted: int) -> int:
-        return PREFETCH_CHOICES if 0 < self.prefetch < JOBS_MAX and 2 * wanted <= CANDIDATES_MAX else CHOICES
+        return PREFETCH_CHOICES if self.prefetch and 2 * wanted <= CANDIDATES_MAX else CHOICES
 
     def learn(self, scan: QueueScan) -> None:
         """Replace the candidates with the result of a scan."""
         if self.crowded:
-            self._losses = self._head_losses = 0
+            self._losses = 0
         self.free = scan.free[:]
         self.revision = scan.revision
         self.untried = True
         self._unlisted = scan.unlisted
         self._is_contended = scan.claimed_at > self._won_at
+        if self._is_contended:
+            self._shared_until = scan.at + SCAN_TTL_SECONDS
         seconds = FRESH_SECONDS if self._is_contended else SCAN_TTL_SECONDS
         self._until = scan.at + min(seconds, scan.due_seconds or seconds)
 
@@ -108,12 +119,15 @@ class Candidates:
     def chains(self, wanted: int) -> list[list[ItemPosition]]:
         """Return one chain per wanted job, while items last. No id appears twice."""
         chosen = self.free[:wanted]
-        if self._is_contended and not self.takes_full_batches:
+        if self._has_random_spares:
             rest = self.free[wanted : self._choices(wanted)]
             links = min(LINKS_MAX, CANDIDATES_MAX // wanted)
             # A spare must not overtake a more urgent item that stays free.
             spares = [place for place in rest if place.priority == rest[0].priority]
             chosen += sorted(random.sample(spares, min(len(spares), wanted * (links - 1))))
+        else:
+            rest = self.free[wanted : wanted * self._batches]
+            chosen += [place for place in rest if place.priority == chosen[0].priority]
         if len({place.id for place in chosen}) < len(chosen):
             chosen = [*reversed({place.id: place for place in reversed(chosen)}.values())]
         return [chosen[start::wanted] for start in range(min(wanted, len(chosen)))]
@@ -122,11 +136,10 @@ class Candidates:
         """Record which items a txn has claimed."""
         del self.free[: len(chains)]
         self._losses = 0 if won else self._losses + 1
-        self._head_losses = 0 if chains[0][0] in won else self._head_losses + 1
         if won:
             self._won_at = revision
         self.untried = False
-        if len(won) < len(chains) or (self._is_contended and len(chains) > 1):
+        if len(won) < len(chains) or (self._has_random_spares and len(chains) > 1):
             self.invalidate()
-        elif self._is_contended:
+        elif len(chains[0]) > 1:
             self.free = [place for place in self.free if place not in won]

@@ -1,9 +1,10 @@
 """Builds the txn that claims queue items, and parses its response. No I/O; see :mod:`recipes.jobs.queue.claims`.
 
-Both encodings write the same keys. The *flat* one takes all items or none, and is the cheaper one::
+Both encodings write the same keys. The *flat* one takes a whole batch or nothing, and is the cheaper one::
 
-    if every item exists, is unclaimed and has no attempt record: read them, claim them, record their first attempts
-    else: report whether the first item is free, in which case the cause was not a competitor's batch
+    if the first item of the batch exists and is unclaimed:
+        if all are, and none has an attempt record: read them, claim them, record their first attempts
+    else a competitor has that batch: try the next one, if any
 
 Generated ids sort like the items' keys. So for a run of consecutive items, one range condition covers all claims,
 another all records, and one read all values.
@@ -19,7 +20,7 @@ Hot path: messages are built in place, because nested ``Txn`` objects are copied
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from kvserver.proto.rpc_pb2 import Compare, ResponseOp, TxnRequest
@@ -65,7 +66,7 @@ class ClaimTxn:
         slots: The number of leading chains whose jobs start immediately. The others are prefetched.
         name: The value of the claims, unique to this attempt.
         lease: The lease of the claims.
-        is_flat: Whether to use the flat encoding, which ignores all but the first candidate of each chain.
+        is_flat: Whether to use the flat encoding, whose n-th batch is the n-th candidate of each chain.
 
     Attributes:
         needs_chains: Whether :meth:`won` saw an obstacle to the flat encoding, such as an attempt record.
@@ -88,15 +89,17 @@ class ClaimTxn:
     def compose(self, txn: TxnRequest) -> None:
         """Add the claims to the success branch of ``txn``."""
         if self.is_flat:
-            self._compose_flat(txn.success.add().request_txn)
+            branch = txn.success
+            for batch in self._batches():
+                link = self._if_free(branch.add().request_txn, batch[0])
+                self._compose_batch(link.success.add().request_txn, batch)
+                branch = link.failure
             return
         for chain, record in zip(self.chains, self._records(), strict=True):
             branch = txn.success
             for place in chain:
-                link = branch.add().request_txn
+                link = self._if_free(branch.add().request_txn, place)
                 key, claim, tries = self._keys(place)
-                link.compare.add(key=claim, target=_CREATE, create_revision=0)
-                link.compare.add(key=key, target=_CREATE, create_revision=place.create_revision)
                 link.success.add().request_range.key = key
                 link.success.add(request_put={"key": claim, "value": self.name, "lease": self.lease})
                 # A value comparison is false for a missing key, so only a missing or blank record is overwritten. A
@@ -109,8 +112,17 @@ class ClaimTxn:
                 count.failure.add(request_put={"key": tries, "value": record, "prev_kv": True})
                 branch = link.failure
 
-    def _compose_flat(self, txn: TxnRequest) -> None:
-        when, then, places = txn.compare.add, txn.success.add, [chain[0] for chain in self.chains]
+    def _if_free(self, txn: TxnRequest, place: ItemPosition) -> TxnRequest:
+        key, claim, _ = self._keys(place)
+        txn.compare.add(key=claim, target=_CREATE, create_revision=0)
+        txn.compare.add(key=key, target=_CREATE, create_revision=place.create_revision)
+        return txn
+
+    def _batches(self) -> Iterator[Sequence[ItemPosition]]:
+        return zip(*self.chains, strict=False)  # an incomplete batch is not tried
+
+    def _compose_batch(self, txn: TxnRequest, places: Sequence[ItemPosition]) -> None:
+        when, then = txn.compare.add, txn.success.add
         keys, claims, tries = zip(*map(self._keys, places), strict=True)
         is_one_run = {place[:2] for place in places} == {(places[0].priority, True)}
         if is_one_run and len(keys) > 1 and claims == tuple(sorted(claims)):
@@ -127,9 +139,6 @@ class ClaimTxn:
             when(key=key, target=_CREATE, create_revision=place.create_revision)
             then(request_put={"key": claim, "value": self.name, "lease": self.lease})
             then(request_put={"key": record_key, "value": record})
-        head = txn.failure.add().request_txn
-        head.compare.add(key=claims[0], target=_CREATE, create_revision=0)
-        head.compare.add(key=keys[0], target=_CREATE, create_revision=places[0].create_revision)
 
     def undoing(self) -> Txn:
         """Return the txn that releases whichever items this one has prefetched, for use without its response."""
@@ -148,17 +157,28 @@ class ClaimTxn:
 
     def won(self, responses: Sequence[ResponseOp]) -> list[Won]:
         """Return the claimed items."""
-        won = []
-        if self.is_flat:
+        return self._won_batch(responses) if self.is_flat else self._won_links(responses)
+
+    def _won_batch(self, responses: Sequence[ResponseOp]) -> list[Won]:
+        for batch in self._batches():
+            link = responses[0].response_txn
+            responses = link.responses
+            if not link.succeeded:
+                continue
             flat = responses[0].response_txn
             if not flat.succeeded:
-                self.needs_chains = flat.responses[0].response_txn.succeeded
-                return []
-            reads = flat.responses[: -2 * len(self.chains)]
+                self.needs_chains = True
+                break
+            reads = flat.responses[: -2 * len(batch)]
             values = {item.key: item.value for read in reads for item in read.response_range.kvs[:]}
-            for number, (place, *_) in enumerate(self.chains):
-                won.append(Won(place, values[self._namespace + to_bytes(place.key)], number >= self.slots, None))
-            return won
+            return [
+                Won(place, values[self._namespace + to_bytes(place.key)], number >= self.slots, None)
+                for number, place in enumerate(batch)
+            ]
+        return []
+
+    def _won_links(self, responses: Sequence[ResponseOp]) -> list[Won]:
+        won = []
         for number, (chain, response) in enumerate(zip(self.chains, responses, strict=False)):
             inner = [response]
             for place in chain:

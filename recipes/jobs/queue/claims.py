@@ -123,7 +123,7 @@ class Claimer:
         if self._jobs_allowed == 1:
             del chains[0][1:]
         name = to_bytes(f"{self._owner} {HONOURS_PAUSE}{secrets.token_hex(UNIQUE_BYTES)}")
-        is_flat = len(chains[0]) == 1 and not self._needs_chains
+        is_flat = (len(chains[0]) == 1 or candidates.takes_full_batches) and not self._needs_chains
         if not is_flat and len(chains) > slots:
             slots = 0  # marking all of them spares items with headers the second txn
         claims = ClaimTxn(self.store, chains, slots, name, session.lease_id, is_flat)

@@ -43,18 +43,31 @@ def test_queue_consumer_reuses_its_scan_result_after_a_contended_claim_until_it_
     assert not candidates.suffice(1)
 
 
-def test_queue_consumer_with_maximum_prefetch_claims_consecutive_items_despite_contention() -> None:
-    assert contended(prefetch=JOBS_MAX).chains(9) == [[place] for place in FREE[:9]]
-
-
-@pytest.mark.parametrize(("prefetch", "is_crowded"), [(JOBS_MAX - 1, False), (JOBS_MAX, True)])
-def test_queue_consumer_backs_off_after_two_lost_claim_races_only_at_maximum_prefetch(
-    prefetch: int, is_crowded: bool
+def test_full_batch_falls_back_to_the_next_batch_while_a_competitor_was_seen_recently(
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    candidates = contended()
-    chains = candidates.chains(1)
-    candidates.record_txn(chains, {chains[0][-1]}, 3)
-    candidates.prefetch = prefetch
+    monkeypatch.setattr(module, "now", lambda: 0.0)
+    candidates = contended(prefetch=JOBS_MAX)
+    chains = candidates.chains(9)
+    assert [[*batch] for batch in zip(*chains, strict=True)] == [FREE[:9], FREE[9:18]]
+    candidates.record_txn(chains, set(FREE[9:18]), 3)
+    assert candidates.suffice(9)
+    assert candidates.free == FREE[18:]
+    monkeypatch.setattr(module, "now", lambda: module.SCAN_TTL_SECONDS)
+    assert candidates.chains(9) == [[place] for place in FREE[18:27]]
+
+
+def test_fallback_batch_does_not_overtake_a_more_urgent_item(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "now", lambda: 0.0)
+    candidates = contended(prefetch=JOBS_MAX)
+    candidates.free[:2] = [place._replace(priority=1) for place in FREE[:2]]
+    assert candidates.chains(9) == [[place] for place in candidates.free[:9]]
+
+
+@pytest.mark.parametrize("prefetch", [JOBS_MAX - 1, JOBS_MAX])
+def test_queue_consumer_backs_off_after_two_claims_that_won_nothing(prefetch: int) -> None:
+    candidates = contended(prefetch=prefetch)
+    candidates.record_txn(candidates.chains(9), set(), 3)
     assert not candidates.crowded
     candidates.record_txn(candidates.chains(9), set(), 4)
-    assert candidates.crowded is is_crowded
+    assert candidates.crowded

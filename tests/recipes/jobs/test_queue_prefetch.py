@@ -341,3 +341,34 @@ async def test_failed_batch_claim_switches_to_per_item_conditions_unless_the_fir
         assert claimer._needs_chains is (obstacle != "a batch at the head")
         await claimer.scan(JOBS_MAX)
         assert await claimer.claim(session, JOBS_MAX)
+
+
+@HEADERS
+@pytest.mark.parametrize("is_response_lost", [False, True])
+async def test_two_workers_with_the_same_scan_win_consecutive_batches(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, headers: dict[str, str] | None, is_response_lost: bool
+) -> None:
+    monkeypatch.setattr("recipes.jobs.queue.candidates.SCAN_TTL_SECONDS", 600)
+    queue = Queue(kv, "mail")
+    taken, *ids = await queue.put_many(["x"] * 100, headers=headers)
+    first, second = Claimer(queue, "first", Job), Claimer(queue, "second", Job)
+    unary = Channel.unary
+
+    async def lose_response(channel: Channel, *args: Any, **options: Any) -> None:
+        monkeypatch.setattr(Channel, "unary", unary)
+        await unary(channel, *args, **options)
+        raise OutcomeUnknownError(Code.UNAVAILABLE, "the response was lost")
+
+    async with Session(kv, ttl=600) as session:
+        await kv.put(queue._store.claim_key(taken), "another worker", lease=session)
+        for claimer in (first, second):
+            claimer.candidates.prefetch = JOBS_MAX
+            claimer._needs_chains = headers is not None
+            await claimer.scan(JOBS_MAX)
+        jobs = await first.claim(session, JOBS_MAX)
+        if is_response_lost:
+            monkeypatch.setattr(Channel, "unary", lose_response)
+        jobs += await second.claim(session, JOBS_MAX)
+        assert Channel.unary is unary
+        assert [(job.id, job.tries) for job in jobs] == [(one, 1) for one in ids[: 2 * JOBS_MAX]]
+        assert (await queue.stats()).claimed == 1 + len(jobs)
