@@ -294,7 +294,7 @@ class Attempt(Generic[T]):
             return
         function = self._handler.function
         if self._thread is not None and isinstance(function, OnThread):
-            self._leave_thread_call()
+            self._leave_thread_call().discard()
             function.report_abandoned()
         elif self._task is not None:
             run_in_background(self._task)

@@ -74,7 +74,7 @@ current_activity: ContextVar[Activity] = ContextVar("recipes_activity", default=
 class ThreadCall(Generic[T]):
     """One call of a blocking function on a pooled thread. Create it in the caller's context."""
 
-    __slots__ = ("_called_by", "_error", "_function", "_has_failed", "_is_done", "_result", "_stop")
+    __slots__ = ("_called_by", "_error", "_function", "_has_failed", "_is_done", "_is_unwanted", "_result", "_stop")
 
     def __init__(self, function: Callable[[], T], stop: StopSignal | None) -> None:
         self._function = function
@@ -82,13 +82,15 @@ class ThreadCall(Generic[T]):
         self._called_by = called_by.get()
         self._is_done = False
         self._has_failed = False
+        self._is_unwanted = False
+        self._error: BaseException | None = None
 
     def start(self, ended: Callable[[], None]) -> None:
         """Call the function, and then ``ended``, on a thread. If none can be started, that is the call's failure."""
         try:
             run_on_thread(self._run, ended)
         except RuntimeError as error:
-            self._error: BaseException = error
+            self._error = error
             self._has_failed = self._is_done = True
             ended()
 
@@ -104,7 +106,16 @@ class ThreadCall(Generic[T]):
             self._error = error
             self._has_failed = self._is_done = True
             forward_exit(error)
+            if self._is_unwanted:
+                self.discard()
         return not self._has_failed
+
+    def discard(self) -> None:
+        """Give up the outcome, which may be still to come. A failure is only logged."""
+        self._is_unwanted = True  # before the check: the function may fail concurrently
+        if (error := self._error) is not None:
+            self._error = None
+            logger.info("a function failed after it was stopped", exc_info=error)
 
     def outcome(self) -> T:
         """Return the result or raise the failure, once. An exception that stayed here would keep its frames alive."""
@@ -117,7 +128,7 @@ class ThreadCall(Generic[T]):
             text = f"the function raised {self._error!r}, which ends a thread, not the program"
             raise RuntimeError(text) from self._error
         finally:
-            del self._error
+            self._error = None
 
 
 class OnThread(Generic[T]):
@@ -152,6 +163,7 @@ class OnThread(Generic[T]):
             call.start(partial(post_unless_closed, loop, set_done))
             await asyncio.wait([done])
         except asyncio.CancelledError as cancellation:
+            call.discard()
             await self._wait_out(done, cancellation)
             raise
         finally:

@@ -43,6 +43,21 @@ def test_cron_time_that_a_wrong_clock_made_due_is_not_run_after_its_correction()
     assert sum(line.endswith("begins") for line in after_outage) == 1
 
 
+REGRESSIONS = {
+    "an abandoned function fails": Script(
+        0, (Lane("a", plain=True, timeout=1, max_tries=1),), (Send(0, "a", seconds=2, outcome="raise"),)
+    ),
+}
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("name", REGRESSIONS)
+def test_script_that_once_failed_breaks_no_rule(name: str) -> None:
+    assert "begins" in run_model(f"--script={REGRESSIONS[name]}")
+
+
 def test_shrinking_keeps_only_what_the_failure_needs() -> None:
     def fails(script: Script) -> bool:
         has_poison = any(isinstance(step, Send) and step.outcome == "poison" for step in script.steps)
