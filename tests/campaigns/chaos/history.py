@@ -85,7 +85,7 @@ class History:
         handled: Those whose handler returned, as often as it did.
         cron_runs: The scheduled time of each call of a cron handler, after the job's name in a service.
         scheduled_calls: Each run of a stored schedule's call, as a :class:`~tests.campaigns.chaos.schedules.Call`.
-        crashes: For each time that a poison item killed its worker, the other items that this worker held.
+        crashes: For each time that a poison item killed its worker, the attempt numbers of the other running items.
         limit_events: What the processes noted about their limit and their creates.
         task_calls: What the debounced calls, the cancellations and their handlers were told, each with its subject.
         leftovers: Keys and leases that remained after the workers had stopped working.
@@ -105,7 +105,7 @@ class History:
     handled: list[str] = field(default_factory=list)
     cron_runs: list[str] = field(default_factory=list)
     scheduled_calls: list[list[object]] = field(default_factory=list)
-    crashes: list[list[str]] = field(default_factory=list)
+    crashes: list[dict[str, int]] = field(default_factory=list)
     limit_events: list[limits.Event] = field(default_factory=list)
     task_calls: list[list[str]] = field(default_factory=list)
     leftovers: list[str] = field(default_factory=list)
@@ -187,11 +187,11 @@ class History:
         yield from (f"hand-off: {item} had the effects {dict(found)}" for item, found in times.items() if found != once)
 
     def _dead_letters(self) -> Iterator[str]:
-        """A healthy item may use up its attempts through kills and lost sessions, but at most one through poison."""
-        crashes = Counter(item for neighbours in self.crashes for item in neighbours)
+        """A healthy item may use up its attempts through kills and lost sessions, but not its last through poison."""
         for letter in self._healthy_dead_letters():
-            if letter.tries < MAX_TRIES[letter.queue] or letter.queue != FILES or crashes[letter.item] > 1:
-                yield f"healthy dead letter: {letter} was beside a poison item in {crashes[letter.item]} crashes"
+            poisoned = [neighbours[letter.item] for neighbours in self.crashes if letter.item in neighbours]
+            if letter.tries < MAX_TRIES[letter.queue] or letter.queue != FILES or letter.tries in poisoned:
+                yield f"healthy dead letter: {letter} was beside a poison item in attempts {poisoned}"
 
     def _healthy_dead_letters(self) -> list[DeadLetter]:
         return [letter for letter in self.dead_letters if not letter.item.startswith(POISON)]

@@ -39,7 +39,7 @@ def history() -> History:
         handled=["notify-1", "news-1", "news-1", "news-whose-publish-failed"],
         cron_runs=["03:00", "03:01"],
         scheduled_calls=[["steady", 1, "a", 1], ["steady", 1, "a", 1], ["steady", 2, "b", 2], ["edited", 9, "c", 9]],
-        crashes=[["a-0"], [], []],
+        crashes=[{"a-0": 1}, {}, {}],
         limit_events=[(kind, "1") for kind in ["began"] * 4 + ["allowed"] * 2 + ["rejected", "won"]],
         interrupts=["threads/write", "gevent/write"],
         faults=Counter(FAULTS),
@@ -124,20 +124,20 @@ def test_chaos_exactly_once_check_fails_on_a_duplicate_write(history: History) -
 
 
 @pytest.mark.parametrize(
-    ("letter", "crashes", "failed"),
+    ("letter", "poisoned", "failed"),
     [
-        (DeadLetter(FILES, "b-0", 3), 0, set()),  # its workers were killed three times
-        (DeadLetter(FILES, "b-0", 3), 1, set()),
-        (DeadLetter(FILES, "b-0", 3), 2, {"healthy dead letter"}),
-        (DeadLetter(FILES, "b-0", 2), 0, {"healthy dead letter"}),
-        (DeadLetter(ORDERS, "order-1", 1000), 0, {"healthy dead letter"}),
+        (DeadLetter(FILES, "b-0", 3), [], set()),  # its workers were killed three times
+        (DeadLetter(FILES, "b-0", 3), [1, 2], set()),  # and then its worker was killed
+        (DeadLetter(FILES, "b-0", 3), [3], {"healthy dead letter"}),
+        (DeadLetter(FILES, "b-0", 2), [], {"healthy dead letter"}),
+        (DeadLetter(ORDERS, "order-1", 1000), [], {"healthy dead letter"}),
     ],
 )
 def test_chaos_checker_accepts_a_dead_lettered_item_only_if_worker_crashes_explain_it(
-    history: History, letter: DeadLetter, crashes: int, failed: set[str]
+    history: History, letter: DeadLetter, poisoned: list[int], failed: set[str]
 ) -> None:
     history.dead_letters.append(letter)
-    history.crashes += [[letter.item]] * crashes
+    history.crashes += [{letter.item: attempt} for attempt in poisoned]
     assert failed_checks(history) == failed
 
 

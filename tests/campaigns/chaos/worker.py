@@ -161,7 +161,8 @@ class Worker:
         finally:
             self._files.discard(job)
         if is_poison:
-            self.note("crashes", [item_of(other) for other in self._files.copy() if not other.lost.is_set()])
+            neighbours = [other for other in self._files.copy() if not other.lost.is_set()]
+            self.note("crashes", {item_of(other): other.tries for other in neighbours})
             os._exit(CRASH_EXIT_CODE)
 
     async def section(self, kv: recipes.Client, activity: str, held: Any) -> None:
