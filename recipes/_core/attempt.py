@@ -38,6 +38,7 @@ from recipes._core.handler_runner import Runner
 from recipes._core.stop_signal import AttemptStoppedError, StopReason, StopSignal, current_stop
 from recipes._core.telemetry import AttemptTrace
 from recipes._core.threads import REMIND_SECONDS, OnThread, ThreadCall
+from recipes._core.tracebacks import without_frames
 from recipes.client.cancellation import past_deadline
 from recipes.client.lease_clock import now
 from recipes.client.session import LostEvent
@@ -355,6 +356,7 @@ class Attempt(Generic[T]):
                 await self._settle(failure)
         except Exception as error:
             self._report(name, error)
+            without_frames(error)
         if is_fault:
             self._report(name, cast(Exception, failure))
         elif failure is not None:

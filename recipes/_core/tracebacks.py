@@ -59,3 +59,11 @@ def _without_middle(text: str, chars_max: int) -> str:
     head = chars_max // 3
     tail = chars_max - head - len(_OMISSION)
     return text[:head] + _OMISSION + text[-tail:]
+
+
+def without_frames(error: Exception) -> Exception:
+    """Drop the traceback of a failed settlement, and return the error.
+
+    It forms a cycle with the task that raised it, which would keep the handler's exception and variables in memory.
+    """
+    return error.with_traceback(None)

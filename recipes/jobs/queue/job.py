@@ -36,7 +36,7 @@ from recipes._core.metadata import headers_in, time_in, to_datetime
 from recipes._core.redelivery import SHORT_ERROR_CHARS, describe_error, fits, is_store_full, is_too_large, retry_seconds
 from recipes._core.stop_signal import AttemptStoppedError
 from recipes._core.telemetry import AttemptTrace
-from recipes._core.tracebacks import format_traceback
+from recipes._core.tracebacks import format_traceback, without_frames
 from recipes.client.cancellation import closing, opening
 from recipes.client.idempotent_writes import shielded
 from recipes.client.key_ranges import to_bytes
@@ -531,7 +531,9 @@ class Job(Held, Payload):
                 await attempts.backoff(error)
         if unknown is not None:
             raise unknown
-        self._contender.deleted = self.session.state is not SessionState.LOST
+        if self.session.state is SessionState.LOST:
+            raise SessionLostError(f"{self._what} is no longer held: {self.session.loss}")
+        self._contender.deleted = True
         raise self.lost_error()
 
     async def _lease_lives(self) -> bool:
@@ -581,6 +583,6 @@ class Job(Held, Payload):
             else:
                 await closing(self._client, self.release())
         except SessionLostError as late:  # cancelled or redelivered, so there is nothing to return
-            logger.warning("%s", late, extra=self._trace.fields)
+            logger.warning("%s", without_frames(late), extra=self._trace.fields)
         except ClientError as late:
-            logger.warning(_NOT_RETURNED, self._what, late, extra=self._trace.fields)
+            logger.warning(_NOT_RETURNED, self._what, without_frames(late), extra=self._trace.fields)

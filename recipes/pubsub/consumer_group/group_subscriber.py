@@ -40,7 +40,7 @@ from recipes._core.handler_runner import Runner, Stoppable
 from recipes._core.host import Host
 from recipes._core.stop_signal import AttemptStoppedError
 from recipes._core.telemetry import AttemptTrace
-from recipes._core.tracebacks import format_traceback
+from recipes._core.tracebacks import format_traceback, without_frames
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import Origin
@@ -201,8 +201,8 @@ class Delivery:
                     await closing(self._shard.partition.session.client, self._fail(str(error), delay=0))
                 else:
                     await self._fail(_text(repr, error), traceback=format_traceback(error))
-            except RecipeError as failure:
-                logger.info("%s", failure, extra=self._trace.fields)  # the body's exception is more useful
+            except RecipeError as failure:  # the body's exception is more useful
+                logger.info("%s", without_frames(failure), extra=self._trace.fields)
         else:  # cancelled: it neither succeeded nor failed
             await self.release()
 

@@ -214,6 +214,8 @@ class Ledger:
         released = []
         for event in events:
             key = event.kv.key.decode()
+            if key.endswith("/"):  # the sentinel of a producer that lost a response
+                continue
             _, name, segment, *rest = key.split("/")
             is_put = event.type == Event.PUT
             if segment == "paused" and is_put:

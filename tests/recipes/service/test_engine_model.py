@@ -47,6 +47,12 @@ REGRESSIONS = {
     "an abandoned function fails": Script(
         0, (Lane("a", plain=True, timeout=1, max_tries=1),), (Send(0, "a", seconds=2, outcome="raise"),)
     ),
+    **{
+        f"a {kind} fails in an outage": Script(
+            0, (Lane("a", kind, plain=True),), (Send(2, "a", seconds=0.3, outcome="raise once"), Outage(2.2, seconds=4))
+        )
+        for kind in ("task", "subscription")
+    },
 }
 
 
