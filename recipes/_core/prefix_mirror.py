@@ -4,9 +4,9 @@
 from an event or from the diff of two listings. The mirror stays readable while the cluster is unreachable;
 ``stale_seconds`` is the time since it lost contact.
 
-The mirror relists and reports the diff after a compaction of events it needs, after the store is replaced, and in
-a forked child. After an outage the watch resumes, and one small read checks that it missed nothing. If the cluster is
-unreachable at startup, the mirror can start from a cache file (:mod:`recipes._core.file_cache`).
+The mirror relists and reports the diff after a compaction of events it needs, after the store is replaced, shortly
+after each outage, and in a forked child. If the cluster is unreachable at startup, it can start from a cache file
+(:mod:`recipes._core.file_cache`).
 
 This module does not interpret values. It holds them all in memory, so :mod:`recipes.inventory.live_catalog`, which
 summarizes the whole store, does not use it.
@@ -20,8 +20,7 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from kvserver.errors import Code
-from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.proto import kv_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._base.instruments import forget_view, report_staleness
 from recipes._base.lifecycle import start_detached
@@ -43,7 +42,7 @@ CACHED_START_SECONDS = 2.0
 """Timeout of the first listing when a cached state is available."""
 
 RECHECK_SECONDS_MAX = 5.0
-"""Maximum jitter before the check after an outage, to avoid a thundering herd."""
+"""Maximum jitter before the extra listing after an outage, to avoid a thundering herd."""
 
 RELIST_SECONDS_MAX = 1.0
 """Maximum jitter before relisting after the store was replaced, for the same reason."""
@@ -68,21 +67,6 @@ class Change:
     old: kv_pb2.KeyValue | None
     new: kv_pb2.KeyValue | None
     revision: int
-
-
-@dataclass(frozen=True, slots=True)
-class _Fingerprint:
-    """The number of keys at a revision, and the keys that were written last, at ``mod_revision``."""
-
-    revision: int
-    count: int
-    mod_revision: int
-    newest_keys: frozenset[bytes]
-
-    @classmethod
-    def of(cls, state: State, revision: int) -> _Fingerprint:
-        newest = max(map(_written, state.values()), default=0)
-        return cls(revision, len(state), newest, frozenset(key for key, kv in state.items() if _written(kv) == newest))
 
 
 class Mirror(WatchSink):
@@ -124,7 +108,6 @@ class Mirror(WatchSink):
         self._subscription: Subscription | None = None
         self._relisting: asyncio.Task[None] | None = None
         self._rechecking: asyncio.Task[None] | None = None
-        self._unchecked: set[_Fingerprint] = set()
         self._closed = False
         self._stale_since: float | None = None
         self._listed_at = 0.0
@@ -241,7 +224,7 @@ class Mirror(WatchSink):
         self._relisting = start_detached(self._relist(delay))
 
     def cancel_recheck(self) -> None:
-        """Cancel the pending post-outage check. The next watch resumption schedules another."""
+        """Cancel the pending post-outage listing. The next watch resumption schedules another."""
         if self._rechecking is not None:
             self._rechecking.cancel()
             self._rechecking = None
@@ -277,7 +260,6 @@ class Mirror(WatchSink):
         self.state = state
         self.revision = revision
         self._listed_at = now()
-        self._unchecked.clear()
         if self._subscription is not None:
             self._subscription.close()
         watches = watch_hub(self._client)
@@ -306,49 +288,33 @@ class Mirror(WatchSink):
         self._recheck_soon()
 
     def _recheck_soon(self) -> None:
-        if self._subscription is None or self._closed:
-            return
-        self._unchecked.add(_Fingerprint.of(self.state, self._subscription.next_revision - 1))
-        if self._rechecking is None:
+        if self._rechecking is None and not self._closed:
             self._rechecking = start_detached(self._recheck())
 
     async def _recheck(self) -> None:
-        """Relist after an outage, unless the store had the mirror's state wherever the watch resumed."""
+        """Relist once after an outage.
+
+        A restored store may have changed keys at revisions that the watch has already passed. On etcd before 3.4.34 and
+        3.5.16, a watch that resumes exactly at the compact revision misses that revision's deletions (etcd #18089).
+        """
         try:
-            while self._unchecked:  # a listing clears them, unless newer events supersede it
-                await asyncio.sleep(random.random() * RECHECK_SECONDS_MAX)
-                for fingerprint in list(self._unchecked):
-                    if not await self._store_matches(fingerprint):
-                        await self.resync()
-                        break
-                    self._unchecked.discard(fingerprint)
+            await asyncio.sleep(random.random() * RECHECK_SECONDS_MAX)
+            if not await self._list_and_take():
+                await self._list_without_events()
         except ClientError as error:
             logger.info("mirror of %r: %s", self._key, error)  # disconnected again: the next resumption rechecks
         finally:
             self._rechecking = None
 
-    async def _store_matches(self, fingerprint: _Fingerprint) -> bool:
-        """Return whether the store had the same number of keys and the same newest keys at a fingerprint's revision.
-
-        A restored store may have changed keys at revisions that the watch has already passed. On etcd before 3.4.34 and
-        3.5.16, a watch that resumes exactly at the compact revision misses that revision's deletions (etcd #18089).
-        """
-        request = rpc_pb2.RangeRequest(
-            key=self._key,
-            range_end=self._end,
-            revision=fingerprint.revision,
-            min_mod_revision=fingerprint.mod_revision,
-            limit=len(fingerprint.newest_keys) + 1,
-            keys_only=True,
-        )
+    async def _list_without_events(self) -> None:
+        """Relist with the watch paused: under a busy prefix, newer events could supersede every listing."""
+        subscription = self._subscription
+        assert subscription is not None
+        subscription.pause()
         try:
-            response = await self._client.rpc.kv.range(request)
-        except ClientError as error:
-            if error.code == Code.OUT_OF_RANGE:  # compacted, or in the future
-                return False
-            raise
-        expected = {(key, fingerprint.mod_revision) for key in fingerprint.newest_keys}
-        return response.count == fingerprint.count and {(kv.key, kv.mod_revision) for kv in response.kvs} == expected
+            await self._list_and_take()
+        finally:
+            subscription.resume()  # unless the listing has replaced it
 
     def on_interrupted(self) -> None:
         if self._stale_since is None:

@@ -128,6 +128,20 @@ async def test_view_gets_a_change_that_a_restored_store_made_below_the_resumed_r
             await cache.wait_for(lambda cache: cache["app/x"].text == "after the restore", timeout=SECONDS)
 
 
+async def test_view_notices_that_a_restored_store_deleted_another_key_than_the_original(
+    stores: tuple[str, str], proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
+    async with Client(stores[0], timeout=30) as old, Client(stores[1], timeout=30) as new, Client(proxy.endpoint) as kv:
+        for store, deleted in ((old, "app/a"), (new, "app/b")):
+            for key in ("app/a", "app/b", "app/newest"):
+                await store.put(key, "in the backup")
+            await store.delete(deleted)
+        async with Cache(kv, "app") as cache, kv.watch("app/"):  # the cache's watch runs too: same stream, older
+            proxy.redirect(stores[1])
+            await cache.wait_for(lambda cache: "app/a" in cache and "app/b" not in cache, timeout=SECONDS)
+
+
 @pytest.mark.parametrize("passed", [False, True], ids=["lower", "already higher"])
 async def test_topic_subscribers_report_a_gap_and_resume_when_the_server_data_is_replaced(
     stores: tuple[str, str], proxy: FaultProxy, passed: bool

@@ -17,37 +17,42 @@ pytestmark = pytest.mark.asyncio
 SECONDS = 30
 
 
-class ObservedMirror(Mirror):
-    """Counts its listings, and reports when a check after an outage has ended."""
+class BusyMirror(Mirror):
+    """A key changes during each of its listings, and a running watch reports that before the listing ends."""
 
     def __init__(self, client: Client) -> None:
-        super().__init__(client, b"mirrored/", on_change=lambda changes: None)
-        self.listings = 0
+        self.changed = asyncio.Event()
         self.checked = asyncio.Event()
+        super().__init__(client, b"mirrored/", on_change=lambda changes: self.changed.set())
 
     async def _list(self) -> tuple[State, int]:
-        self.listings += 1
-        return await super()._list()
+        listing = await super()._list()
+        if self._subscription is not None:
+            self.changed.clear()
+            await self._client.put("mirrored/busy", "value")
+            if not self._subscription.paused:
+                await self.changed.wait()
+        return listing
 
     async def _recheck(self) -> None:
         await super()._recheck()
         self.checked.set()
 
 
-@pytest.mark.parametrize("is_wrong", [False, True])
-async def test_resumed_mirror_lists_again_only_if_its_keys_differ(
-    kv: Client, is_wrong: bool, monkeypatch: pytest.MonkeyPatch
+async def test_resumed_mirror_of_a_busy_prefix_finds_a_key_that_its_watch_missed(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
     monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", SECONDS)
-    for name in ("b", "a", "c"):
-        await kv.put(f"mirrored/{name}", "value")
-    mirror = ObservedMirror(kv)
+    await kv.put("mirrored/missed", "value")
+    mirror = BusyMirror(kv)
     await mirror.start()
     async with kv.watch("other"), asyncio.timeout(SECONDS):  # the mirror's watch runs too: same stream, older
-        if is_wrong:
-            mirror.state.clear()
+        mirror.state.clear()
         core_of(kv).channel.drop()
         await mirror.checked.wait()
+        assert kv.namespace + b"mirrored/missed" in mirror.state
+        while mirror.state[kv.namespace + b"mirrored/busy"].version < 2:  # written during the second listing
+            mirror.changed.clear()
+            await mirror.changed.wait()
     await mirror.close()
-    assert (mirror.listings, len(mirror.state)) == (1 + is_wrong, 3)
