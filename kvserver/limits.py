@@ -389,6 +389,9 @@ APPLY_ENTRIES_AT_ONCE = 1000
 APPLY_OPERATIONS_AT_ONCE = 400
 """An apply batch ends after this many operations of long txns and deleted keys: 2 to 4 ms."""
 
+RANGE_KEYS_PER_OPERATION = 8
+"""This many keys in a txn's ranges count as one such operation."""
+
 TXN_OPERATIONS_FEW = 8
 """Up to this many operations, a txn takes about as long as any other entry; up to this many puts, as much space."""
 

@@ -337,8 +337,13 @@ def _delete_response(revision: int) -> bytes:
 
 def touches_more(store: Store, txn: Txn, limit: int) -> bool:
     """Cheaply estimate whether a txn touches more than ``limit`` keys and should run incrementally."""
+    return touched_keys(store, txn, limit) > limit
+
+
+def touched_keys(store: Store, txn: Txn, limit: int) -> int:
+    """Cheaply estimate the number of keys in a txn's ranges. Counting stops above ``limit``."""
     if txn.length > limit:
-        return True  # estimating thousands of ranges would itself be slow
+        return txn.length  # estimating thousands of ranges would itself be slow
     keys = 0
     for request in txn.summary.ranges:
         size = store.estimate(request.key, request.range_end)
@@ -348,7 +353,7 @@ def touches_more(store: Store, txn: Txn, limit: int) -> bool:
         keys += size
         if keys > limit:
             break
-    return keys > limit
+    return keys
 
 
 def execute_slices(store: Store, txn: Txn, header: Header) -> Generator[None, None, SerializedResponse]:

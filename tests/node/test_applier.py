@@ -242,3 +242,17 @@ def test_committed_entries_are_applied_in_bounded_batches_per_event_loop_turn(
     assert shell.machine.store.revision == 11
     restarted = shell.after_crash()
     assert restarted.machine.store.hash_kv() == shell.machine.store.hash_kv()
+
+
+def test_keys_that_short_txns_read_count_against_the_budget_of_a_turn() -> None:
+    shell = Shell()
+    for number in range(limits.APPLY_KEYS_AT_ONCE):
+        shell.put(b"read/%d" % number)
+    shell.settle()
+    read = pb.RequestOp(request_range=pb.RangeRequest(key=b"read/", range_end=b"read0"))
+    tickets = [shell.propose(txn(read, PUT_OPERATION)) for _ in range(100)]
+    while not shell.written():
+        shell.turn()
+    assert sum(ticket.done for ticket in tickets) == limits.RANGE_KEYS_PER_OPERATION + 1
+    shell.settle()
+    assert all(ticket.done for ticket in tickets)

@@ -25,7 +25,7 @@ from kvserver.auth.requests import RequestChecks
 from kvserver.auth.store import AuthStore, Identity
 from kvserver.errors import DataDirError, KvError
 from kvserver.lease import LeaseRow, Lessor
-from kvserver.limits import APPLY_KEYS_AT_ONCE, TXN_OPERATIONS_FEW
+from kvserver.limits import APPLY_KEYS_AT_ONCE, RANGE_KEYS_PER_OPERATION, TXN_OPERATIONS_FEW
 from kvserver.mvcc import SnapshotFormatError, Store, WatchableStore
 from kvserver.mvcc.ordered_keys import sorted_slices
 from kvserver.mvcc.range_stream import RangeCursor
@@ -40,7 +40,7 @@ from kvserver.mvcc.requests import (
     apply_range_slices,
 )
 from kvserver.mvcc.txn import Operation, Txn, is_long
-from kvserver.mvcc.txn_execution import execute, execute_slices, path_slices, touches_more
+from kvserver.mvcc.txn_execution import execute, execute_slices, path_slices, touched_keys, touches_more
 from kvserver.node.core import log_records
 from kvserver.node.core.cluster_version import is_too_old, knows_format_4, knows_format_5, knows_users
 from kvserver.node.core.membership import Member, Membership
@@ -296,7 +296,7 @@ class StateMachine:
         self.deletes = 0
         self.txns = 0
         self.operations = 0
-        """The cost of single-step applies: the operations of longer txns plus the keys of deletes."""
+        """The cost of single-step applies: longer txns, the ranges of txns, and the keys of deletes."""
         self.leases_granted = 0
         self.leases_revoked = 0
         self.jobs: list[Job] = []
@@ -548,9 +548,11 @@ class StateMachine:
         self.txns += 1
         if not self._has_waiter and request.has_ranges and request.summary.is_plain and not request.is_long:
             request.drop_reads()
-        may_be_long = request.has_ranges or request.length > APPLY_KEYS_AT_ONCE
-        if may_be_long and touches_more(self.store, request, APPLY_KEYS_AT_ONCE):
-            return LongEntry(execute_slices(self.store, request, self.headers.framed))
+        if request.has_ranges or request.length > APPLY_KEYS_AT_ONCE:
+            keys = touched_keys(self.store, request, APPLY_KEYS_AT_ONCE)
+            if keys > APPLY_KEYS_AT_ONCE:
+                return LongEntry(execute_slices(self.store, request, self.headers.framed))
+            self.operations += keys // RANGE_KEYS_PER_OPERATION
         if request.length > TXN_OPERATIONS_FEW:
             self.operations += request.length
         return execute(self.store, request, self.headers.framed, responds=self._has_waiter)
