@@ -3,8 +3,13 @@
 A renewal is valid only if the leader was still the leader after it arrived. So it waits for a read index, batched with
 linearizable reads. A stale leader (stalled or partitioned) can therefore never confirm a renewal that its successor
 does not honour: the successor gives every lease its full TTL from its election, which is later than any confirmed
-renewal. The read index also ensures that earlier revocations have been applied. A checkpointed lease would get less
-than its full TTL, so its renewal also waits until the checkpoint is cleared.
+renewal. A checkpointed lease would get less than its full TTL, so its renewal also waits until the checkpoint is
+cleared.
+
+A renewal must also reflect every entry that was committed before it arrived: a follower may have applied a revocation,
+and given the lock to another client, before the leader does. But it does not wait behind a backlog of other writes.
+Only a grant, a revocation or a checkpoint of its own lease can change its result, so it waits only if one of these may
+be unapplied.
 """
 
 from __future__ import annotations
@@ -14,8 +19,9 @@ from functools import partial
 
 from kvserver import errors
 from kvserver.errors import KvError
-from kvserver.node.core import leader_calls
+from kvserver.node.core import leader_calls, log_records
 from kvserver.node.core.engine import Engine
+from kvserver.node.core.read_index import Reader
 from kvserver.node.core.transport import Done, Result, whole
 from kvserver.proto.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 
@@ -33,6 +39,9 @@ class Leases:
         self._now = now
         self._lessor = engine.machine.lessor
         self._checkpoints = engine.lease_checkpoints
+        self._revocations: dict[int, int] = {}
+        """The index of each lease's last revocation among the entries that were unapplied at the last scan."""
+        self._scanned_index = 0
         engine.register_call(leader_calls.LEASE_KEEP_ALIVE, self._answer_renewal)
         engine.register_call(leader_calls.LEASE_TIME_TO_LIVE, self._answer_time_to_live)
 
@@ -44,7 +53,7 @@ class Leases:
         Hot: called once per renewal on the leader of a multi-member cluster.
         """
         if self._engine.is_leader:
-            self._engine.read(partial(self._confirmed, lease_id, done), urgent=True)
+            self._confirm_renewal(lease_id, partial(self._confirmed, lease_id, done))
         else:
             self._ask_leader(lease_id, done)
 
@@ -84,11 +93,12 @@ class Leases:
     # -- leading --------------------------------------------------------------------------------------------------
 
     def _answer_renewal(self, payload: bytes, done: Done) -> None:
+        lease_id = int.from_bytes(payload, "big", signed=True)
+
         def confirmed(error: KvError | None) -> None:
             if error is not None:
                 done(error)
                 return
-            lease_id = int.from_bytes(payload, "big", signed=True)
             try:
                 ttl = self._renew(lease_id)
             except KvError as refusal:
@@ -100,7 +110,35 @@ class Leases:
             else:
                 done(response)
 
-        self._confirm(confirmed, urgent=True)
+        self._confirm_renewal(lease_id, confirmed)
+
+    def _confirm_renewal(self, lease_id: int, confirmed: Reader) -> None:
+        """Call back once the leader is confirmed, and the earlier entries that concern the lease are applied."""
+
+        def leader_confirmed(error: KvError | None) -> None:
+            if error is None and self._may_be_stale(lease_id):
+                self._engine.read(confirmed)
+            else:
+                confirmed(error)
+
+        self._confirm(leader_confirmed, urgent=True)
+
+    def _may_be_stale(self, lease_id: int) -> bool:
+        """Return whether a committed entry that is not applied here may change the result of a renewal."""
+        raft = self._engine.raft
+        machine = self._engine.machine
+        if not raft.is_leader or machine.applied_term != raft.term:
+            return True  # only this leader's own checkpoints are known before they are applied
+        applied = machine.applied_index
+        committed = raft.commit_index
+        if applied == committed:
+            return False
+        if self._scanned_index < committed:
+            unscanned = raft.log.slice(max(applied, self._scanned_index) + 1, committed + 1)
+            self._revocations = {revoked: index for revoked, index in self._revocations.items() if index > applied}
+            self._revocations |= log_records.revoked_leases(unscanned)
+            self._scanned_index = committed
+        return not self._lessor.exists(lease_id) or self._revocations.get(lease_id, 0) > applied
 
     def _answer_time_to_live(self, payload: bytes, done: Done) -> None:
         request = LeaseTimeToLiveRequest.FromString(payload)
@@ -127,7 +165,7 @@ class Leases:
         else:
             done(self._time_to_live(request).SerializeToString())
 
-    def _confirm(self, confirmed: Callable[[KvError | None], None], *, urgent: bool = False) -> None:
+    def _confirm(self, confirmed: Reader, *, urgent: bool = False) -> None:
         """Call back once a read index confirms that this member was the leader after this call."""
         if self._engine.is_leader:
             self._engine.read(confirmed, urgent=urgent)

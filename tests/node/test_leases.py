@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from kvserver import limits
 from kvserver.errors import KvError
+from kvserver.node.core import log_records
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.cluster import Cluster
 from tests.node.shell import Shell, Ticket, depose, grant
@@ -168,6 +170,64 @@ def test_lease_renewed_through_a_follower_is_expired_by_the_leader() -> None:
     cluster.see_through(ticket)
     assert ticket.result == 0
     cluster.check_equal()
+
+
+def settle_except_long_entries(cluster: Cluster, lagging: Shell) -> None:
+    """Let the cluster work, except that one member makes no progress with a multi-step entry."""
+    while True:
+        for member in cluster.members.values():
+            member.settle(work=member is not lagging)
+        if not cluster.deliver():
+            return
+
+
+def hold_back(cluster: Cluster, lagging: Shell) -> None:
+    """Commit a multi-step entry, behind which one member applies nothing until the cluster settles."""
+    leader = cluster.elect()
+    cluster.see_through(*(leader.put(b"many/%d" % number) for number in range(2 * limits.APPLY_KEYS_AT_ONCE)))
+    leader.propose(pb.DeleteRangeRequest(key=b"many/", range_end=b"many0"))
+    settle_except_long_entries(cluster, lagging)
+    assert lagging.engine.is_mid_entry
+
+
+@pytest.mark.parametrize("leads", [True, False])
+def test_renewal_waits_only_for_unapplied_entries_of_its_own_lease(leads: bool) -> None:
+    kept, revoked, granted = 5, 6, 7
+    cluster = Cluster()
+    leader = cluster.elect()
+    follower = cluster.followers()[0]
+    member = leader if leads else follower
+    cluster.see_through(*(leader.propose(pb.LeaseGrantRequest(ID=lease, TTL=30)) for lease in (kept, revoked)))
+    hold_back(cluster, leader)
+    for request in (pb.LeaseRevokeRequest(ID=revoked), pb.LeaseGrantRequest(ID=granted, TTL=30)):
+        write = follower.propose(request)
+        settle_except_long_entries(cluster, leader)
+        assert write.done
+        renewal = member.renew(kept)
+        settle_except_long_entries(cluster, leader)
+        assert renewal.result == 30
+    waiting = [member.renew(revoked), member.renew(granted)]
+    settle_except_long_entries(cluster, leader)
+    assert not any(renewal.done for renewal in waiting)
+    cluster.see_through(*waiting)
+    assert [renewal.result for renewal in waiting] == [0, 30]
+
+
+def test_new_leader_clears_an_unapplied_checkpoint_of_its_predecessor_before_it_renews() -> None:
+    cluster = Cluster()
+    old = cluster.elect()
+    new = cluster.followers()[0]
+    cluster.see_through(old.propose(pb.LeaseGrantRequest(ID=5, TTL=600)))
+    hold_back(cluster, new)
+    old.engine.propose(log_records.LEASE_CHECKPOINT, log_records.encode_checkpoints([(5, 1)]), None, None)
+    old.engine.transfer_leadership(new.member_id, Ticket(old))
+    settle_except_long_entries(cluster, new)
+    assert new.engine.is_leader
+    renewal = new.renew(5)
+    settle_except_long_entries(cluster, new)
+    cluster.tick(50)
+    assert renewal.result == 600
+    assert new.machine.lessor.exists(5)
 
 
 def test_unconfirmed_lease_renewal_is_retried_with_the_next_leader() -> None:

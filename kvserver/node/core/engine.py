@@ -269,7 +269,10 @@ class Engine:
         return in_log + self._proposals.forwarded_bytes
 
     def read(self, ready: Reader, *, urgent: bool = False) -> None:
-        """Call ``ready`` with None once a local read is linearizable, or with an error. Urgent reads go first."""
+        """Call ``ready`` with None once a local read is linearizable, or with an error.
+
+        An urgent read is called as soon as the leader is confirmed. It must allow for committed, unapplied entries.
+        """
         if self.reads_are_local:
             ready(None)
         elif self._stopped:

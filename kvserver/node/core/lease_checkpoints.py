@@ -26,7 +26,6 @@ from kvserver.node.core.cluster_version import knows_format_4
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.state_machine import StateMachine
 from kvserver.node.core.transport import Done, Result
-from kvserver.proto.rpc_pb2 import LeaseRevokeRequest
 from kvserver.raft import RawNode
 
 
@@ -149,10 +148,6 @@ class LeaseCheckpoints:
             if self._proposed.get(lease_id) is batch:
                 self._proposed.pop(lease_id, None)
 
-    def _being_revoked(self) -> list[int]:
+    def _being_revoked(self) -> Iterable[int]:
         log = self._raft.log
-        unapplied = log.slice(self._machine.applied_index + 1, log.last + 1)
-        proposals = (log_records.unwrap(entry.data) for entry in unapplied if not entry.type)
-        return [
-            LeaseRevokeRequest.FromString(data[1:]).ID for data in proposals if data[:1] == log_records.LEASE_REVOKE
-        ]
+        return log_records.revoked_leases(log.slice(self._machine.applied_index + 1, log.last + 1))

@@ -21,6 +21,7 @@ from itertools import accumulate
 import orjson
 
 from kvserver import limits
+from kvserver.proto.rpc_pb2 import LeaseRevokeRequest
 from kvserver.raft import Entry, HardState
 
 # Kinds of log entries: the first byte of their data.
@@ -150,6 +151,12 @@ def unwrap(data: bytes) -> bytes:
     if data[:1] == FORWARDED:
         data = data[FORWARDED_BYTES:]
     return decode_name(data)[2] if data[:1] == NAMED else data
+
+
+def revoked_leases(entries: Iterable[Entry]) -> dict[int, int]:
+    """Return the leases that the entries revoke, each with the index of its last revocation."""
+    proposals = ((unwrap(entry.data), entry.index) for entry in entries if not entry.type)
+    return {LeaseRevokeRequest.FromString(data[1:]).ID: index for data, index in proposals if data[:1] == LEASE_REVOKE}
 
 
 def is_forwardable(data: bytes) -> bool:

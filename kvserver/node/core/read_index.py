@@ -5,7 +5,8 @@ when the request arrived, and responds with its commit index. Once that index is
 local state. Reads that arrive while a request is in flight wait for the next one. So one request serves any number of
 reads, and no read is confirmed by a response older than itself.
 
-A turn serves a bounded number of confirmed reads. Urgent ones, which are lease renewals, overtake the rest.
+A turn serves a bounded number of confirmed reads. Urgent ones, which are lease renewals, need only the leader's
+confirmation: they wait neither for other reads nor for the index to be applied.
 
 A response can be lost, so the request is retried with a new context after a timeout, and whenever the leader or term
 changes. Late responses are still accepted, or a consistently slow leader would never confirm a read. Each context
@@ -40,6 +41,8 @@ class LinearizableReads:
         self._asked: Group = []
         self._asked_at = 0
         self._confirmed: deque[tuple[int, Group]] = deque()
+        self._urgent: Group = []
+        """Urgent reads that are confirmed."""
         self._left_over: Group = []
         """Reads that are due, but exceeded the budget of their turn."""
         self._budget = limits.READS_AT_ONCE
@@ -49,7 +52,7 @@ class LinearizableReads:
 
     def __len__(self) -> int:
         confirmed = sum(len(group) for _, group in self._confirmed)
-        return len(self.waiting) + len(self._asked) + confirmed + len(self._left_over)
+        return len(self.waiting) + len(self._asked) + confirmed + len(self._urgent) + len(self._left_over)
 
     def add(self, ready: Reader, now: int, urgent: bool) -> bool:
         """Queue a read, or return False if too many wait. Urgent reads have room that the others cannot take."""
@@ -86,25 +89,31 @@ class LinearizableReads:
         """Process the leader's responses."""
         for state in states:
             if self._asked and state.context in self._contexts:
-                self._confirmed.append((state.index, self._asked))
+                self._urgent += [read for read in self._asked if read[2]]
+                if ordinary := [read for read in self._asked if not read[2]]:
+                    self._confirmed.append((state.index, ordinary))
                 self._asked = []
 
     def is_due(self, applied: int) -> bool:
         """Return whether any reads can be served at this applied index."""
-        if self._left_over and self._budget > 0:
+        if self._urgent or (self._left_over and self._budget > 0):
             return True
         return bool(self._confirmed) and self._confirmed[0][0] <= applied
 
     def take_due(self) -> Group:
         """Remove and return the next reads to serve. Call only if :meth:`is_due`."""
+        if self._urgent:
+            group = self._urgent
+            self._urgent = []
+            return group
         if self._left_over and self._budget > 0:
             group = self._left_over[: self._budget]
             del self._left_over[: self._budget]
         else:
             group = self._confirmed.popleft()[1]
             if len(group) > self._budget:
-                self._left_over += [read for read in group if not read[2]]
-                return [read for read in group if read[2]]
+                self._left_over += group
+                return []
         self._budget -= len(group)
         return group
 
@@ -132,8 +141,9 @@ class LinearizableReads:
 
     def fail(self, error: KvError) -> None:
         """Fail all reads."""
-        groups = [self.waiting, self._asked, *(group for _, group in self._confirmed), self._left_over]
+        groups = [self.waiting, self._asked, *(group for _, group in self._confirmed), self._urgent, self._left_over]
         self.waiting, self._asked, self._left_over = [], [], []
+        self._urgent = []
         self._confirmed.clear()
         for group in groups:
             for ready, _, _ in group:

@@ -141,7 +141,7 @@ def _again_in_new_terms(apply: Any) -> Any:
 
 
 def _reads_at_once(read: Any) -> Any:
-    return lambda self, ready: ready(None)
+    return lambda self, ready, urgent=False: ready(None)
 
 
 def _ended_by_elections(promote: Any) -> Any:

@@ -31,7 +31,7 @@ def _deliver_most(call: WatchCall, watch_ids: Sequence[int], revision: int, even
 
 
 BUGS = {
-    "local-reads": PlantedBug(Engine, "read", lambda _, ready: ready(None), "linearization"),
+    "local-reads": PlantedBug(Engine, "read", lambda _, ready, urgent=False: ready(None), "linearization"),
     "lost-events": PlantedBug(WatchCall, "deliver", _deliver_most, "watch"),
 }
 
