@@ -48,6 +48,10 @@ WAL_COMPRESS_BYTES_MIN = 512
 """Smaller records are stored uncompressed, since compressing them saves no disk block. Must not exceed one sector
 (512): a raw payload must never contain a full sector of zeros. See ``kvserver.storage.wal_verification``."""
 
+WAL_SEEK_BYTES = 64 * 1024
+"""A start verifies the whole log, and then reads the entries after the snapshot again. It notes where to resume once
+per this many bytes."""
+
 WAL_READ_BYTES = 1024 * 1024
 """Read size when scanning the WAL."""
 

@@ -118,6 +118,8 @@ class Wal:
         self._fs = fs
         self._options = options
         self._headers = headers
+        self._resume_points: dict[int, set[tuple[int, int]]] = {}
+        """By segment, some offsets up to which a replay has verified it, each with the chain CRC there."""
         self.bytes_written = 0
         """Bytes of frames written since the log was opened."""
         self.bytes_to_keep_free: Callable[[int], int] = lambda free_bytes: 0
@@ -308,7 +310,11 @@ class Wal:
             try:
                 reader = SegmentReader(file, path, header.sequence, last=last)
                 found = begin <= header.end
-                for frame in reader.frames():
+                points = self._resume_points.setdefault(header.sequence, set())
+                resume = max((point for point in points if point[0] < begin), default=None)
+                for frame in reader.frames(resume):
+                    if frame.offset // limits.WAL_SEEK_BYTES != frame.end // limits.WAL_SEEK_BYTES:
+                        points.add((frame.end, frame.chain))
                     if frame.offset < begin:
                         continue
                     found = found or frame.offset == begin

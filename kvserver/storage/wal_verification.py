@@ -147,16 +147,18 @@ class SegmentReader:
             )
         return SegmentHeader(sequence, previous_chain, stored[SEGMENT_HEAD.size :], chain, end)
 
-    def frames(self) -> Iterator[Frame]:
+    def frames(self, resume: tuple[int, int] | None = None) -> Iterator[Frame]:
         """Yield the verified frames after the header, then set ``torn``.
+
+        Args:
+            resume: The offset of a frame to start at, and the chain CRC before it, both from an earlier read.
 
         Raises:
             WalError: The file is not a WAL segment or has an unsupported format.
             CorruptionError: The segment is corrupt. See the module docstring.
         """
         header = self.header()
-        offset = header.end
-        chain = header.chain
+        offset, chain = resume or (header.end, header.chain)
         self.end = offset
         self.chain = chain
         window = b""

@@ -4,21 +4,24 @@ from __future__ import annotations
 
 from pathlib import Path
 from random import Random
+from unittest import mock
 
 import pytest
 
+from kvserver import limits
 from kvserver.errors import DataDirError, StartupError
 from kvserver.node.core import log_records
 from kvserver.node.start.bootstrap import Identity
 from kvserver.node.start.data_dir import DataDir, open_data_dir
 from kvserver.raft import Entry, HardState
+from kvserver.storage import wal_verification
 from tests.support.simfs import Fault, SimFileSystem
 
 DATA = Path("/data")
 
 
-def start(fs: SimFileSystem) -> DataDir:
-    data_dir = open_data_dir(fs, DATA, DATA / "member" / "wal", lambda _: Identity(1, 2), segment_bytes=1024)
+def start(fs: SimFileSystem, segment_bytes: int = 1024) -> DataDir:
+    data_dir = open_data_dir(fs, DATA, DATA / "member" / "wal", lambda _: Identity(1, 2), segment_bytes)
     try:
         data_dir.accept()
     except StartupError:
@@ -72,6 +75,29 @@ def test_raft_log_on_disk_resumes_after_an_installed_snapshot_and_drops_the_old_
     assert after.snapshot is not None
     assert after.snapshot.index == 20
     assert [(entry.index, entry.term) for entry in after.entries] == [(21, 3), (22, 3)]
+
+
+@pytest.mark.parametrize("snapshot_index", [140, 149, 150, 170])
+def test_start_rereads_only_the_frames_near_and_after_the_snapshot(
+    snapshot_index: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "WAL_SEEK_BYTES", 256)
+    fs = SimFileSystem()
+    before = start(fs, segment_bytes=1 << 20)
+    overwritten = [(index, 1) for index in range(150, 160)]
+    log = [(index, 1 if index < 150 else 2) for index in range(1, 181)]
+    for index, term in (*log[:149], *overwritten, *log[149:]):
+        write(before, *entries(index, index, term))
+    snapshot = log[snapshot_index - 1]
+    writer = before.snapshotter.create(*snapshot)
+    writer.write(b"state")
+    writer.commit()
+    write(before, (log_records.SNAPSHOT_MARKER, log_records.encode_marker(*snapshot)))
+    close(before)
+    after = start(fs, segment_bytes=1 << 20)
+    with mock.patch.object(wal_verification, "Frame", wraps=wal_verification.Frame) as frames:
+        assert [(entry.index, entry.term) for entry in after.entries] == log[snapshot_index:]
+    assert 0 < frames.call_count < len(log) / 2
 
 
 def test_start_fails_when_the_snapshot_before_the_log_is_missing() -> None:

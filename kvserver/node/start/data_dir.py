@@ -313,12 +313,15 @@ class _EntryIndex:
         self._last_payload = b""
         self._overwrites: list[tuple[Position, int]] = []
         """The position and first index of each record that overwrites earlier entries, both ascending."""
+        self._seek_points: dict[tuple[int, int], tuple[int, Position]] = {}
+        """The first entry index and the position of the first record in each block of each segment."""
         self.first_index = 0
         self.positions: list[tuple[int, Position]] = []
 
     def restart_after(self, index: int, position: Position) -> None:
         """Discard all entries, because a received snapshot replaced them."""
         self._last_index, self._last_payload, self._overwrites = index, b"", []
+        self._seek_points.clear()
         self.first_index = index + 1
         self.positions = [(index + 1, position)]
 
@@ -339,7 +342,9 @@ class _EntryIndex:
                 "missing; restore a snapshot into a new directory"
             )
         self._last_index, self._last_payload = last, record.payload
-        if not self.positions or self.positions[-1][1].segment != record.position.segment:
+        segment, offset = record.position
+        self._seek_points.setdefault((segment, offset // limits.WAL_SEEK_BYTES), (first, record.position))
+        if not self.positions or self.positions[-1][1].segment != segment:
             self.positions.append((first, record.position))
 
     def last_entry(self) -> Entry | None:
@@ -355,7 +360,8 @@ class _EntryIndex:
         """
         if self._last_index <= index:
             return
-        start = max((at for first, at in self.positions if first <= index + 1), default=self.positions[0][1])
+        points = [*self.positions, *self._seek_points.values()]
+        start = max((at for first, at in points if first <= index + 1), default=self.positions[0][1])
         overwrites = deque(self._overwrites)
         for record_type, payload, position in self._wal.replay(start):
             if record_type != log_records.ENTRIES:
