@@ -34,6 +34,10 @@ TTL_SECONDS = 10
 RESUMED_SHARE = 0.99
 """The share of the earlier watches that counts as all. Their number depends a little on the order of the wait lists."""
 
+EVICTED_MAX = 10
+"""How many consumers a wait list may lack after a recovery. A first consumer that resumes late is evicted. It keeps
+watching its queue, and rejoins the list only at the next job."""
+
 MESSAGE_KEYS = 40
 """Keys for each topic in a probe, enough to reach every shard."""
 
@@ -142,7 +146,7 @@ class Scenario:
 
     def _wait_until_idle(self) -> None:
         """Wait until the instances that lost their leases have rejoined."""
-        self._wait_for_consumers(self._size)
+        self._wait_for_consumers(self._size - EVICTED_MAX)
         self._settle()
 
     def _watchers(self) -> float:
