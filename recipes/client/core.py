@@ -75,9 +75,11 @@ class Core:
         if own_thread:
             if self._thread_keepalives is None:
                 self._thread_keepalives = background_hub(self._keepalive_channel())
+                self.channel.redial_after(self._thread_keepalives.is_redialing)
             return self._thread_keepalives
         if self._loop_keepalives is None:
             self._loop_keepalives = KeepaliveHub(self._keepalive_channel())
+            self.channel.redial_after(self._loop_keepalives.is_redialing)
         return self._loop_keepalives
 
     def _keepalive_channel(self) -> Channel:

@@ -70,6 +70,9 @@ logger = get_logger("recipes.client.channel")
 RETRY_SECONDS_MAX = 0.5
 """The maximum backoff between unavailable servers. An election takes a second or two."""
 
+YIELD_SECONDS_MAX = 10.0
+"""How long a redial waits for the client's lease renewals to reconnect first: the default TTL."""
+
 FAILOVER_TIMEOUT_SECONDS_MIN = 1.0
 """A call that times out with a shorter deadline than this does not count against its server."""
 
@@ -118,6 +121,7 @@ class Channel:
         "_token",
         "_token_refused",
         "_write_order",
+        "_yields_to",
         "config",
     )
 
@@ -146,6 +150,7 @@ class Channel:
         self._authenticating: asyncio.Task[None] | None = None
         self._rounds_failed = 0
         self._last_failure = ""
+        self._yields_to: list[Callable[[], bool]] = []
         self._pool = Pool(self.config, self._rng, self._prepare)
         self._direct = DirectCalls()
         self._write_order = WriteOrder()
@@ -198,6 +203,11 @@ class Channel:
         """The connection in use, or None if there is no open one."""
         connection = self._connection
         return None if connection is None or connection.closed else connection
+
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether the last attempt to connect failed on every endpoint. Safe on any thread."""
+        return self._rounds_failed > 0
 
     @property
     def closed(self) -> bool:
@@ -521,7 +531,7 @@ class Channel:
         """Try every endpoint once, after a backoff if the last round failed."""
         try:
             if self._rounds_failed:
-                await asyncio.sleep(backoff_seconds(self._rounds_failed, self._rng, self._redial_seconds_max))
+                await self._wait_before_redial()
             try:
                 connection = await self._pool.connect()
             except UnavailableError as error:
@@ -539,6 +549,20 @@ class Channel:
             return connection
         finally:
             self._connecting = None
+
+    def redial_after(self, is_redialing: Callable[[], bool]) -> None:
+        """After an outage, let a more urgent connection go first.
+
+        A restarted server accepts connections in order, and cannot tell which of them will carry lease renewals.
+        """
+        self._yields_to.append(is_redialing)
+
+    async def _wait_before_redial(self) -> None:
+        await asyncio.sleep(backoff_seconds(self._rounds_failed, self._rng, self._redial_seconds_max))
+        deadline = now() + YIELD_SECONDS_MAX
+        polls = StreamBackoff(self._rng, RETRY_SECONDS_MAX)
+        while any(is_redialing() for is_redialing in self._yields_to) and now() < deadline:
+            await polls.wait()
 
     async def _elsewhere(self, connection: GrpcConnection) -> GrpcConnection:
         return await self._pool.connect(avoiding=connection)

@@ -137,6 +137,10 @@ class KeepaliveHub:
         """Send a txn once, best effort, for a holder of leased keys whose own loop may be blocked."""
         self._call(self._begin_txn, request)
 
+    def is_redialing(self) -> bool:
+        """Return whether leases are waiting for a server to become reachable."""
+        return bool(self._keepers) and self._channel.is_unreachable
+
     def drop(self) -> None:
         """Abort the connection to simulate a network failure in tests."""
         self._call(self._channel.drop)

@@ -4,11 +4,16 @@ import asyncio
 
 import pytest
 
-from recipes import Client, Session, SessionState
+from kvserver.wire.client import GrpcConnection
+from recipes import Client, Session, SessionState, UnavailableError
 from recipes.client import lease_clock
+from recipes.client.internals import core_of
+from recipes.client.transport import channel
 from recipes.client.transport.channel import Channel
+from recipes.client.transport.connection_pool import Pool
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import not_through_proxy
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -85,3 +90,35 @@ async def test_lease_keepalive_recovers_from_an_unexpected_error_while_opening_i
         while clock.acknowledged_at == granted_at:
             await kv.get("a round trip")
     assert Channel.stream is open_stream
+
+
+@pytest.mark.parametrize("renewals_reconnect", [True, False])
+async def test_other_requests_redial_after_the_renewals_or_after_a_limit(
+    kv: Client, renewals_reconnect: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(channel, "YIELD_SECONDS_MAX", SECONDS if renewals_reconnect else 0.1)
+    async with Session(kv, ttl=600) as session:
+        hub = session._hub()
+        await eventually(lambda: hub._stream is not None)
+        requests = core_of(kv).channel
+        refusals = {requests._pool: 1, hub._channel._pool: 1_000_000}
+        connected: list[Pool] = []
+        connect = Pool.connect
+
+        async def refuse_or_connect(pool: Pool) -> GrpcConnection:
+            if refusals.get(pool):
+                refusals[pool] -= 1
+                raise UnavailableError("connection refused")
+            connected.append(pool)
+            return await connect(pool)
+
+        monkeypatch.setattr(Pool, "connect", refuse_or_connect)
+        hub.drop()
+        await eventually(hub.is_redialing)
+        if renewals_reconnect:
+            refusals[hub._channel._pool] = 3
+        requests.drop()
+        await kv.get("key", timeout=SECONDS)
+        in_order = [hub._channel._pool, requests._pool] if renewals_reconnect else [requests._pool]
+        assert [pool for pool in connected if pool in refusals] == in_order
+        refusals.clear()
