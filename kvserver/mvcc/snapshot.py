@@ -29,10 +29,11 @@ from operator import is_not, itemgetter
 from kvserver.limits import MVCC_SLICE_RECORDS as SLICE_KEYS
 from kvserver.limits import MVCC_SNAPSHOT_BLOCK_BYTES as BLOCK_BYTES
 from kvserver.limits import SNAPSHOT_CHUNK_BYTES_MAX as CHUNK_BYTES_MAX
+from kvserver.mvcc.columns import Columns
 from kvserver.mvcc.elements import Records, StructFormats, records_of
 from kvserver.mvcc.history import extended
 from kvserver.mvcc.ordered_keys import OrderedKeys
-from kvserver.mvcc.records import TOMBSTONE, decode, key_of, mod_revision
+from kvserver.mvcc.records import TOMBSTONE, key_of, mod_revision
 from kvserver.mvcc.revision_log import Chunk, Entry, RevisionLog
 from kvserver.mvcc.versions import Versions
 
@@ -333,8 +334,8 @@ def leased_keys(items: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[int, byt
 
     The lease is the last field of a key-value, so most records are skipped without decoding.
     """
-    for key, record in items:
-        if _LEASE_TAG in record[-_LEASE_BYTES_MAX:]:
-            lease = decode(record).lease
-            if lease:
-                yield lease, key
+    candidates = {key: record for key, record in items if _LEASE_TAG in record[-_LEASE_BYTES_MAX:]}
+    leases = Columns(list(candidates.values())).numbers("lease")
+    for lease, key in zip(leases, candidates, strict=True):
+        if lease:
+            yield lease, key
