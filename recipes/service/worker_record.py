@@ -149,7 +149,8 @@ class WorkerRecord:
             raise
         self._keys = {key}
         if is_new_list:  # once per release, and not in every process of a fleet
-            await report_stranded(self._client, self._service, [one.name for one in self._declared])
+            tasks = [one.name for one in self._declared if one.kind == "task"]
+            await report_stranded(self._client, self._service, tasks)
 
     def _encode(self, digest: str, pools: list[str]) -> bytes:
         record = {

@@ -89,3 +89,15 @@ async def test_renamed_task_is_reported_apart_from_one_whose_pool_is_down(make, 
     }
     (message,) = warnings(caplog)
     assert "the task 'shop.purge', which still has waiting jobs (1) or stored schedules (1)" in message
+
+
+async def test_jobs_of_a_task_that_became_a_cron_job_are_reported(make, caplog):
+    old, new = make(), make()
+
+    async def purge() -> None: ...
+
+    await old.task(purge).enqueue()
+    new.cron("0 3 1 1 *")(purge)
+    async with new:
+        await eventually(lambda: warnings(caplog))
+    assert "does not declare the task 'shop.purge'" in warnings(caplog)[0]
