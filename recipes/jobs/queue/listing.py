@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, RangeResult
+from recipes.errors import CompactedError
 from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, segment_end
 from recipes.jobs.queue.search import likely_keys
 from recipes.jobs.queue.status import JobState, JobStatus, StoredJob, find_job
@@ -91,10 +92,13 @@ async def read_page(store: QueueStore, *, state: str = "", after: str = "", limi
         end = store.base + span.end
         while start < end:
             wanted = min(BATCH_JOBS, limit - len(jobs) + 1)  # one more job shows that there is a next page
-            if span.state == "running":
-                batch, start, revision = await _claimed_jobs(store, start, end, wanted, len(claimed))
-            else:
-                batch, start, revision = await _unclaimed_jobs(store, start, end, wanted, claimed)
+            try:
+                if span.state == "running":
+                    batch, start, revision = await _claimed_jobs(store, start, end, wanted, len(claimed))
+                else:
+                    batch, start, revision = await _unclaimed_jobs(store, start, end, wanted, claimed)
+            except CompactedError:  # between the reads of a batch, as on a nearly full store
+                continue
             for key, stored in batch.items():
                 if len(jobs) == limit:
                     return JobPage(jobs, jobs[-1].cursor)

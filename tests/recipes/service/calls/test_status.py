@@ -9,6 +9,7 @@ import pytest
 
 from recipes import Queue, TaskStats, sync
 from recipes.client.transport.channel import Channel
+from recipes.jobs.queue import listing
 from recipes.jobs.queue.store import Tries
 
 pytestmark = pytest.mark.asyncio
@@ -158,3 +159,19 @@ async def test_blocking_task_jobs_is_an_iterator(endpoint, namespace, monkeypatc
             assert [job.id for job in task.jobs(state="queued")] == ids
 
     await asyncio.to_thread(run)
+
+
+async def test_task_jobs_survives_a_compaction_between_two_reads_of_a_page(task, monkeypatch):
+    ids = await task.enqueue_many([(1,), (2,)])
+    read_records = listing._records
+
+    async def compact_first(store, job_ids, revision):
+        job_ids = list(job_ids)
+        if job_ids:
+            monkeypatch.setattr(listing, "_records", read_records)
+            await store.client.compact((await store.client.put("other", "")).revision)
+        return await read_records(store, job_ids, revision)
+
+    monkeypatch.setattr(listing, "_records", compact_first)
+    assert [job.id async for job in task.jobs()] == ids
+    assert listing._records is read_records
