@@ -19,8 +19,8 @@ from recipes.inventory.consumer_lag import Lag, Shard, read_lags
 from recipes.inventory.names import names_below
 from recipes.inventory.queue_retries import RECENT_SECONDS, Retries, may_be_retry, read_retries, recent_dead_letters
 from recipes.inventory.queues import Claim
-from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, segment_end
-from recipes.jobs.queue.status import PARKED, QueueCounts, read_counts
+from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, PARKED, READY, id_in, segment_end
+from recipes.jobs.queue.status import QueueCounts, read_counts
 from recipes.jobs.queue.store import QueueStore, time_ms_in
 from recipes.jobs.work.keys import results_prefix
 from recipes.pubsub.consumer_group.offsets import ShardProgress

@@ -53,7 +53,7 @@ from recipes.errors import (
     SessionLostError,
     may_have_written,
 )
-from recipes.jobs.queue.keys import cancelled_key
+from recipes.jobs.queue.keys import PARKED, cancelled_key
 from recipes.jobs.queue.scan import QueueLike
 from recipes.jobs.queue.store import ItemPosition, Tries, time_ms_in
 from recipes.locks.fencing import Claim, Held
@@ -479,7 +479,7 @@ class Job(Held, Payload):
             cause,
             extra=self._trace.fields,
         )
-        await self._commit([record, Put(self._contender.key, "parked", lease=lease), *self._ending()])
+        await self._commit([record, Put(self._contender.key, PARKED, lease=lease), *self._ending()])
         return True
 
     def _ending(self) -> Sequence[Operation]:

@@ -21,6 +21,9 @@ RECEIPTS = "receipts/"
 CANCELLED = RECEIPTS + "cancelled/"
 PAUSED = "paused"
 
+PARKED = b"parked"
+"""The value of a claim that no worker holds; see :mod:`recipes.jobs.queue.job`."""
+
 HONOURS_PAUSE = "v5"
 """Starts the last word of a claim's or a wait list entry's value. Consumers before 0.5.0 lack it, and ignore pauses."""
 

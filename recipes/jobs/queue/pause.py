@@ -11,7 +11,7 @@ from recipes._base.arguments import author
 from recipes.client.internals import core_of
 from recipes.client.txn import CreateRevision, Get, Put
 from recipes.client.types import KeyValue
-from recipes.jobs.queue.keys import CLAIMS, HONOURS_PAUSE, IDLE_CONSUMERS
+from recipes.jobs.queue.keys import CLAIMS, HONOURS_PAUSE, IDLE_CONSUMERS, PARKED
 from recipes.jobs.queue.store import QueueStore
 
 NAMED_CONSUMERS_MAX = 5
@@ -82,4 +82,4 @@ def _text(item: KeyValue) -> str:
 
 def _is_old(item: KeyValue) -> bool:
     _, space, last = _text(item).rpartition(" ")
-    return not (space and last.startswith(HONOURS_PAUSE))
+    return item.value != PARKED and not (space and last.startswith(HONOURS_PAUSE))

@@ -13,15 +13,12 @@ from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, CompactedError
 from recipes.jobs.queue.job import QueueItem
-from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD, DELAYED, id_in, segment_end
+from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD, DELAYED, PARKED, id_in, segment_end
 from recipes.jobs.queue.pause import Pause
 from recipes.jobs.queue.search import Search
 from recipes.jobs.queue.store import QueueStore, Tries
 
 JobState: TypeAlias = Literal["queued", "delayed", "running", "dead"]
-
-PARKED = b"parked"
-"""The value of a claim that no worker holds; see :mod:`recipes.jobs.queue.job`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -145,3 +145,10 @@ async def test_undelete_does_not_treat_removal_of_a_queue_pause_marker_as_data_l
     paused, item = (await kv.range("queues/mail/", prefix=True))._raw.kvs
     assert is_routine([paused], by_recipe=False)
     assert not is_routine([paused, item], by_recipe=False)
+
+
+async def test_parked_job_is_not_reported_as_an_old_consumer(kv: Client) -> None:
+    store = QueueStore(kv, "mail")
+    await kv.put(store.claim_key("too-large"), "parked")
+    await kv.put(store.claim_key("running"), "host-7 1f2e")
+    assert await old_consumers(store) == "host-7"
