@@ -34,7 +34,7 @@ from recipes.service.app_resources import AppResource
 from recipes.service.connection import Connection
 from recipes.service.declarations.broadcasts import broadcast_decorator
 from recipes.service.declarations.cron import declare_cron
-from recipes.service.declarations.handlers import invoker
+from recipes.service.declarations.handler_invocation import Invoker
 from recipes.service.declarations.leaders import declare_leader
 from recipes.service.declarations.locks import LockedDecorator, SkippingDecorator, locked_decorator
 from recipes.service.declarations.subscriptions import declare_subscription
@@ -464,7 +464,7 @@ class BaseService(Generic[Enqueued]):
             raise ValueError('register() needs port=8000 or address="10.0.0.5:8000"')
         if callable(check):
             signature = HandlerSignature(check, "register")
-            check = cast(Check, partial(invoker(self._runtime, check, signature, None, self.name).handler(), None))
+            check = cast(Check, partial(Invoker(self._runtime, check, signature, None, self.name).handler(), None))
         create = partial(
             SharedRegistration.of,
             self.name,

@@ -39,6 +39,8 @@ CANCEL_ROUND_SECONDS = 0.5
 class HandlerLoops:
     """Runs one task per declaration, from a start to the next stop. The lease is granted when the first needs it.
 
+    Setting ``hurried`` ends the drain period.
+
     Attributes:
         host: What the loops share.
         deadline: Done once the drain period is over. From then on, a cancelled handler's thread is abandoned.
@@ -54,6 +56,7 @@ class HandlerLoops:
         drain: float,
         supervisor: Supervisor,
         version: str,
+        hurried: asyncio.Event,
     ) -> None:
         self._name = name
         self._client = client
@@ -73,7 +76,7 @@ class HandlerLoops:
         self._stop = asyncio.Event()
         self._stores: list[ScheduleStore] = []
         self._stores_changed = asyncio.Event()
-        self._hurried = asyncio.Event()
+        self._hurried = hurried
 
     @property
     def is_claiming(self) -> bool:
@@ -90,17 +93,14 @@ class HandlerLoops:
         """Whether the shared lease has been granted and is still valid. Safe on any thread."""
         return self._session.current.state is not SessionState.LOST
 
-    def _selected(self) -> list[Declaration]:
-        return self._workload.select(self._declarations)
-
     def _listed(self) -> list[Declaration]:
-        return [*self._selected(), *self._declarations.of_kind("broadcast")]
+        return [*self._workload.select(self._declarations), *self._declarations.of_kind("broadcast")]
 
     def start(self) -> None:
         """Start the loops that do not run yet."""
         if not self.is_claiming:
             return
-        selected = self._selected()
+        selected = self._workload.select(self._declarations)
         loops = {declaration.description: declaration.run for declaration in selected}
         stores = [declaration.schedules for declaration in selected if declaration.schedules is not None]
         if stores:
@@ -133,11 +133,6 @@ class HandlerLoops:
                 task.cancel()  # each recipe waits for its running handlers, and cancels them after the drain period
             self._draining = start_detached(self._wait_for_handlers(), name="recipes-drain-handlers")
         return self._draining
-
-    def hurry(self) -> None:
-        """End the drain period now."""
-        self.drain()
-        self._hurried.set()
 
     async def _wait_for_handlers(self) -> None:
         try:

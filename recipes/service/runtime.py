@@ -284,6 +284,7 @@ class Runtime:
                         self.drain_seconds,
                         run.supervisor,
                         self.version,
+                        run.hurried,
                     )
             except BaseException:
                 await self._close(run)
@@ -354,7 +355,7 @@ class Runtime:
         run.is_draining = True
         run.hurried.set()
         if run.loops is not None:
-            run.loops.hurry()
+            run.loops.drain()
         if run.announcer is not None:
             run.announcer.drain("stop").cancel()
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from recipes._base.callables import check_function, perform
 from recipes.pubsub.subscriber import Resync
-from recipes.service.declarations.handlers import invoker
+from recipes.service.declarations.handler_invocation import Invoker
 from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.handlers.handler_signature import F, HandlerSignature
 from recipes.service.runtime import Runtime
@@ -27,7 +27,7 @@ def broadcast_decorator(
         signature = HandlerSignature(function, "subscribe")
         if signature.context is not None:
             raise TypeError(f"{signature.label}: a broadcast has no Delivery; annotate the parameter with Message")
-        invoke = invoker(runtime, function, signature, "subscription", topic)
+        invoke = Invoker(runtime, function, signature, "subscription", topic)
         messages = MessageParser(signature)
         handle = invoke.handler(messages.parse, is_context=False)
         broadcast = Broadcast(runtime.client, topic, handle, report_gap, timeout)
@@ -64,7 +64,7 @@ def _gap_handler(
     function = await_on_gap if inspect.iscoroutinefunction(on_gap) else call_on_gap
     signature = HandlerSignature(function, "subscribe")
     signature.label = f"on_gap={on_gap!r}"
-    invoke = invoker(runtime, function, signature, "subscription", topic)
+    invoke = Invoker(runtime, function, signature, "subscription", topic)
     return invoke.handler(lambda gap: {"gap": gap}, is_context=False)
 
 

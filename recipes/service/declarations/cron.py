@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 from recipes._core.attempt import Handler
 from recipes.jobs.cron.cron import Cron, Fire, run_on_host
-from recipes.service.declarations.handlers import invoker, name_of
+from recipes.service.declarations.handler_invocation import Invoker
 from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.handlers.handler_signature import F, HandlerSignature
 from recipes.service.handlers.workload import pool_name
@@ -30,8 +30,8 @@ def declare_cron(
     """Declare a cron job."""
     signature = HandlerSignature(function, "cron")
     signature.check_no_arguments()
-    job_name = name_of(runtime, function, signature, name)
-    invoke = invoker(runtime, function, signature, "cron", job_name)
+    job_name = signature.default_name(runtime.name) if name is None else name
+    invoke = Invoker(runtime, function, signature, "cron", job_name)
     create = partial(Cron, runtime.client, job_name, schedule, zone=zone, ttl=runtime.ttl, **cron_options)
     create()  # validates the arguments now
     handler: Handler[Fire] = Handler.checked(invoke.handler(), timeout)

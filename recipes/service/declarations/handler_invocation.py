@@ -25,21 +25,27 @@ class Invoker:
     """Calls a handler inside the service's hooks, and cleans up after it where it ran.
 
     Args:
+        runtime: The service's runtime.
         function: The handler.
         signature: Its signature.
-        runtime: The service's runtime.
         kind: What the service's hooks are told about the call. None if they do not wrap it.
         name: Likewise.
+
+    Raises:
+        TypeError: The service or one of its hooks cannot run such a function.
     """
 
     def __init__(
         self,
+        runtime: Runtime,
         function: Callable[..., Any],
         signature: HandlerSignature,
-        runtime: Runtime,
         kind: CallKind | None,
         name: str,
     ) -> None:
+        signature.check_can_run(is_blocking=runtime.is_blocking)
+        if kind is not None:
+            runtime.hooks.admit(signature)
         self._function = function
         self._signature = signature
         self._runtime = runtime
@@ -114,3 +120,18 @@ class Invoker:
         """Await the coroutine that a lambda or a plain wrapper returned. The hooks wrap it again, on the loop."""
         with closing(result), HandlerScope(self._runtime):  # a hook may fail before it is awaited
             return await self._await_in_hooks(context, arguments, lambda: result)
+
+
+def dead_letter_hook(
+    runtime: Runtime, function: Callable[[Any], object] | None, name: str
+) -> Callable[[object], Awaitable[object]] | None:
+    """Return an ``on_dead_letter`` function that runs as handlers do."""
+    if function is None:
+        return None
+    signature = HandlerSignature(function, "on_dead_letter")
+    try:
+        signature.public.bind(None)
+    except TypeError:
+        raise TypeError(f"on_dead_letter={function!r}: declare one parameter for the dead letter") from None
+    invoke = Invoker(runtime, function, signature, "dead_letter", name)
+    return invoke.handler(lambda letter: signature.public.bind(letter).arguments, is_context=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 
 from recipes.locks.election import Election, lead_on_host
-from recipes.service.declarations.handlers import invoker
+from recipes.service.declarations.handler_invocation import Invoker
 from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.handlers.handler_signature import F, HandlerSignature
 from recipes.service.handlers.workload import pool_name
@@ -16,7 +16,7 @@ def declare_leader(runtime: Runtime, election: str, function: F, *, pool: str) -
     """Declare a candidate in an election."""
     signature = HandlerSignature(function, "leader")
     signature.check_no_arguments()
-    invoke = invoker(runtime, function, signature, "leader", election)
+    invoke = Invoker(runtime, function, signature, "leader", election)
     if not signature.is_async and signature.context is None:
         raise TypeError(
             f"{signature.label}: a plain function cannot be cancelled; add a parameter 'leadership: "

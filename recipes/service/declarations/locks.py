@@ -13,7 +13,6 @@ from recipes._base.arguments import whole_number
 from recipes.errors import AcquireTimeoutError, is_outage
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
-from recipes.service.declarations.handlers import check_handler
 from recipes.service.handlers.handler_signature import F, HandlerSignature
 from recipes.service.handlers.lock_name import LockNameTemplate
 from recipes.service.handlers.nested_locks import LOCKED, LockedCall
@@ -99,7 +98,7 @@ def locked_decorator(
         if isinstance(function, staticmethod | classmethod):
             return type(function)(lock(function.__func__))
         signature = HandlerSignature(function, "locked")
-        check_handler(runtime, signature)
+        signature.check_can_run(is_blocking=runtime.is_blocking)
         template = LockNameTemplate(name, signature)
         create(name)  # validates the arguments now
         runtime.uses.add(RecipeUse("lock", name))

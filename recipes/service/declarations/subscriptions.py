@@ -12,7 +12,7 @@ from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber, run_on_host
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import SHARDS
-from recipes.service.declarations.handlers import dead_letter_hook, invoker
+from recipes.service.declarations.handler_invocation import Invoker, dead_letter_hook
 from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.handlers.handler_signature import F, HandlerSignature
 from recipes.service.handlers.workload import pool_name
@@ -35,7 +35,7 @@ def declare_subscription(
 ) -> F:
     """Declare a subscription. Its topic's shards may be declared later, until the start."""
     signature = HandlerSignature(function, "subscribe")
-    invoke = invoker(runtime, function, signature, "subscription", topic)
+    invoke = Invoker(runtime, function, signature, "subscription", topic)
     parser = MessageParser(signature)
     call = invoke.handler(lambda delivery: parser.parse(delivery.message))
     handler: Handler[Delivery] = Handler(call, Handler.checked(function, timeout).timeout, on_error=reject_invalid)

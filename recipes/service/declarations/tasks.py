@@ -16,7 +16,7 @@ from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.retry_filter import RetryFilter
 from recipes.jobs.queue.worker_loop import RunOptions
 from recipes.jobs.schedules.store import ScheduleStore
-from recipes.service.declarations.handlers import dead_letter_hook, invoker, name_of
+from recipes.service.declarations.handler_invocation import Invoker, dead_letter_hook
 from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.handlers.handler_signature import HandlerSignature
 from recipes.service.handlers.workload import TASK_CONCURRENCY, pool_name
@@ -43,7 +43,7 @@ def declare_task(
     signature = HandlerSignature(function, "task")
     if isinstance(function, staticmethod):  # a Task never binds to an instance anyway
         function = function.__func__
-    task_name = name_of(runtime, function, signature, name)
+    task_name = signature.default_name(runtime.name) if name is None else name
     queue = runtime.connection.per_connection(partial(Queue, name=task_name, **queue_options))
     whole_number("concurrency", concurrency)
     check_prefetch(prefetch)
@@ -58,7 +58,7 @@ def declare_task(
         options = RunOptions(limit, prefetch, runtime.ttl, runtime.drain_seconds, on_dead_letter=hook, on_claim=advice)
         await run_on_host(queue(), runtime.host, task._handler(seconds), options)
 
-    invoke = invoker(runtime, function, signature, "task", task_name)
+    invoke = Invoker(runtime, function, signature, "task", task_name)
     schedules = ScheduleStore(runtime.connection.client, task_name, queue_options["max_items"])
     task_class = Task if runtime.is_blocking else AsyncTask
     task: Task[Any, Any, Any] = task_class(

@@ -82,6 +82,7 @@ class HandlerSignature:
         check_function(f"@{decorator}", target)
         self.label = f"@{decorator} {getattr(target, '__qualname__', None) or repr(target)}"
         self.is_async = inspect.iscoroutinefunction(target) or inspect.iscoroutinefunction(target.__call__)  # type: ignore[operator]
+        self._name: str = getattr(target, "__name__", "")
         namespace = _globals_of(target)
         self._namespace = namespace
         declared = _declared_signature(target)
@@ -158,6 +159,17 @@ class HandlerSignature:
             f"{self.label}: cannot resolve the annotation of {parameter.name!r} ({cause}); define or import the type "
             "at module level, outside TYPE_CHECKING"
         )
+
+    def default_name(self, service: str) -> str:
+        """Return the name of a task or a cron job that was declared without one."""
+        if not self._name.isidentifier():
+            raise ValueError(f"{self.label}: the function has no stable name; give name=")
+        return f"{service}.{self._name}"
+
+    def check_can_run(self, *, is_blocking: bool) -> None:
+        """Raise ``TypeError`` for an async handler in a blocking service."""
+        if is_blocking and self.is_async:
+            raise TypeError(f"{self.label} is async: use a plain def, or import Service from recipes")
 
     def check_no_arguments(self) -> None:
         """Raise ``TypeError`` if the handler requires arguments."""

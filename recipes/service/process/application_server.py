@@ -63,15 +63,10 @@ def is_reloader_parent() -> bool:
     return False
 
 
-def is_asgi_server_imported() -> bool:
-    """Return whether the process has loaded an ASGI server."""
-    imported = [prefix for prefix in ASGI_SERVERS if prefix.removesuffix(".") in sys.modules]
-    return bool(imported)
-
-
 def is_called_by_asgi_server() -> bool:
     """Return whether an ASGI server is importing the application, or calling it, on this thread."""
-    if not is_asgi_server_imported():
+    imported = [prefix for prefix in ASGI_SERVERS if prefix.removesuffix(".") in sys.modules]
+    if not imported:
         return False
     modules = [_location(frame)[0] for frame in _stack(inspect.currentframe())]
     callers = [module for module in modules if f"{module}.".startswith(ASGI_SERVERS)]

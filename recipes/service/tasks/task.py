@@ -318,7 +318,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
             await job.reject(f"invalid arguments: {error}")
         elif self._retry_filter is not None and not self._retry_filter(error) and not job.lost.is_set():
             await fail_job(job, error)
-        return isinstance(error, SignatureMismatchError | InvalidPayloadError)
+        return isinstance(error, InvalidPayloadError)
 
     def __repr__(self) -> str:
         return f"Task({self.name!r})"
