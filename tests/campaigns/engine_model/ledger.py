@@ -17,6 +17,9 @@ from tests.campaigns.engine_model.world import Process
 TOLERANCE_SECONDS = 0.1
 """Covers a thread switch and a few round trips."""
 
+COMMIT_SECONDS = 0.1
+"""How long after its handler a message may still be uncommitted."""
+
 FAULT = "a fault"
 """The culprit of a crash that no poison job caused."""
 
@@ -276,6 +279,10 @@ class Ledger:
                 job.history.own_crashes += job.history is culprit
                 if job.holder == process.name or not is_claimed_singly or culprit is FAULT:
                     job.history.culprits.add(culprit)
+        for job in self.jobs.values():
+            is_handled_message = job.lane.kind == "subscription" and job.state == "gone"
+            if is_handled_message and job.changed_at > self._member.world.now - COMMIT_SECONDS:
+                job.history.culprits.add(culprit)
 
     def note_exit(self, process: Process) -> None:
         """Forget the attempts of a process that has ended."""
