@@ -16,10 +16,10 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import Any, Generic, Protocol, TypeVar, cast
 
 from recipes._base.arguments import check_timeout
@@ -122,7 +122,7 @@ class Attempt(Generic[T]):
         self._context = runner.context.copy()
         self._task: asyncio.Task[None] | None = None  # prepares, calls an async function, or settles
         self._thread: ThreadCall[object] | None = None
-        self._timers: list[asyncio.TimerHandle] = []
+        self._clean_ups: list[Callable[[], object]] = []
         self._follower: Attempt[T] | None = None
         self._began_at = 0.0
         self._returned_at = 0.0  # on its thread, whose hand-offs say nothing about the next job
@@ -271,8 +271,8 @@ class Attempt(Generic[T]):
 
     def _wait_for_thread(self, function: OnThread[object], reason: StopReason) -> None:
         if (deadline := function.deadline()) is not None:
-            attempt = weakref.WeakMethod(self.abandon)  # the deadline lives as long as the service
-            deadline.add_done_callback(lambda _: (abandon := attempt()) and abandon())
+            deadline.add_done_callback(self.abandon)
+            self._clean_ups.append(partial(deadline.remove_done_callback, self.abandon))
         if reason is not StopReason.DRAIN:
             self._after(REMIND_SECONDS, function.remind)
         elif deadline is None:
@@ -289,7 +289,7 @@ class Attempt(Generic[T]):
         else:
             self._after(UNWIND_SECONDS, self.abandon)
 
-    def abandon(self) -> None:
+    def abandon(self, _: object = None) -> None:
         """End a stopped attempt although its function is still running."""
         if self._has_ended:
             return
@@ -303,7 +303,7 @@ class Attempt(Generic[T]):
         self._end(asyncio.CancelledError())
 
     def _after(self, seconds: float, callback: Callable[[], None]) -> None:
-        self._timers.append(self._runner.loop.call_later(seconds, callback, context=self._context))
+        self._clean_ups.append(self._runner.loop.call_later(seconds, callback, context=self._context).cancel)
 
     # from the function to the free slot
 
@@ -314,8 +314,8 @@ class Attempt(Generic[T]):
         failure = self._failure(error)
         self._has_ended = True
         self._leave_task()
-        for timer in self._timers:
-            timer.cancel()
+        while self._clean_ups:
+            self._clean_ups.pop()()
         if self._held is not None:
             self._held.lost.remove_callback(self._claim_lost)
         if self._signal.has_begun:

@@ -93,6 +93,7 @@ async def test_cancelled_plain_function_keeps_its_slot_until_it_returns(kv, new_
             assert (await render.stats()).queued == 1
         may_return.set()
         await eventually(lambda: len(jobs) == 2)
+        assert not svc._runtime.deadline._callbacks, "they would accumulate for the life of the service"
 
 
 @pytest.mark.parametrize("is_async", [True, False], ids=["async", "plain"])
