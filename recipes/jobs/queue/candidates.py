@@ -142,4 +142,6 @@ class Candidates:
         if len(won) < len(chains) or (self._has_random_spares and len(chains) > 1):
             self.invalidate()
         elif len(chains[0]) > 1:
-            self.free = [place for place in self.free if place not in won]
+            # The rest of a batch whose head was gone may still be free, so lower priorities need a new scan.
+            priority = chains[0][0].priority
+            self.free = [place for place in self.free if place not in won and place.priority == priority]

@@ -64,6 +64,14 @@ def test_fallback_batch_does_not_overtake_a_more_urgent_item(monkeypatch: pytest
     assert candidates.chains(9) == [[place] for place in candidates.free[:9]]
 
 
+def test_items_of_a_skipped_batch_are_not_overtaken_by_the_next_claim(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "now", lambda: 0.0)
+    candidates = contended(prefetch=JOBS_MAX)
+    candidates.free[:18] = urgent = [place._replace(priority=1) for place in FREE[:18]]
+    candidates.record_txn(candidates.chains(9), set(urgent[9:]), 3)
+    assert not candidates.suffice(1)
+
+
 @pytest.mark.parametrize("prefetch", [JOBS_MAX - 1, JOBS_MAX])
 def test_queue_consumer_backs_off_after_two_claims_that_won_nothing(prefetch: int) -> None:
     candidates = contended(prefetch=prefetch)
