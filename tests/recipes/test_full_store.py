@@ -126,7 +126,7 @@ async def test_a_worker_drains_the_queue_that_fills_a_kvserver(kind: type[Queue 
         async with Client(server.endpoint, timeout=SECONDS) as kv:
             queue, recipe = Queue(kv, name), kind(kv, name, max_tries=2, retry_delay=0.01)
             await queue.put_many(["bad"] * 3)
-            await queue.put_many(["without a record"] * 3, id="batch")
+            await queue.put_many(["with a blank record"] * 3, id="batch")
             await queue.put("with a large record", headers={"h": "x" * (HEADER_BYTES_MAX - 2)})
             with pytest.raises(ClientError, match="space exceeded"):
                 while True:

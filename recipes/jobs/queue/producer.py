@@ -106,6 +106,9 @@ class Enqueue:
             if failed is None:
                 revision, usage = await self._read()
                 self._compose(await self._origin(priority, revision, delay), values)
+            # A batch outlives its first item. Conditions on the others would exceed the limit on operations.
+            if self._is_named and len(values) > 1 and await self._find_trace(*map(store.tries_key, self._ids[1:])):
+                return self._ids
             when = [ModRevision(store.fence_key) < self._since + 1]
             if self._id is not None:
                 when += [CreateRevision(key) == 0 for key in self._traces]
@@ -165,13 +168,12 @@ class Enqueue:
         folder = store.origin_key(origin, "")
         puts: list[Operation] = [Put(folder + item_id, value) for item_id, value in zip(ids, values, strict=True)]
         record_key = store.tries_key(ids[0])
-        if self._metadata or self._earlier is not None:
-            record = Tries(metadata=self._metadata, place=store.place_hint(folder + name)).encode()
+        if self._metadata or self._id is not None:
+            is_blank = self._is_named and not self._metadata  # a claim overwrites that record without reading it
+            record = Tries(metadata=self._metadata, place="" if is_blank else store.place_hint(folder + name)).encode()
             records = [Put(store.tries_key(item_id), record) for item_id in ids]
             # The limit on operations applies to each nested txn separately.
             puts = [*puts, *records] if len(ids) == 1 else [Txn(then=puts), Txn(then=records)]
-        elif self._is_named:
-            puts.append(Put(record_key, Tries().encode()))
         # An id that the caller passes determines the key of the attempt record, but not that of the item.
         self._markers = [folder + ids[0] if self._id is None else record_key]
         if self._earlier is not None:

@@ -775,3 +775,16 @@ async def test_each_queue_item_is_finished_once_and_never_claimed_concurrently(k
     await asyncio.wait_for(asyncio.gather(*tasks), SECONDS)
     assert finished == dict.fromkeys(expected, 1)
     assert await keys(kv) == []
+
+
+@pytest.mark.parametrize("headers", [None, {"tenant": "a"}], ids=["plain", "headers"])
+async def test_batch_id_stays_reserved_until_all_its_items_are_gone(kv: Client, headers: dict[str, str] | None) -> None:
+    queue = Queue(kv, "mail")
+    first, middle, last = ids = await queue.put_many(["a", "b", "c"], id="batch", headers=headers)
+    await queue.cancel(first)
+    await queue.cancel(last)
+    assert await queue.put_many(["a", "b", "c"], id="batch", headers=headers) == ids
+    assert (await queue.stats()).ready == 1
+    await queue.cancel(middle)
+    await queue.put_many(["x"] * 100, id="batch", headers=headers)
+    assert (await queue.stats()).ready == 100
