@@ -229,7 +229,7 @@ class Claimer:
                 if stored.count >= self.store.max_tries:
                     await self._dead_letter(claimed._replace(tries=stored))
                     continue
-                if is_record_newer and (stored.metadata or stored.place) and not stored.count:
+                if is_record_newer and (stored.metadata or stored.place) and not (stored.count or stored.is_settled):
                     stored = replace(stored, running=1)  # the producer's record is marked, so the item may have begun
                 unsettled = stored.running + 1 if stored.count else 1  # a mark is no attempt
                 tries = replace(stored, count=stored.count + 1, running=unsettled)

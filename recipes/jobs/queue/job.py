@@ -336,7 +336,8 @@ class Job(Held, Payload):
 
     async def _defer(self, error: str, delay: float) -> None:
         """Return the item for redelivery after ``delay`` seconds, without counting this attempt."""
-        await self._settle(replace(self._record(error), count=self.tries - 1, running=self._claimed.crashes), delay)
+        record = replace(self._record(error), count=self.tries - 1, running=self._claimed.crashes, is_settled=True)
+        await self._settle(record, delay)
 
     @property
     def _has_tries_left(self) -> bool:

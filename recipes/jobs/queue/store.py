@@ -132,6 +132,8 @@ class Tries:
         metadata: The item's headers; see :mod:`recipes._core.metadata`. Earlier releases drop them when they claim it.
         place: The result of :meth:`QueueStore.place_hint`. It may be missing or stale: earlier releases ignore it.
         traceback: The traceback of the last attempt. It is not stored while the item is running.
+        is_settled: Whether a consumer returned the item uncounted. Otherwise a rewritten record without attempts, but
+            with headers or a place, may be the mark of a prefetch. Only such a record stores it.
     """
 
     count: int = 0
@@ -142,6 +144,7 @@ class Tries:
     metadata: str = ""
     place: str = ""
     traceback: str = ""
+    is_settled: bool = False
 
     @property
     def has_failed(self) -> bool:
@@ -152,13 +155,16 @@ class Tries:
         """Return the record as JSON."""
         record = {"tries": self.count, "error": self.error[:ERROR_CHARS_MAX]}
         optional = {"dead_at": self.dead_at, "metadata": self.metadata, "place": self.place}
+        last: dict[str, object]
         last = {"running": 2 if self.running > 1 else True} if self.running else {"traceback": self.traceback}
+        is_ambiguous = bool(self.metadata or self.place) and not (self.count or self.running)
+        last["settled"] = self.is_settled and is_ambiguous  # as long as "running"
         text = json.dumps(record | {name: value for name, value in (*optional.items(), *last.items()) if value})
         if not (self.metadata or self.error or self.place):
             return text
         # Padded to the size that it has while running, with two digits. A full store rejects a count that grows a large
         # record, and must see every error text as growth.
-        return text + " " * ((0 if self.running else _RUNNING_BYTES) + (self.count < 10))
+        return text + " " * ((0 if self.running or last["settled"] else _RUNNING_BYTES) + (self.count < 10))
 
     @classmethod
     def decode(cls, item: KeyValue | None) -> Tries:
@@ -168,9 +174,11 @@ class Tries:
         try:
             record = json.loads(item.value)
             count, error_text = int(record["tries"]), str(record["error"])
-            texts = [str(record.get(name, "")) for name in ("metadata", "place", "traceback")]
+            metadata, place, traceback = (str(record.get(name, "")) for name in ("metadata", "place", "traceback"))
             running = 2 if record.get("running") == 2 else int("running" in record)
-            return cls(count, error_text, item.mod_revision, running, int(record.get("dead_at", 0)), *texts)
+            dead_at = int(record.get("dead_at", 0))
+            is_settled = "settled" in record
+            return cls(count, error_text, item.mod_revision, running, dead_at, metadata, place, traceback, is_settled)
         except (ValueError, KeyError, TypeError, OverflowError) as error:
             logger.warning("invalid attempt record %s, resetting the attempt count: %r", item.key, error)
             return cls(mod_revision=item.mod_revision)

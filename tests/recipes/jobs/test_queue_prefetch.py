@@ -372,3 +372,14 @@ async def test_two_workers_with_the_same_scan_win_consecutive_batches(
         assert Channel.unary is unary
         assert [(job.id, job.tries) for job in jobs] == [(one, 1) for one in ids[: 2 * JOBS_MAX]]
         assert (await queue.stats()).claimed == 1 + len(jobs)
+
+
+@HEADERS
+async def test_released_job_does_not_count_as_crashed(kv: Client, headers: dict[str, str] | None) -> None:
+    queue = Queue(kv, "mail")
+    await queue.put("x", headers=headers)
+    async with queue.consumer() as jobs:
+        await (await jobs.claim(timeout=SECONDS)).release()
+        assert not (await jobs.claim(timeout=SECONDS))._suspicion
+    async with queue.consumer() as jobs:  # the first one left the job unsettled
+        assert (await jobs.claim(timeout=SECONDS))._suspicion
