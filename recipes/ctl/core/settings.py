@@ -202,11 +202,12 @@ def _load_context(
 
     from recipes.client.transport.tls import verify_like_go
 
-    context = ssl.create_default_context()
     try:
         if cacert:
             # Empty data, as from a file that is being rewritten, would select the system CAs.
             context = ssl.create_default_context(cadata=read_file(cacert).decode("ascii", "replace") or "\n")
+        else:
+            context = ssl.create_default_context()
         if cert:
             _load_pair(context, cert, key, passphrases, may_ask=may_ask)
     except ssl.SSLError:
