@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dis
 import gc
 import itertools
 import sys
@@ -20,6 +21,12 @@ class Interrupt(BaseException):
 
 def _interrupt() -> None:
     raise Interrupt
+
+
+def _is_starting(frame: FrameType) -> bool:
+    """Return whether a frame is at ``RESUME 0``, the instruction with which its body begins."""
+    operation, argument = frame.f_code.co_code[frame.f_lasti : frame.f_lasti + 2]
+    return dis.opname[operation] == "RESUME" and argument == 0
 
 
 class Point:
@@ -49,7 +56,10 @@ class Point:
 
     def _profile(self, frame: FrameType, event: str, _: object) -> None:
         is_ours = frame.f_globals["__name__"] == __name__
-        if event not in ("call", "c_return") or is_ours:
+        # Discarding an unfinished generator expression is reported as a call too. No signal is handled there, and an
+        # exception would be ignored. From Python 3.13 on, it cannot be distinguished from a resumption.
+        may_be_discard = event == "call" and frame.f_code.co_name == "<genexpr>" and not _is_starting(frame)
+        if event not in ("call", "c_return") or is_ours or may_be_discard:
             return
         self._left -= 1
         if self._left == 0:
