@@ -7,7 +7,7 @@ INSTALL_DEV := $(BIN)/pip install -q --disable-pip-version-check
 
 EVERYDAY := demo test test-quick test-slow lint docs pages proxies venv
 OCCASIONAL := campaign bench coverage pyright proto test-search test-minimum test-newest test-windows
-CAMPAIGNS := chaos model sim embedded robustness storage-soak calls frameworks guides kubernetes stateful-set compose
+CAMPAIGNS := chaos model sim embedded robustness storage-soak calls frameworks pythons guides kubernetes stateful-set compose
 BENCHMARKS = $(shell sed -n 's/^bench-\([a-z-]*\):.*/\1/p' Makefile)
 
 # Selects a campaign or benchmark. Only the command line counts: some systems export the host's name as NAME.
@@ -123,6 +123,11 @@ test-compose: $(VENV)/.dev ## the Containerfile and the compose file on a real D
 test-newest: $(VENV)/.dev ## recipes, client, HTTP/2 and storage on Python 3.14; needs micromamba
 	$(BIN)/python -m tests.platforms newest
 
+test-pythons: $(VENV)/.dev ## the interrupt, shutdown and gevent tests on Python 3.12, 3.13 and 3.14; needs micromamba
+	$(BIN)/python -m tests.platforms 3.12
+	$(BIN)/python -m tests.platforms 3.13
+	$(BIN)/python -m tests.platforms 3.14
+
 test-windows: $(VENV)/.dev ## recipes, client and storage on Python for Windows; needs micromamba and Wine
 	$(BIN)/python -m tests.platforms windows
 
@@ -220,4 +225,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-windows test-robustness test-chaos test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-peers bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-chaos test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-peers bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces

@@ -5,11 +5,13 @@ from __future__ import annotations
 import argparse
 import subprocess
 import sys
+from functools import partial
 
 from tests.platforms import pythons
 
 PYTHONS = {
-    "newest": pythons.newest,
+    **{version: partial(pythons.of_version, version) for version in pythons.LATER_VERSIONS},
+    "newest": partial(pythons.of_version, pythons.NEWEST_VERSION),
     "windows": pythons.windows,
     "oldest": pythons.oldest,
     "protobuf5": pythons.protobuf5,
@@ -30,7 +32,23 @@ _PROTOBUF = [
 _NEEDS_NEW_PROTOBUF = ["tests/test_proto_generate.py", "tests/differential/test_clients.py", "tests/examples"]
 """These run the code generator, or code of others that it generated."""
 
+_INTERPRETER = [
+    *_PARALLEL,
+    *("-k", "not etcd"),
+    "tests/recipes/client/test_loop_shutdown.py",
+    "tests/recipes/service/test_shutdown.py",
+    "tests/recipes/sync/test_bridge.py",
+    "tests/recipes/sync/test_gevent.py",
+    "tests/recipes/sync/test_interrupts.py",
+    "tests/recipes/sync/test_loop_bypass.py",
+    "tests/recipes/sync/test_processes.py",
+    "tests/recipes/sync/test_signal_errors.py",
+    "tests/embedded/test_lifecycle.py::test_client_restarts_a_killed_embedded_server_under_gevent",
+]
+"""Interrupts, shutdown and gevent, which depend on details that change with each Python version."""
+
 WHOLE = {
+    **dict.fromkeys(pythons.LATER_VERSIONS, _INTERPRETER),
     "oldest": [*_PARALLEL, "--suite=main", *(f"--ignore={path}" for path in _NEEDS_NEW_PROTOBUF)],
     "protobuf5": _PROTOBUF,
     "protobuf-newest": _PROTOBUF,
@@ -69,6 +87,7 @@ _LONG = [
 ]
 
 SHORT = {
+    **WHOLE,
     "oldest": [
         *_PARALLEL,
         *_PROTOBUF,
@@ -78,10 +97,9 @@ SHORT = {
         "tests/recipes/core/test_telemetry.py",
         "tests/wire/test_hpack_decoder.py",
     ],
-    "protobuf5": _PROTOBUF,
-    "protobuf-newest": _PROTOBUF,
     "newest": [
         *WHOLE["newest"],
+        *("-n", "4"),  # as in make test: these tests wait for more than half of their time
         "-k",
         "not etcd",
         "-m",

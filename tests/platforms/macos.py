@@ -87,7 +87,7 @@ def _simulate_files() -> None:
         return lseek(descriptor, offset, whence)
 
     for name in ("fdatasync", "posix_fadvise", "posix_fallocate", "RWF_DSYNC"):
-        delattr(os, name)
+        vars(os).pop(name, None)  # conda-forge's builds have no RWF_DSYNC
     fcntl.F_FULLFSYNC = F_FULLFSYNC
     fcntl.fcntl = control
     os.lseek = seek

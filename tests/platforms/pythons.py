@@ -17,7 +17,8 @@ from tests import CACHE
 
 ROOT = Path(__file__).resolve().parents[2]
 
-NEWEST_VERSION = "3.14"
+LATER_VERSIONS = ("3.12", "3.13", "3.14")
+NEWEST_VERSION = LATER_VERSIONS[-1]
 WINDOWS_VERSION = "3.11"
 
 _DEVELOPERS_EXTRAS = ("dev", "pyright", "bench", "docs", "frameworks", "servers")
@@ -37,10 +38,10 @@ class Interpreter:
     environment: Mapping[str, str]
 
 
-def newest() -> Interpreter:
-    """Return the newest Python that the project supports."""
-    home = CACHE / f"python-{NEWEST_VERSION}"
-    _make_once(home, lambda: _fetch(home / "base", NEWEST_VERSION))
+def of_version(version: str) -> Interpreter:
+    """Return conda-forge's build of a Python version."""
+    home = CACHE / f"python-{version}"
+    _make_once(home, lambda: _fetch(home / "base", version))
     python = home / "base" / "bin" / "python"
     _install(f"--python={python}")
     return Interpreter((str(python),), os.environ)
