@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import gc
+import os
 import signal
 from collections.abc import Generator
 
@@ -16,6 +17,9 @@ from tests.support.etcd import OLD, newest
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # a shell starts background commands so, and programs inherit it
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# Otherwise each program that defines a model reads the metadata of every development package, to find no plugin.
+os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")
 
 settings.register_profile("explore", derandomize=False, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.register_profile("seeded", settings.get_profile("explore"), derandomize=True, database=None)
@@ -32,6 +36,9 @@ LONGEST = ("tests/campaigns/sim/", "tests/campaigns/soak/")
 CAMPAIGNS = (*LONGEST, "tests/campaigns/storage_soak/", "tests/campaigns/chaos/")
 """These are marked ``slow``. They do not all begin together: each keeps a cluster busy, and would starve the others."""
 
+GC_YOUNG_OBJECTS = 10_000
+"""With the default of 700, a test's objects are scanned several times before reference counting frees them."""
+
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_sessionstart() -> None:
@@ -39,13 +46,22 @@ def pytest_sessionstart() -> None:
     newest()
 
 
+@given(strategies.none())
+def _first_property(_: None) -> None:
+    """Hypothesis's first run searches the whole heap for its generator, and would not find frozen objects."""
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Collect tests without the garbage collector, which finds little there and takes an eighth of the time."""
+    """Keep the garbage collector from walking thousands of tests repeatedly: embedded nodes stand still meanwhile."""
+    _first_property()
     gc.disable()
     try:
         return (yield)
     finally:
+        gc.collect()
+        gc.freeze()
+        gc.set_threshold(GC_YOUNG_OBJECTS)
         gc.enable()
 
 
@@ -57,18 +73,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.processes)
         if item.nodeid.startswith(CAMPAIGNS):
             item.add_marker(pytest.mark.slow)
-
-
-def pytest_collection_finish() -> None:
-    """Keep the collector from walking thousands of tests again and again: embedded nodes stand still meanwhile."""
-
-    @given(strategies.none())
-    def first_property(_: None) -> None:
-        """Hypothesis's first run asks the collector who refers to its generator; frozen objects would not be named."""
-
-    first_property()
-    gc.collect()
-    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -15,7 +15,7 @@ import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import yaml
 
@@ -95,35 +95,38 @@ def _whole_texts(node: ast.AST) -> Iterator[str]:
                 yield from _whole_texts(child)
 
 
-@cache
-def _modules() -> dict[str, ast.Module]:
-    files = sorted([*ROOT.glob("kvserver/**/*.py"), *ROOT.glob("recipes/**/*.py")])
-    return {str(file.relative_to(ROOT)): ast.parse(file.read_text()) for file in files}
+class _Texts(NamedTuple):
+    """The texts of the source.
+
+    Attributes:
+        messages: Each message that needs a fix, with the place where it is made.
+        strings: Every string, which includes the messages that are built outside a call.
+    """
+
+    messages: dict[str, str]
+    strings: set[str]
 
 
 @cache
-def messages() -> dict[str, str]:
-    """Return each message that needs a fix, with the place where it is made."""
-    found = dict.fromkeys(_DESCRIPTIONS.values(), "kvserver/security/handshake_errors.py")
-    found |= dict.fromkeys(EXCEPTIONS, "recipes/errors.py")
-    for file, module in _modules().items():
+def _texts() -> _Texts:
+    """Read the source. No syntax tree is kept: together they would add a second to every full garbage collection."""
+    messages = dict.fromkeys(_DESCRIPTIONS.values(), "kvserver/security/handshake_errors.py")
+    messages |= dict.fromkeys(EXCEPTIONS, "recipes/errors.py")
+    strings: set[str] = set()
+    for file in sorted([*ROOT.glob("kvserver/**/*.py"), *ROOT.glob("recipes/**/*.py")]):
+        module = ast.parse(file.read_text())
+        strings.update(map(normalized, _whole_texts(module)))
         for node in ast.walk(module):
             for text in map(normalized, _reported(node)):
                 if _fixed_words(text) >= FIXED_WORDS_MIN and not text.startswith(INFORMATIONAL):
-                    found[text] = f"{file}:{node.lineno}"
-    return found
-
-
-@cache
-def _strings() -> set[str]:
-    """Return every string of the source, which includes the messages that are built outside a call."""
-    return {normalized(text) for module in _modules().values() for text in _whole_texts(module)}
+                    messages[text] = f"{file.relative_to(ROOT)}:{node.lineno}"
+    return _Texts(messages, strings)
 
 
 @cache
 def starting_with(start: str) -> list[str]:
     """Return the messages that ``start`` names. An exact match wins, so a message may be the start of another."""
-    for texts in (messages(), _strings()):
+    for texts in (_texts().messages, _texts().strings):
         if start in texts:
             return [start]
         if found := sorted(text for text in texts if text.startswith(start)):
@@ -149,7 +152,7 @@ def _starts() -> list[str]:
 def unexplained() -> list[str]:
     """Return the messages that have no fix."""
     explained = {text for start in _starts() for text in starting_with(start)}
-    return [f"{place}: {text}" for text, place in messages().items() if text not in explained]
+    return [f"{place}: {text}" for text, place in _texts().messages.items() if text not in explained]
 
 
 def mismatched() -> dict[str, list[str]]:
