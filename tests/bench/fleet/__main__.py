@@ -34,6 +34,7 @@ def measure(release: str, size: int, rows: list[str], runs: int, idle_seconds: f
     if "lock" in rows:
         with ClusterProcesses(program, 1) as cluster:
             results.lock_seconds = seconds_until_free(cluster.endpoints, library)
+        print(f"{release}: a dead holder's lock is free after {results.lock_seconds:.2f} s", file=sys.stderr)
     for members, failures in FAILURES_BY_MEMBERS.items():
         chosen = [row for row in failures if row in rows]
         has_costs = members == 1 and "costs" in rows
@@ -54,6 +55,7 @@ def measure(release: str, size: int, rows: list[str], runs: int, idle_seconds: f
             if has_costs:
                 print(f"{release}, {size} instances: costs", file=sys.stderr)
                 results.costs = scenario.costs(idle_seconds)
+                print(f"  {results.costs}", file=sys.stderr)
     return results
 
 
