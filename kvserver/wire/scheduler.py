@@ -51,12 +51,13 @@ class Scheduler:
         """The connections in the order of their turns, with their share of ``_bytes``."""
         self._bytes = 0
         self.seconds_left = WIRE_SLICE_SECONDS
-        """What remains of the slice for new requests. It is renewed once spent, so light load needs few callbacks."""
+        """What remains of the slice for new requests. It is renewed once half is spent: light load then needs few
+        callbacks, and a short batch is never split, which would also split its write to the log."""
 
     def charge(self, seconds: float) -> None:
         """Record time spent on new requests."""
         self.seconds_left -= seconds
-        if self.seconds_left <= 0:
+        if self.seconds_left <= WIRE_SLICE_SECONDS / 2:
             self._run_soon()
 
     def add(self, connection: Deferring) -> None:

@@ -12,6 +12,7 @@ from hpack import Encoder
 from kvserver.limits import WIRE_DEFERRED_CALLS_PER_TURN, WIRE_DEFERRED_OVERHEAD_BYTES, WIRE_SLICE_SECONDS
 from kvserver.wire import server as server_module
 from kvserver.wire import server_connection
+from kvserver.wire.scheduler import Scheduler
 from kvserver.wire.server import (
     GrpcServer,
     RequestHead,
@@ -273,3 +274,13 @@ async def test_one_read_of_compressed_calls_stays_within_the_peak_limit(monkeypa
     assert 0 < server.deferred_bytes <= limit
     await server.finish()
     assert server.handled == bodies
+
+
+async def test_batches_shorter_than_half_a_slice_are_never_deferred() -> None:
+    loop = asyncio.get_running_loop()
+    scheduler: Scheduler = Scheduler(FakeClock(), 0, lambda: loop.call_soon(scheduler.run))
+    batch_seconds = 0.4 * WIRE_SLICE_SECONDS
+    for _ in range(10):
+        assert scheduler.seconds_left > batch_seconds
+        scheduler.charge(batch_seconds)
+        await asyncio.sleep(0)
