@@ -107,6 +107,7 @@ async def closing(client: Client, work: Coroutine[Any, Any, T], *, seconds: floa
     if is_cancelled and caller in core_of(client).unfinished:
         work.close()  # the client or the loop is shutting down: start nothing new
         return None
+    del caller  # a cancelled task keeps this frame, and the cycle would keep its callers' frames
     task = _start(work, "recipes-closing")
     if seconds is None:
         seconds = default_timeout(client)

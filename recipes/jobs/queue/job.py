@@ -317,14 +317,14 @@ class Job(Held, Payload):
         self._trace.failed("reject")
         await self._settle(self._record(error), None)
 
-    async def _fail(self, error: Exception, is_retried: bool) -> None:
-        """Retry or dead-letter the item after its handler has raised. After a drain, another worker need not wait."""
-        if isinstance(error, AttemptStoppedError):
+    def _fail(self, error: Exception, is_retried: bool) -> Coroutine[Any, Any, None]:
+        """Return the write of a retry or dead letter. It may outlive the attempt, so it must not hold ``error``."""
+        if isinstance(error, AttemptStoppedError):  # after a drain, another worker need not wait
             record, delay = self._record(str(error)), 0.0
         else:
             record = replace(self._record(describe_error(error)), traceback=format_traceback(error))
             delay = self._retry_seconds
-        await self._settle(record, delay if is_retried and self._has_tries_left else None)
+        return self._settle(record, delay if is_retried and self._has_tries_left else None)
 
     async def release(self) -> None:
         """Return the item to the queue without counting this attempt.
