@@ -1,8 +1,8 @@
 """Merges delayed items that are due with the other items, in the order in which they became ready. No I/O.
 
 A delayed item's key has its due time, but the key of any other has only a revision. A generated id tells when it was
-enqueued, on the producer's clock. The consumer's own scans bound that time, for custom ids and clocks that are ahead:
-an item was ready when a scan first saw its revision.
+enqueued, on the producer's clock. The consumer's own scans bound that time, for custom ids, retried dead letters
+and clocks that are ahead: an item was ready when a scan first saw its revision.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import heapq
 import math
 from bisect import bisect_left
 
+from recipes.jobs.queue.search import origin_of
 from recipes.jobs.queue.store import ItemPosition, time_ms_in
 
 SCANS_MAX = 256
@@ -36,9 +37,17 @@ class ReadyOrder:
         for place in reversed(ready):
             first_scan = bisect_left(self._scans, (place.create_revision,))
             seen_at = self._scans[first_scan][1] if first_scan < len(self._scans) else at
-            ready_ms = min(time_ms - (at - seen_at) * 1000, time_ms_in(place.id) or math.inf)
+            ready_ms = min(time_ms - (at - seen_at) * 1000, _enqueued_ms(place))
             if timed and timed[-1][0] == place.priority:
                 ready_ms = min(ready_ms, timed[-1][1])  # no later than the items behind it
             timed.append((place.priority, ready_ms, place))
         delayed = [(place.priority, place.position, place) for place in sorted(due)]
         return [place for _, _, place in heapq.merge(delayed, reversed(timed))]
+
+
+def _enqueued_ms(place: ItemPosition) -> float:
+    """Return the time in an item's id, or infinity if there is none or the item has been requeued since."""
+    origin = origin_of(place.id)
+    if origin is None or origin.revision != place.position:
+        return math.inf
+    return time_ms_in(place.id) or math.inf
