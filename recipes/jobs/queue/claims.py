@@ -23,7 +23,7 @@ whichever items are free, and an expired claim needs no recovery because its ite
 from __future__ import annotations
 
 import secrets
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TypeVar
@@ -87,7 +87,7 @@ class Claimer:
         """The maximum number of jobs that the next txn may claim."""
         return 1 if self._store_is_full else self._jobs_allowed  # the quota reserve may have room for only one claim
 
-    async def scan(self, wanted: int, hidden: Collection[str] = ()) -> None:
+    async def scan(self, wanted: int, hidden: Mapping[str, int] | None = None) -> None:
         """Scan the queue for candidates for ``wanted`` jobs, except the ``hidden`` ids."""
         self.candidates.learn(await self._queue._scanner.scan(self.candidates.to_read(wanted), hidden=hidden))
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -79,7 +79,7 @@ class IdleConsumers:
             await place.abandon(end_session=False)
 
     async def until_free(
-        self, session: Session, to_read: int, pause: float = 0, hidden: Collection[str] = ()
+        self, session: Session, to_read: int, pause: float = 0, hidden: Mapping[str, int] | None = None
     ) -> QueueScan:
         """Watch the queue until an item is free whose id is not ``hidden``."""
         scan = partial(self._scanner.scan, to_read, hidden=hidden)

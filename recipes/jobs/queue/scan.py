@@ -10,7 +10,7 @@ released, its consumer died or a more urgent one has arrived, they differ and th
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import takewhile
 from typing import NamedTuple, Protocol
@@ -93,9 +93,12 @@ class QueueScanner:
         *,
         timeout: float | None = None,
         paused: bool = False,
-        hidden: Collection[str] = (),
+        hidden: Mapping[str, int] | None = None,
     ) -> QueueScan:
-        """Find about ``wanted`` items that are due, free and not ``hidden``. A paused queue needs ``paused``."""
+        """Find about ``wanted`` items that are due, free and not ``hidden``. A paused queue needs ``paused``.
+
+        ``hidden`` has a revision for each id. An item that was written later, as by a debounced call, is not hidden.
+        """
         bookmark, horizon = self._bookmark, self._horizon
         limit = wanted + self._claims_listed
         while True:
@@ -114,7 +117,9 @@ class QueueScanner:
                 if marked + len(claimed) != total:
                     bookmark, limit = None, total + wanted
                     continue
-            claimed.update(hidden)
+            if hidden:
+                written = {id_in(item.key): item.mod_revision for item in (*delayed, *ready)}
+                claimed.update(job for job, revision in hidden.items() if written.get(job, 0) <= revision)
             keys = create_revisions(ready)
             free, more, due_seconds = await self._collect(delayed, keys, ready.more or bool(horizon), claimed, timeout)
             if more and len(free) <= wanted // 2:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack
+from typing import NamedTuple
 
 from recipes._base.lifecycle import first_of, start_detached
 from recipes._base.loggers import get_logger
@@ -36,6 +37,13 @@ RETURN_SECONDS = 0.1
 """Workers that claim full batches mostly cause contention, so those that were crowded out return one per interval."""
 
 
+class _Refusal(NamedTuple):
+    """Why a job was released, and the revision of that claim."""
+
+    suspicion: Suspicion
+    revision: int
+
+
 class Source:
     """A queue that a worker consumes.
 
@@ -58,7 +66,7 @@ class Source:
         self._news: QueueScan | Exception | None = None  # what the last wait has found
         self._waiters: set[asyncio.Task[None]] = set()
         self._is_waiting = False
-        self._refused: dict[str, Suspicion] = {}
+        self._refused: dict[str, _Refusal] = {}
         self._isolation_opened = asyncio.Event()
         self._pauses: Subscription | None = None
         self._notices: Mirror | None = None
@@ -79,11 +87,12 @@ class Source:
         if not candidates.suffice(self._wanted()) or self._refused:
             hidden = self._hidden()
             await self.claimer.scan(self._wanted(), hidden)
-            listed = hidden.union(place.id for place in candidates.free) if self._refused else ()
-            self._refused = {job: suspicion for job, suspicion in self._refused.items() if job in listed}
+            listed = set(hidden).union(place.id for place in candidates.free) if self._refused else ()
+            self._refused = {job: refusal for job, refusal in self._refused.items() if job in listed}
         if not candidates.free:
             return 0
-        is_suspect_next = self._refused.get(candidates.free[0].id) is Suspicion.SUSPECT
+        refusal = self._refused.get(candidates.free[0].id)
+        is_suspect_next = refusal is not None and refusal.suspicion is Suspicion.SUSPECT
         return 1 if is_suspect_next else self.claimer.jobs_max
 
     def _wanted(self) -> int:
@@ -100,12 +109,16 @@ class Source:
                 self._store.name,
                 extra=attempt.trace.fields,
             )
-        self._refused[job.id] = attempt.suspicion
+        self._refused[job.id] = _Refusal(attempt.suspicion, job.fencing_token)
 
-    def _hidden(self) -> set[str]:
+    def _hidden(self) -> dict[str, int]:
         self._isolation_opened.clear()
         admits = self._runner.isolation.admits
-        return {job for job, suspicion in self._refused.items() if not admits(suspicion, self._on_isolation_open)}
+        return {
+            job: revision
+            for job, (suspicion, revision) in self._refused.items()
+            if not admits(suspicion, self._on_isolation_open)
+        }
 
     def _on_isolation_open(self) -> None:
         post_unless_closed(self._runner.loop, self._isolation_opened.set)
