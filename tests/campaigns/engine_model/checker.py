@@ -213,8 +213,9 @@ class Checker:
             since = self._ledger.eligible_since(job) + ORDER_SECONDS
             if job.priority < claimed.priority and since < now:
                 self.report("fairness/priority", f"{claimed} is claimed before the more urgent {job}")
-            # A debounced job's id has no time, so beside a delayed job it counts as ready when a worker first sees it.
-            is_comparable = job.due or not claimed.due or not self._ledger.work[job.number].is_debounced
+            # Beside a delayed job, one whose id does not tell the time counts as ready when a worker first sees it.
+            is_untimed = job.was_dead or self._ledger.work[job.number].is_debounced
+            is_comparable = job.due or not claimed.due or not is_untimed
             is_ordered = job.priority == claimed.priority and self._script.workers == 1 and is_comparable
             if is_ordered and since < claimed.ready_at:
                 self.report("fairness/order", f"{claimed} is claimed before {job}, which was ready earlier")

@@ -79,6 +79,7 @@ class Job:
     holder: str | None = None
     free_at: float = 0.0
     is_cancelled: bool = False
+    was_dead: bool = False
     history: History = field(default_factory=History)
 
     def __str__(self) -> str:
@@ -171,6 +172,7 @@ class Ledger:
     def set_state(self, job: Job, state: str) -> None:
         if job.state == "dead" and state == "stored":
             job.history = History()
+            job.was_dead = True
         job.state = state
         job.changed_at = self._member.world.now
         if state == "stored":
@@ -282,6 +284,7 @@ class Ledger:
         for job in self.jobs.values():
             is_handled_message = job.lane.kind == "subscription" and job.state == "gone"
             if is_handled_message and job.changed_at > self._member.world.now - COMMIT_SECONDS:
+                job.history.possible_crashes += 1
                 job.history.culprits.add(culprit)
 
     def note_exit(self, process: Process) -> None:

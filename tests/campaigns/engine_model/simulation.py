@@ -156,12 +156,12 @@ class Simulation:
         await asyncio.sleep(4 * PERIOD_SECONDS if has_periodic and has_clock_step else 0)
         busy_at = world.now
         while world.now < busy_at + IDLE_SECONDS:
+            await asyncio.sleep(POLL_SECONDS)
             if (pending := self._pending(deadline)) is not None:
                 busy_at = world.now
                 if world.now > deadline:
                     self._checker.report("progress/finish", f"{pending} never finishes")
                     return
-            await asyncio.sleep(POLL_SECONDS)
 
     def _pending(self, deadline: float) -> object:
         """Return something that has yet to finish, or None. Periodic work never does."""

@@ -53,6 +53,10 @@ REGRESSIONS = {
         )
         for kind in ("task", "subscription")
     },
+    "a settlement fails in the background": generate(5946),
+    "a drain cancels a settlement": generate(12096),
+    "a debounced call replaces a hidden suspect": generate(11989),
+    "a retried dead letter follows the due jobs": generate(12540),
 }
 
 
