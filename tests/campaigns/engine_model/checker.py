@@ -25,6 +25,9 @@ NOTICE_SECONDS = 1.0
 ORDER_SECONDS = 0.5
 """How long a worker may overlook a job that has become ready."""
 
+RESCAN_SECONDS = 60.0
+"""How long a worker may overlook a delayed job that a clock step has made due."""
+
 OVERTAKES_MAX = 12
 """How many attempts of other handlers a process may start while one handler waits for a slot."""
 
@@ -110,7 +113,11 @@ class Checker:
         message.history.possible_crashes += self._world.now < self.calm_at
 
     def note_clock_step(self) -> None:
+        """Call it before the step. A worker's timer for a delayed job does not follow the wall clock."""
         self._clocks_agree = False
+        for job in self._ledger.jobs.values():
+            if job.state == "stored" and job.due:
+                job.ready_at = max(job.ready_at, min(self._ledger.due_at(job), self._world.now + RESCAN_SECONDS))
 
     # attempts
 

@@ -268,8 +268,11 @@ class Ledger:
         """Return since when a task's job may start, apart from its claim. The time may be in the future."""
         if job.lane.name in self.paused_at:
             return math.inf
-        due_at = self._member.world.now + job.due - self._member.wall_clock()
-        return max(job.ready_at, due_at, job.free_at, self.resumed_at.get(job.lane.name, 0.0))
+        return max(self.due_at(job), job.free_at, self.resumed_at.get(job.lane.name, 0.0))
+
+    def due_at(self, job: Job) -> float:
+        """Return when a job's delay ends, by the member's current wall clock."""
+        return max(job.ready_at, self._member.world.now + job.due - self._member.wall_clock())
 
     def note_crash(self, process: Process, culprit: object) -> None:
         """Record that a process has ended or may have lost its lease, while it may have held jobs."""
