@@ -39,6 +39,10 @@ logger = get_logger("recipes.client.pool")
 STAGGER_SECONDS = 0.25
 """How long a connection attempt may take before the next endpoint is tried concurrently."""
 
+STAGGER_STEPS = 5
+"""The stagger is split into this many timers, so that it lasts at least as many loop iterations as connecting does.
+Otherwise a busy loop would blame the server for its own delay, and dial every endpoint."""
+
 AVOID_SECONDS_MIN = 0.25
 AVOID_SECONDS_MAX = 30.0
 """Bounds of the exponential backoff during which a failed endpoint is the last choice."""
@@ -171,8 +175,11 @@ class Pool:
                 if waiting:
                     server = waiting.popleft()
                     dialing[loop.create_task(self._open(server))] = server
-                stagger = STAGGER_SECONDS if waiting else None
-                done, _ = await asyncio.wait(dialing, timeout=stagger, return_when=asyncio.FIRST_COMPLETED)
+                step = STAGGER_SECONDS / STAGGER_STEPS if waiting else None
+                for _ in range(STAGGER_STEPS):
+                    done, _pending = await asyncio.wait(dialing, timeout=step, return_when=asyncio.FIRST_COMPLETED)
+                    if done:
+                        break
                 for task in done:
                     server = dialing.pop(task)
                     error = task.exception()

@@ -19,6 +19,7 @@ import random
 from collections import deque
 from collections.abc import Callable
 from contextvars import Context
+from math import inf
 from typing import TYPE_CHECKING, ParamSpec
 
 from kvserver.errors import Code
@@ -87,6 +88,18 @@ class LeaseKeeper:
         self.due_at = 0.0
         self.unanswered: deque[float] = deque()
         self.timer: asyncio.TimerHandle | None = None
+
+    @property
+    def fails_over_at(self) -> float:
+        """When to abandon the stream for lack of a response.
+
+        A renewal that was sent late, as after a reconnect, gets as long as a punctual one: from TTL/3 to TTL/2. One
+        that was sent while the lease was suspended keeps its stream, since a slow response beats starting over.
+        """
+        clock = self.clock
+        if not self.unanswered or self.unanswered[0] >= clock.suspends_at:
+            return inf
+        return max(clock.suspends_at, self.unanswered[0] + clock.ttl / 6)
 
 
 class KeepaliveHub:
@@ -198,6 +211,11 @@ class KeepaliveHub:
         if self._report(keeper, clock.state(present)) is SessionState.LOST:
             return
         wake_at = clock.deadline if keeper.state is SessionState.SUSPENDED else clock.suspends_at
+        if self._stream is not None and present >= keeper.fails_over_at:
+            logger.warning("keepalive: lease %x is overdue, trying another connection", keeper.lease_id)
+            self._channel.leave("a keepalive is overdue")
+            self._stream.cancel()
+            self._stream = None
         if self._stream is not None:
             if present >= keeper.due_at:
                 keeper.due_at = present + self._interval(keeper)
@@ -209,7 +227,7 @@ class KeepaliveHub:
                     self._stream.send(request.SerializeToString())
                 except GrpcError:
                     pass  # the reader sees the end of the stream
-            wake_at = min(wake_at, keeper.due_at)
+            wake_at = min(wake_at, keeper.due_at, keeper.fails_over_at)
         keeper.timer = self._loop.call_later(max(TIMER_SECONDS_MIN, wake_at - present), self._tick, keeper)
 
     async def _detect_proxy(self) -> None:
@@ -230,10 +248,6 @@ class KeepaliveHub:
                 self._remove(keeper)
                 if not gone:  # the server may still hold it; spare other clients the wait
                     self._begin_revoke(keeper.lease_id, keeper.clock.ttl)
-            elif state is SessionState.SUSPENDED and keeper.unanswered and self._stream is not None:
-                logger.warning("keepalive: lease %x is overdue, trying another connection", keeper.lease_id)
-                self._channel.leave("a keepalive is overdue")
-                self._stream.cancel()
             keeper.notify(state)
         return state
 

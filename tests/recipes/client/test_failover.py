@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, OutcomeUnknownError, UnavailableError
-from recipes.client.transport import channel
+from recipes.client.transport import channel, connection_pool
 from recipes.client.transport.connection_pool import AVOID_SECONDS_MAX, FAILURE_RESET_SECONDS, Pool, Server
 from recipes.client.transport.endpoints import parse_endpoints
 from recipes.client.transport.settings import ChannelConfig
@@ -122,6 +122,20 @@ async def test_endpoint_that_accepts_but_never_responds_is_skipped() -> None:
             for _ in range(4):  # which one is tried first is chance
                 async with Client([endpoint, a.endpoint], timeout=60, dial_timeout=60) as kv:
                     assert await value(kv) == "a"
+
+
+async def test_busy_event_loop_dials_only_one_healthy_endpoint(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    dialed: list[Server] = []
+    open_connection = Pool._open
+
+    async def record(pool: Pool, server: Server) -> None:
+        dialed.append(server)
+        await open_connection(pool, server)
+
+    monkeypatch.setattr(Pool, "_open", record)
+    monkeypatch.setattr(connection_pool, "STAGGER_SECONDS", 0)  # as if every loop iteration took longer
+    await pair.kv.get("k")
+    assert len(dialed) == 1
 
 
 async def test_unavailable_error_lists_every_endpoint() -> None:
