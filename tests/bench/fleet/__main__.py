@@ -24,6 +24,9 @@ FAILURES_BY_MEMBERS: dict[int, dict[str, servers.Failure]] = {
 
 ROWS = [*FAILURE_LABELS, "lock", "costs"]
 
+COMPARED_ROWS = ["restart", "lock"]
+"""The rows whose targets are relative to an earlier release. In the others, its fleet may take minutes to recover."""
+
 
 def measure(release: str, size: int, rows: list[str], runs: int, idle_seconds: float) -> Results:
     """Measure some rows with the server and the library of a release. Rows with as many members share a fleet."""
@@ -65,7 +68,9 @@ def main() -> int:
     parser.add_argument("--releases", nargs="+", choices=COMMITS, default=list(COMMITS), help="whose code runs")
     parser.add_argument("--rows", nargs="+", choices=ROWS, default=ROWS, help="what to measure")
     parser.add_argument("--runs", type=int, default=5, help="how often each failure is caused")
-    parser.add_argument("--earlier-rows", nargs="+", choices=ROWS, help="other rows for an earlier release")
+    parser.add_argument(
+        "--earlier-rows", nargs="+", choices=ROWS, default=COMPARED_ROWS, help="which of them for an earlier release"
+    )
     parser.add_argument("--earlier-runs", type=int, default=1, help="how often for an earlier release, which is slow")
     parser.add_argument("--idle-seconds", type=float, default=30, help="how long the idle fleet is measured")
     arguments = parser.parse_args()
@@ -75,7 +80,8 @@ def main() -> int:
         for release in arguments.releases:
             rows, runs = arguments.rows, arguments.runs
             if release != CURRENT:
-                rows, runs = arguments.earlier_rows or rows, arguments.earlier_runs
+                rows = [row for row in rows if row in arguments.earlier_rows]
+                runs = arguments.earlier_runs
             columns.append(measure(release, size, rows, runs, arguments.idle_seconds))
     print(table(columns))
     missed = missed_targets(columns)
