@@ -5,8 +5,9 @@ pending request for its lease on the stream. ``etcd grpc-proxy`` renews each lea
 then, so when responses are late, the next request is timed just before the proxy's next renewal. That timer ticks only
 twice per second, too coarse for half of a short TTL, so such leases get a grace period.
 
-When the stream breaks or a renewal is overdue (SUSPENDED), the stream is reopened on the next endpoint and the lease is
-kept. The states are defined in :mod:`recipes.client.lease_clock`.
+When the stream breaks, it is reopened on the next endpoint and the lease is kept. An overdue renewal (SUSPENDED) is
+hedged: it is also sent on another connection, and either response counts, since a slow server looks like a dead one.
+The states are defined in :mod:`recipes.client.lease_clock`.
 
 A hub is bound to one loop. ``add``, ``remove``, ``poke``, ``revoke_soon``, ``txn_soon`` and ``close`` are
 thread-safe; a keeper's ``notify`` is called on the hub's loop.
@@ -78,7 +79,7 @@ class LeaseKeeper:
         notify: Called on the hub's loop with each new state.
     """
 
-    __slots__ = ("clock", "due_at", "lease_id", "notify", "state", "timer", "unanswered")
+    __slots__ = ("clock", "due_at", "hedged_at", "lease_id", "notify", "state", "timer", "unanswered")
 
     def __init__(self, lease_id: int, clock: LeaseClock, notify: Callable[[SessionState], None]) -> None:
         self.lease_id = lease_id
@@ -86,20 +87,19 @@ class LeaseKeeper:
         self.notify = notify
         self.state = SessionState.CONNECTED
         self.due_at = 0.0
+        self.hedged_at = 0.0
         self.unanswered: deque[float] = deque()
         self.timer: asyncio.TimerHandle | None = None
 
     @property
-    def fails_over_at(self) -> float:
-        """When to abandon the stream for lack of a response.
+    def waits_since(self) -> float:
+        """When the oldest unanswered renewal was sent or last hedged; infinity if there is none."""
+        return max(self.unanswered[0], self.hedged_at) if self.unanswered else inf
 
-        A renewal that was sent late, as after a reconnect, gets as long as a punctual one: from TTL/3 to TTL/2. One
-        that was sent while the lease was suspended keeps its stream, since a slow response beats starting over.
-        """
-        clock = self.clock
-        if not self.unanswered or self.unanswered[0] >= clock.suspends_at:
-            return inf
-        return max(clock.suspends_at, self.unanswered[0] + clock.ttl / 6)
+    @property
+    def hedges_at(self) -> float:
+        """When to try another connection. Each gets at least as long as a punctual renewal: from TTL/3 to TTL/2."""
+        return max(self.clock.suspends_at, self.waits_since + self.clock.ttl / 6)
 
 
 class KeepaliveHub:
@@ -127,6 +127,8 @@ class KeepaliveHub:
         self._is_proxied = False
         self._detecting: asyncio.Task[None] | None = None  # once for each stream
         self._revoking: set[asyncio.Task[bool]] = set()
+        self._hedges: set[asyncio.Task[None]] = set()
+        self._failed_over_at = 0.0
 
     # from any thread
 
@@ -211,12 +213,9 @@ class KeepaliveHub:
         if self._report(keeper, clock.state(present)) is SessionState.LOST:
             return
         wake_at = clock.deadline if keeper.state is SessionState.SUSPENDED else clock.suspends_at
-        if self._stream is not None and present >= keeper.fails_over_at:
-            logger.warning("keepalive: lease %x is overdue, trying another connection", keeper.lease_id)
-            self._channel.leave("a keepalive is overdue")
-            self._stream.cancel()
-            self._stream = None
         if self._stream is not None:
+            if present >= keeper.hedges_at:
+                self._begin_hedge(keeper, self._stream, present)
             if present >= keeper.due_at:
                 keeper.due_at = present + self._interval(keeper)
                 keeper.unanswered.append(present)
@@ -227,8 +226,35 @@ class KeepaliveHub:
                     self._stream.send(request.SerializeToString())
                 except GrpcError:
                     pass  # the reader sees the end of the stream
-            wake_at = min(wake_at, keeper.due_at, keeper.fails_over_at)
+            wake_at = min(wake_at, keeper.due_at, keeper.hedges_at)
         keeper.timer = self._loop.call_later(max(TIMER_SECONDS_MIN, wake_at - present), self._tick, keeper)
+
+    def _begin_hedge(self, keeper: LeaseKeeper, stream: ClientStream, present: float) -> None:
+        if keeper.waits_since >= self._failed_over_at:  # otherwise another lease has already left that connection
+            logger.warning("keepalive: lease %x is overdue, trying another connection", keeper.lease_id)
+            self._channel.leave("a keepalive is overdue")
+            self._failed_over_at = present
+        keeper.hedged_at = present
+        task = self._loop.create_task(self._hedge(keeper, stream))
+        self._hedges.add(task)
+        task.add_done_callback(self._hedges.discard)
+
+    async def _hedge(self, keeper: LeaseKeeper, slow: ClientStream) -> None:
+        """Renew a lease on the channel's new connection, and then move the slow stream there."""
+        sent_at = now()
+        request = rpc_pb2.LeaseKeepAliveRequest(ID=keeper.lease_id).SerializeToString()
+        try:
+            async with asyncio.timeout(keeper.clock.deadline - sent_at):
+                message = await self._channel.request_on_stream(_KEEPALIVE, request)
+        except (ClientError, TimeoutError) as error:
+            logger.info("keepalive: the hedged renewal of lease %x failed: %r", keeper.lease_id, error)
+        else:
+            ttl = rpc_pb2.LeaseKeepAliveResponse.FromString(message or b"").TTL
+            if ttl > 0:  # otherwise the reopened stream finds out whether the lease is gone
+                keeper.clock.acknowledge(sent_at, ttl, now())
+                self._tick(keeper)
+        finally:
+            slow.cancel()
 
     async def _detect_proxy(self) -> None:
         """Find out whether the server is ``etcd grpc-proxy``, which lists itself as the only member, with no header."""
@@ -345,7 +371,9 @@ class KeepaliveHub:
             await asyncio.wait(self._revoking, timeout=CLOSE_SECONDS_MAX)
         task = self._task
         self._task = None
-        pending: list[asyncio.Task[bool] | asyncio.Task[None]] = [*self._revoking, *([] if task is None else [task])]
+        pending: list[asyncio.Task[bool] | asyncio.Task[None]] = [*self._revoking, *self._hedges]
+        if task is not None:
+            pending.append(task)
         for each in pending:
             each.cancel()
         if pending:

@@ -8,7 +8,7 @@ from kvserver.wire.client import GrpcConnection
 from recipes import Client, Session, SessionState, UnavailableError
 from recipes.client import lease_clock
 from recipes.client.internals import core_of
-from recipes.client.transport import channel, keepalive
+from recipes.client.transport import channel
 from recipes.client.transport.channel import Channel
 from recipes.client.transport.connection_pool import Pool
 from recipes.testing import FaultProxy
@@ -90,36 +90,6 @@ async def test_lease_keepalive_recovers_from_an_unexpected_error_while_opening_i
         while clock.acknowledged_at == granted_at:
             await kv.get("a round trip")
     assert Channel.stream is open_stream
-
-
-@pytest.mark.parametrize(
-    ("sent_at", "kept_until", "abandoned_at"),
-    [(200, 299, 300), (290, 389, 390), (310, 599, None)],
-    ids=["on time", "just before the suspension", "while suspended"],
-)
-async def test_stream_is_abandoned_only_after_its_renewal_has_had_time_for_a_response(
-    endpoint: str, sent_at: int, kept_until: int, abandoned_at: int | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint) as kv:
-        hub = core_of(kv).keepalives(own_thread=False)
-        keeper = keepalive.LeaseKeeper(1, lease_clock.LeaseClock(ttl=600, sent_at=0), lambda state: None)
-        monkeypatch.setattr(keepalive, "now", lambda: 0)
-        hub.add(keeper)
-        await eventually(lambda: hub._stream is not None)
-        stream = hub._stream
-        proxy.hold_answers()
-
-        def keeps_stream_at(time: int) -> bool:
-            monkeypatch.setattr(keepalive, "now", lambda: time)
-            hub._tick(keeper)
-            return hub._stream is stream and hub._channel.open_connection is not None
-
-        assert keeps_stream_at(sent_at)
-        assert list(keeper.unanswered) == [sent_at]
-        assert keeps_stream_at(kept_until)
-        if abandoned_at is not None:
-            assert not keeps_stream_at(abandoned_at)
-        proxy.restore()
 
 
 @pytest.mark.parametrize("renewals_reconnect", [True, False])

@@ -1,0 +1,89 @@
+"""Renewals on members that respond late or never. The tests set the hub's clock."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+import pytest_asyncio
+
+from recipes import Client, SessionState
+from recipes.client.internals import core_of
+from recipes.client.lease_clock import LeaseClock
+from recipes.client.transport import keepalive
+from recipes.testing import FaultProxy
+from tests.recipes.conftest import not_through_proxy
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.asyncio, not_through_proxy("responds to renewals on its own timer")]
+
+TTL = 600
+
+
+class Holder:
+    """A client of two members, with three leases that were granted at time 0."""
+
+    def __init__(self, kv: Client, members: list[FaultProxy], leases: list[int]) -> None:
+        self.time = 0
+        self.members = members
+        self.hub = core_of(kv).keepalives(own_thread=False)
+        self.keepers = [keepalive.LeaseKeeper(lease, LeaseClock(TTL, 0), lambda state: None) for lease in leases]
+
+    @property
+    def member_in_use(self) -> FaultProxy | None:
+        return next((each for each in self.members if each.endpoint == str(self.hub._channel.connected_to)), None)
+
+    def advance_to(self, time: int) -> None:
+        self.time = time
+        for keeper in self.keepers:
+            self.hub._tick(keeper)
+
+    async def wait_until_renewed(self, sent_at: int) -> None:
+        expected = {(sent_at, SessionState.CONNECTED)}
+        await eventually(lambda: {(each.clock.acknowledged_at, each.state) for each in self.keepers} == expected)
+
+
+@pytest_asyncio.fixture
+async def holder(kv: Client, endpoint: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Holder]:
+    leases = [await kv.grant_lease(TTL) for _ in range(3)]
+    async with FaultProxy(endpoint) as a, FaultProxy(endpoint) as b, Client([a.endpoint, b.endpoint]) as proxied:
+        holder = Holder(proxied, [a, b], leases)
+        monkeypatch.setattr(keepalive, "now", lambda: holder.time)
+        for keeper in holder.keepers:
+            holder.hub.add(keeper)
+        await eventually(lambda: holder.hub._stream is not None)
+        yield holder
+    await asyncio.gather(*map(kv.revoke_lease, leases))
+
+
+@pytest.mark.parametrize(
+    ("sent_at", "hedged_at"),
+    [(200, 300), (290, 390), (400, 500)],
+    ids=["on time", "just before the suspension", "while suspended"],
+)
+async def test_renewals_leave_a_silent_member_once_it_has_had_time_to_respond(
+    holder: Holder, sent_at: int, hedged_at: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    silent = holder.member_in_use
+    silent.hold_answers()
+    holder.advance_to(sent_at)
+    holder.advance_to(hedged_at - 1)
+    assert holder.member_in_use is silent
+    holder.advance_to(hedged_at)
+    await holder.wait_until_renewed(hedged_at)
+    holder.advance_to(hedged_at + TTL // 3)
+    await holder.wait_until_renewed(hedged_at + TTL // 3)
+    assert caplog.text.count("trying another connection") == 1
+
+
+async def test_slow_response_counts_although_the_renewal_was_hedged(holder: Holder) -> None:
+    slow = holder.member_in_use
+    slow.hold_answers()
+    holder.advance_to(200)
+    holder.hub._channel._rounds_failed = 1
+    holder.hub._channel.redial_after(lambda: True)  # no other connection comes up
+    holder.advance_to(300)
+    assert holder.member_in_use is None
+    slow.restore()
+    await holder.wait_until_renewed(200)
