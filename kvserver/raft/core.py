@@ -497,6 +497,7 @@ class Raft:
         active = {}
         for member, progress in self._progress.items():
             active[member] = progress.recent_active
+            progress.was_active = progress.recent_active
             if member != self.id:
                 progress.recent_active = False
         return self._tally(active) is VoteResult.WON

@@ -280,6 +280,7 @@ class RawNode(Raft):
                     one.pending_snapshot,
                     one.inflight_count,
                     one.heartbeats,
+                    one.was_active,
                 )
                 for member, one in self._progress.items()
             }

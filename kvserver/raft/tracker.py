@@ -36,6 +36,7 @@ class FollowerProgress:
         pending_snapshot: In SNAPSHOT, the index of the snapshot sent.
         sent_commit: The highest commit index sent since the last probe.
         recent_active: Whether the member has responded since the last quorum check.
+        was_active: Whether it had responded at that check.
         heartbeats: The number of heartbeat responses received.
         maybe_lost: In REPLICATE, whether a heartbeat response arrived while entries were unacknowledged.
         probe_sent: In PROBE, whether an append is in flight.
@@ -55,6 +56,7 @@ class FollowerProgress:
         "recent_active",
         "sent_commit",
         "state",
+        "was_active",
     )
 
     def __init__(self, match: int, next: int, *, is_learner: bool) -> None:
@@ -65,6 +67,7 @@ class FollowerProgress:
         self.pending_snapshot = 0
         self.sent_commit = 0
         self.recent_active = False
+        self.was_active = False
         self.heartbeats = 0
         self.probe_sent = False
         self.maybe_lost = False
@@ -173,3 +176,4 @@ class ProgressStatus(NamedTuple):
     pending_snapshot: int
     inflight_count: int
     heartbeats: int
+    was_active: bool

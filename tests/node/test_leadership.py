@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvserver import errors
 from tests.node.cluster import LEARNER, Cluster, request, running
 from tests.node.shell import Ticket, failed
@@ -85,10 +87,11 @@ def test_leadership_transfer_to_an_unreachable_member_times_out() -> None:
     assert isinstance(written.result, bytes)
 
 
-def test_leader_with_a_stalled_disk_is_replaced() -> None:
+@pytest.mark.parametrize("ticks_since_election", range(3, 13))  # every phase of the periodic quorum check
+def test_leader_with_a_stalled_disk_is_replaced(ticks_since_election: int) -> None:
     cluster = Cluster()
     stuck = cluster.elect()
-    cluster.tick(3)
+    cluster.tick(ticks_since_election)
     others = cluster.followers()
     stuck.put(b"k")
     stuck.turns()

@@ -135,13 +135,14 @@ class LeadershipTransfer:
     def best(self, unreachable: set[int]) -> int:
         """Return the recently active voter with the longest log, or 0 if there is none."""
         raft = self._raft
-        progress = raft.status().progress
+        candidates = set(raft.conf_state.voters) - unreachable - {raft.id}
         able = [
-            (progress[voter].match, -voter)
-            for voter in raft.conf_state.voters
-            if voter != raft.id and voter not in unreachable and voter in progress and progress[voter].recent_active
+            (progress.recent_active, progress.match, -member)
+            for member, progress in raft.status().progress.items()
+            # Right after a quorum check, no member has responded yet.
+            if member in candidates and (progress.recent_active or progress.was_active)
         ]
-        return -max(able)[1] if able else 0
+        return -max(able)[-1] if able else 0
 
     def check(self) -> None:
         """Complete the transfer if the leader has changed or the Raft core has aborted it."""
