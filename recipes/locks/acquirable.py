@@ -340,10 +340,8 @@ class Acquirable(Generic[H]):
         self._non_holders.add(holding.caller)
         had_it = not held.lost.is_set()
         held._dismiss()
-        try:
-            existed = await holding.acquisition.release()
-        finally:
-            held.lost.set()
+        held.lost.set()  # the next holder may start before the response arrives
+        existed = await holding.acquisition.release()
         return had_it if existed is None else existed
 
     async def __aenter__(self) -> H:

@@ -33,6 +33,7 @@ class HeldLocks:
     def __init__(self, locks: dict[str, HeldLock], session: Session) -> None:
         self._locks = locks
         self._given_up = False
+        self._ended_by: HeldLock | None = None
         self.session = session
         self.lost = LostEvent(lambda: any(lock.lost.is_set() for lock in locks.values()))
         for lock in locks.values():
@@ -40,8 +41,10 @@ class HeldLocks:
 
     def _dismiss(self) -> None:
         self._given_up = True
+        self._ended_by = self._first_lost()
         for lock in self._locks.values():
             lock._dismiss()
+            lock.lost.set()
 
     def __getitem__(self, name: str | bytes) -> HeldLock:
         return self._locks[to_text(to_bytes(name))]
@@ -75,7 +78,10 @@ class HeldLocks:
     @any_thread
     def lost_error(self) -> SessionLostError:
         """Return an exception describing what was lost and why."""
-        return next((lock for lock in self if lock.lost.is_set()), next(iter(self))).lost_error()
+        return self._first_lost().lost_error()
+
+    def _first_lost(self) -> HeldLock:
+        return self._ended_by or next((lock for lock in self if lock.lost.is_set()), next(iter(self)))
 
     def __repr__(self) -> str:
         return f"HeldLocks({', '.join(map(repr, self._locks))}, lost={self.lost.is_set()})"

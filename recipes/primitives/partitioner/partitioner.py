@@ -99,11 +99,11 @@ class Partition(Held):
             return False
         had_it = not self.lost.is_set()
         self._dismiss()
+        self.lost.set()  # the next owner may start before the response arrives
         try:
             existed = await closing(self._partitioner._client, self._claim.leave())
             return had_it if existed is None else existed
         finally:
-            self.lost.set()
             self._partitioner._let_go(self)
 
     async def __aenter__(self) -> Self:
