@@ -128,10 +128,10 @@ def compacted_revision(reader: Reader) -> None:
 
 def wrong_password(reader: Reader) -> None:
     reader.follow("secure-a-cluster#enable-authentication")
-    look_up(on_terminal(reader, "kvctl --user root:guess get a"), "invalid user ID or password", "authentication-fails")
+    look_up(on_terminal(reader, "kvctl --user root:guess get a"), "authentication failed", "authentication-fails")
     program = "from recipes.sync import Client; Client.from_env().get('a')"
     screen = on_terminal(reader, f"ETCDCTL_USER=root:guess /opt/kvserver/bin/python -c {shlex.quote(program)}")
-    look_up(screen, "invalid user ID or password", "authentication-fails")
+    look_up(screen, "authentication failed", "authentication-fails")
 
 
 FAILURES = [
