@@ -268,16 +268,20 @@ class Engine:
         in_log = self.raft.bytes_after(applied) if self.raft.last_index() > applied else 0
         return in_log + self._proposals.forwarded_bytes
 
-    def read(self, ready: Reader, *, urgent: bool = False) -> None:
+    def read(self, ready: Reader, urgent: bool = False) -> None:
         """Call ``ready`` with None once a local read is linearizable, or with an error.
 
         An urgent read is called as soon as the leader is confirmed. It must allow for committed, unapplied entries.
+
+        Hot: called once per linearizable read in a cluster.
         """
+        reads = self._reads
         if self.reads_are_local:
             ready(None)
         elif self._stopped:
             ready(errors.StoppedError())
-        elif self._reads.add(ready, self._ticks, urgent):
+        elif len(reads.waiting) + len(reads.left_over) < limits.PENDING_READS_MAX or (urgent and reads.has_reserve):
+            reads.waiting.append((ready, self._ticks, urgent))
             self.wake()
         else:
             ready(errors.TooManyRequestsError())

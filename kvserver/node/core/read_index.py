@@ -17,6 +17,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from itertools import filterfalse
+from operator import itemgetter
 
 from kvserver import limits
 from kvserver.errors import KvError
@@ -27,6 +29,8 @@ Reader = Callable[[KvError | None], None]
 
 Group = list[tuple[Reader, int, bool]]
 """Reads with their arrival ticks, and whether they are urgent."""
+
+_is_urgent = itemgetter(2)
 
 
 class LinearizableReads:
@@ -43,7 +47,7 @@ class LinearizableReads:
         self._confirmed: deque[tuple[int, Group]] = deque()
         self._urgent: Group = []
         """Urgent reads that are confirmed."""
-        self._left_over: Group = []
+        self.left_over: Group = []
         """Reads that are due, but exceeded the budget of their turn."""
         self._budget = limits.READS_AT_ONCE
         self.waiting: Group = []
@@ -52,15 +56,12 @@ class LinearizableReads:
 
     def __len__(self) -> int:
         confirmed = sum(len(group) for _, group in self._confirmed)
-        return len(self.waiting) + len(self._asked) + confirmed + len(self._urgent) + len(self._left_over)
+        return len(self.waiting) + len(self._asked) + confirmed + len(self._urgent) + len(self.left_over)
 
-    def add(self, ready: Reader, now: int, urgent: bool) -> bool:
-        """Queue a read, or return False if too many wait. Urgent reads have room that the others cannot take."""
-        most = 2 * limits.PENDING_READS_MAX if urgent else limits.PENDING_READS_MAX - len(self._left_over)
-        if len(self.waiting) >= most:
-            return False
-        self.waiting.append((ready, now, urgent))
-        return True
+    @property
+    def has_reserve(self) -> bool:
+        """Whether an urgent read fits into the room that the others cannot take."""
+        return len(self.waiting) < 2 * limits.PENDING_READS_MAX
 
     def ask(self, now: int) -> None:
         """Request a read index for all waiting reads, unless a request is in flight or there is no leader."""
@@ -89,14 +90,17 @@ class LinearizableReads:
         """Process the leader's responses."""
         for state in states:
             if self._asked and state.context in self._contexts:
-                self._urgent += [read for read in self._asked if read[2]]
-                if ordinary := [read for read in self._asked if not read[2]]:
+                ordinary = self._asked
+                if any(map(_is_urgent, ordinary)):
+                    self._urgent += filter(_is_urgent, ordinary)
+                    ordinary = list(filterfalse(_is_urgent, ordinary))
+                if ordinary:
                     self._confirmed.append((state.index, ordinary))
                 self._asked = []
 
     def is_due(self, applied: int) -> bool:
         """Return whether any reads can be served at this applied index."""
-        if self._urgent or (self._left_over and self._budget > 0):
+        if self._urgent or (self.left_over and self._budget > 0):
             return True
         return bool(self._confirmed) and self._confirmed[0][0] <= applied
 
@@ -106,13 +110,13 @@ class LinearizableReads:
             group = self._urgent
             self._urgent = []
             return group
-        if self._left_over and self._budget > 0:
-            group = self._left_over[: self._budget]
-            del self._left_over[: self._budget]
+        if self.left_over and self._budget > 0:
+            group = self.left_over[: self._budget]
+            del self.left_over[: self._budget]
         else:
             group = self._confirmed.popleft()[1]
             if len(group) > self._budget:
-                self._left_over += group
+                self.left_over += group
                 return []
         self._budget -= len(group)
         return group
@@ -120,7 +124,7 @@ class LinearizableReads:
     def end_turn(self) -> bool:
         """Renew the budget, and return whether reads are left for another turn."""
         self._budget = limits.READS_AT_ONCE
-        return bool(self._left_over)
+        return bool(self.left_over)
 
     def tick(self, now: int) -> None:
         """Retry the read index request if the response is overdue."""
@@ -141,8 +145,8 @@ class LinearizableReads:
 
     def fail(self, error: KvError) -> None:
         """Fail all reads."""
-        groups = [self.waiting, self._asked, *(group for _, group in self._confirmed), self._urgent, self._left_over]
-        self.waiting, self._asked, self._left_over = [], [], []
+        groups = [self.waiting, self._asked, *(group for _, group in self._confirmed), self._urgent, self.left_over]
+        self.waiting, self._asked, self.left_over = [], [], []
         self._urgent = []
         self._confirmed.clear()
         for group in groups:
