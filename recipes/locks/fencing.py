@@ -59,7 +59,7 @@ class Held:
 
     Attributes:
         session: The session that owns the key.
-        lost: Set when the session ends or another client deletes the key.
+        lost: Set when the session ends, another client deletes the key, or it is released.
     """
 
     def __init__(self, contender: HeldKey, session: Session, *, what: str) -> None:

@@ -22,7 +22,7 @@ class Held(BlockingProxy):
 
     Attributes:
         session: The session that owns the key.
-        lost: Set when the session ends or another client deletes the key.
+        lost: Set when the session ends, another client deletes the key, or it is released.
     """
 
     _inner: source.Held
@@ -34,7 +34,7 @@ class Held(BlockingProxy):
 
     @property
     def lost(self) -> Event:
-        """Set when the session ends or another client deletes the key."""
+        """Set when the session ends, another client deletes the key, or it is released."""
         return cast("Event", self._wrap(self._inner.lost))
 
     @property
