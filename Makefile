@@ -167,7 +167,7 @@ bench-peers: $(VENV)/.bench ## tasks and locks beside Dramatiq, Celery, Huey and
 bench-recipes: $(VENV)/.dev ## locks and queues on kvserver and etcd, with one and three members; some rows (ONLY=queue)
 	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json$(if $(ONLY), --only "$(ONLY)")
 
-bench-fleet: $(VENV)/.dev ## what 1,000 idle services cost, and how they recover from server failures, beside 0.5.0; takes 30 minutes
+bench-fleet: $(VENV)/.dev ## what 1,000 idle services cost, and how they recover from server failures, beside 0.5.0; takes 15 minutes
 	$(BIN)/python -m tests.bench.fleet
 
 bench-schedules: $(VENV)/.dev ## the idle cost of 10,000 stored schedules, and a burst of 1,000; takes 2 minutes
@@ -199,7 +199,7 @@ bench:
 	@$(call choose,$(BENCHMARKS),bench-)
 else
 
-bench: bench-peers bench-transport bench-tasks bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## all benchmarks, for over an hour; one of them: make bench NAME=peers; NAME=list shows all
+bench: bench-peers bench-transport bench-tasks bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## all benchmarks, for about an hour; one of them: make bench NAME=peers; NAME=list shows all
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
 
