@@ -33,7 +33,10 @@ FOURTH = "5775b6d"
 FIFTH = "45238b2"
 """The commit of 0.5.0."""
 
-RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH)
+SIXTH = "6e0295e"
+"""The commit of 0.6.0."""
+
+RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
 
 
 @cache
