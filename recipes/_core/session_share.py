@@ -18,7 +18,7 @@ from recipes._core.live_scan import live_scan
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import CLOSED, Session, new_lease_id
-from recipes.client.tracked_lease_id import TrackedLeaseId
+from recipes.client.tracked_lease_id import PendingPuts, TrackedLeaseId
 from recipes.errors import SessionLostError
 
 ATTACHED_KEYS_MAX = 10_000
@@ -41,6 +41,7 @@ class SessionShare(Session):
         prefixes: The prefixes.
         is_closed: Whether :meth:`close` was called.
         fences: The number of writes in flight by the key that voids them; see :func:`fenced_by`.
+        pending: The puts with ``lease=share`` that may still be applied.
     """
 
     def __init__(
@@ -51,12 +52,13 @@ class SessionShare(Session):
         self.prefixes = prefixes
         self.is_closed = False
         self.fences: Counter[str] = Counter()
+        self.pending = PendingPuts()
         self._full_prefixes = tuple(map(self._full_key, prefixes))
         self._release = release
         self._attached: OrderedDict[bytes, None] = OrderedDict()
         self._bound_to = lease  # during a move, the old lease still has keys
         self._reason = ""
-        self._lease_id = TrackedLeaseId(lease.lease_id, self._attach)
+        self._lease_id = TrackedLeaseId(lease.lease_id, self._attach, self.pending)
         lease.add_listener(self._changed)
 
     # state
@@ -108,12 +110,13 @@ class SessionShare(Session):
     def _full_key(self, key: str) -> bytes:
         return self.client.namespace + to_bytes(key)
 
-    def _attach(self, key: bytes) -> None:
-        """Remember a key that is being attached to the lease. Called from any thread."""
+    def _attach(self, key: bytes) -> int:
+        """Remember a key that is being attached, and return the share's current lease ID. Called from any thread."""
         if not key.startswith(self._full_prefixes):
             self._attached[key] = None
             if len(self._attached) > ATTACHED_KEYS_MAX:
                 self._attached.popitem(last=False)
+        return self._lease_id
 
     def has_attached(self, key: bytes) -> bool:
         """Return whether an absolute key outside the prefixes was put with this share."""
@@ -127,7 +130,7 @@ class SessionShare(Session):
     def begin_move(self, new: Session) -> None:
         """Attach new keys to another lease."""
         self.lease = new
-        self._lease_id = TrackedLeaseId(new.lease_id, self._attach)
+        self._lease_id = TrackedLeaseId(new.lease_id, self._attach, self.pending)
 
     async def move_keys(self) -> None:
         """Attach the existing keys to the new lease. They keep their values and their fencing tokens. Idempotent."""

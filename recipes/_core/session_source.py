@@ -1,7 +1,8 @@
 """Where a long-running recipe gets its session: a lease of its own, or the one that a service's handlers share.
 
 Each handler of a service gets a share of the lease (:mod:`recipes._core.session_share`), which it can close without
-harming the others. Its next share starts only when the keys of the previous one are deleted.
+harming the others. Its next share starts only when the keys of the previous one are deleted. A put that
+was in flight may be applied after that, so its key is watched (:mod:`recipes._core.late_puts`).
 
 Servers renew a lease, and attach keys to it, only for a user who may write all of its keys. So a permission that is
 revoked for one handler makes the lease useless to all, and the offending key cannot be deleted either. The other
@@ -20,6 +21,7 @@ from kvserver.errors import Code
 from kvserver.proto.rpc_pb2 import DeleteRangeRequest, LeaseTimeToLiveRequest, RequestOp
 from recipes._base.lifecycle import Condition, result_of, start_detached
 from recipes._base.loggers import get_logger
+from recipes._core.late_puts import delete_if_put_late
 from recipes._core.session_share import SessionShare, write_leased
 from recipes.client.cancellation import closing
 from recipes.client.client import Client
@@ -141,11 +143,14 @@ class SharedSession(PrivateSession):
         await closing(self.client, self._sweep(share))
 
     async def _sweep(self, share: SessionShare) -> None:
+        pending_keys = share.pending.keys()  # before the listing, which can miss a put that is answered after it
         try:
             async with self._opening:  # waits for a move, which changes the share's lease
                 lease = share.lease
             if lease.state is not SessionState.LOST:
                 await Attempts(lease).call(partial(self._delete_keys, share, lease))
+                for key in filter(share.owns, pending_keys):
+                    delete_if_put_late(self.client, lease, key, self._is_in_use)
         except ClientError as error:
             await self._replace(lease, error)
         except RuntimeError:
@@ -164,6 +169,9 @@ class SharedSession(PrivateSession):
         others = [other for other in self._shares if not other.is_closed]
         keys = [key for key in listing.keys if share.owns(key) and not any(one.has_attached(key) for one in others)]
         await write_leased(lease, keys, lambda key: RequestOp(request_delete_range=DeleteRangeRequest(key=key)))
+
+    def _is_in_use(self, key: bytes) -> bool:
+        return any(share.owns(key) for share in self._shares if not share.is_closed)
 
     # replacing a lease that has a forbidden key
 

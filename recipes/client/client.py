@@ -20,6 +20,7 @@ from kvserver.proto import rpc_pb2
 from recipes._base.arguments import in_seconds, whole_seconds
 from recipes._base.serialization import Storable, to_value
 from recipes.client.key_ranges import resolve, to_bytes
+from recipes.client.tracked_request import TrackedRequest
 from recipes.client.transport.endpoints import Endpoint
 from recipes.client.transport.settings import ChannelConfig
 from recipes.client.transport.tls import Tls
@@ -347,9 +348,12 @@ class Client:
             put = Put(key, to_value(value), lease, previous)
             return await put_with_options(self, put, ttl=ttl, if_absent=if_absent, timeout=timeout)
         request = rpc_pb2.PutRequest(key=raw, value=to_value(value), prev_kv=previous)
-        if lease is not None:
+        if lease is None:
+            return PutResult(await self._put(request, timeout=timeout), self._cut)
+        with TrackedRequest() as tracked:
+            tracked.add_put(lease, raw)
             request.lease = lease_id_of(lease, raw)
-        return PutResult(await self._put(request, timeout=timeout), self._cut)
+            return PutResult(await self._put(request, timeout=timeout), self._cut)
 
     async def delete(
         self,
@@ -398,7 +402,9 @@ class Client:
                 print(taken.range(0).first)
         """
         txn = Txn(when, then, otherwise)
-        response = await self.rpc.kv.txn(txn.message(self._prefix), timeout=timeout, read_only=txn.read_only)
+        with TrackedRequest() as tracked:
+            tracked.add_txn(txn, self._prefix)
+            response = await self.rpc.kv.txn(txn.message(self._prefix), timeout=timeout, read_only=txn.read_only)
         return TxnResult(response, self._cut)
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: float | timedelta | None = None) -> None:

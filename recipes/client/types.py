@@ -44,7 +44,7 @@ def lease_id_of(lease: LeaseLike | None, key: bytes = b"") -> int:
     lease_id = lease if isinstance(lease, int) else lease.lease_id
     unnamed_leases.discard(lease_id)
     if key and isinstance(lease_id, TrackedLeaseId):
-        lease_id.attach(key)
+        return lease_id.attach(key)
     return lease_id
 
 

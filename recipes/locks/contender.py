@@ -15,7 +15,7 @@ Invariants under cancellation, lost responses and delays:
 - the key is chosen before the first attempt, so a retry recognises an earlier attempt whose response was lost;
 - a step that may create the key completes before it is undone, unless the lease is revoked anyway;
 - an attempt whose response was lost may be applied after its key was removed, so the key is watched for a while and
-  removed again;
+  removed again (:mod:`recipes._core.late_puts`);
 - if the server rejects the key's removal, the session is closed;
 - after waking, a request verifies that the contender's key still exists;
 - etcd before 3.4.34 and 3.5.16 never reports a deletion at the compact revision to a watch that starts there (etcd
@@ -34,17 +34,18 @@ from typing import Any, TypeVar
 
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
-from recipes._base.lifecycle import result_of, start_detached
+from recipes._base.lifecycle import result_of
 from recipes._base.loggers import get_logger
+from recipes._core.late_puts import delete_if_put_late
 from recipes._core.leased_key import LeasedKey, WakeSink
 from recipes._core.session_share import lease_of
 from recipes._core.wait_until import POLL_SECONDS
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
-from recipes.client.internals import core_of, watch_hub
+from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes, to_text
-from recipes.client.lease_clock import SessionState, now
-from recipes.client.retry import is_outage, is_transient
+from recipes.client.lease_clock import SessionState
+from recipes.client.retry import is_outage
 from recipes.client.session import Attempts, Session, attempt_seconds
 from recipes.client.session_internals import add_unchecked_listener
 from recipes.client.transport.watch import WatchSpec
@@ -72,9 +73,6 @@ logger = get_logger("recipes._parts.contender")
 
 HOLDERS_SECONDS = 0.1
 """Timeout for reading the holders' names for an error message."""
-
-LATE_SECONDS = 60.0
-"""How long a write whose response was lost may still arrive from a connection's buffers."""
 
 
 _COUNT = Get("any", count_only=True).message(b"")
@@ -568,33 +566,9 @@ class Contender(LeasedKey):
                 await attempts.backoff(error)
             else:
                 if self._unknown:
-                    late = start_detached(self._remove_late(result.revision))
-                    core_of(self._client).unfinished.adopt(late, idle=True)
+                    delete_if_put_late(self._client, lease_of(self._session), self._full_key)
                 return existed or result.succeeded
         return existed
-
-    async def _remove_late(self, revision: int) -> None:
-        """Remove the key again if an attempt whose response was lost is applied late."""
-        self.deleted = False
-        self._session = lease_of(self._session)
-        until = now() + LATE_SECONDS
-        attempts = Attempts(self._session, self.key, seconds=LATE_SECONDS, extra=self._fields)
-        self._session.add_listener(self._session_changed)
-        try:
-            while self._unknown and now() < until and self._session.state is not SessionState.LOST:
-                with ExitStack() as watches:
-                    await self._until_gone(Blocker(self.key, puts=True), revision, watches)
-                try:
-                    result = await self._client.txn(when=[CreateRevision(self.key) > 0], then=[Delete(self.key)])
-                except ClientError as error:
-                    if not is_transient(error):
-                        raise
-                    await attempts.backoff(error)
-                    continue
-                revision = result.revision
-                self._unknown -= result.succeeded
-        finally:
-            self._session.remove_listener(self._session_changed)
 
     def _lease_gone(self) -> SessionLostError:
         self._session.probe()

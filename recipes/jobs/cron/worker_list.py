@@ -77,7 +77,6 @@ class WorkerList:
         self._ttl = ttl
         self._host = host
         self._key = ""
-        self._unanswered_puts = 0
         self._ahead: list[str] = []  # the nearest predecessors, in order; empty while not listed
 
     @property
@@ -112,8 +111,7 @@ class WorkerList:
 
     async def _hold_entry(self) -> None:
         """Create an entry, and keep its rank current until the entry is gone."""
-        if not self._unanswered_puts:  # otherwise a delayed put could leave the previous key behind
-            self._key = self._prefix + secrets.token_hex(POSITION_BYTES)
+        self._key = self._prefix + secrets.token_hex(POSITION_BYTES)
         source = self._host.session(self._client, self._ttl, self._key)
         try:
             session = await source.live()
@@ -128,9 +126,7 @@ class WorkerList:
         while True:
             try:
                 if not is_entered:
-                    self._unanswered_puts += 1
                     await self._client.put(self._key, default_owner(), lease=session)
-                    self._unanswered_puts -= 1
                     is_entered = True
                 if not await self._follow_predecessors():
                     return

@@ -13,6 +13,7 @@ import pytest_asyncio
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, Cron, Fire, OutcomeUnknownError, Put
+from recipes._base.arguments import default_owner
 from recipes._core.attempt import Handler
 from recipes._core.dispatcher import Dispatcher
 from recipes._core.host import Host
@@ -22,6 +23,7 @@ from recipes.jobs.cron.cron import run_on_host
 from recipes.jobs.cron.worker_list import ON_DUTY, WINDOW_KEYS, WorkerList
 from tests.recipes.jobs.test_cron import Clock, clock
 from tests.recipes.jobs.test_cron_records import NIGHTLY, day, no_keys, states
+from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually
 
 __all__ = ["clock"]
@@ -46,12 +48,15 @@ class Fleet:
         self.may_end.set()
         self.tasks: list[asyncio.Task[None]] = []
 
+    def start(self, host: Host | None = None, **options: Any) -> None:
+        cron = Cron(self.kv, "report", NIGHTLY, ttl=600, **options)
+        loop = run_on_host(cron, host or self.host, Handler(self._handle), overlap="skip", drain=SECONDS)
+        self.tasks.append(asyncio.create_task(loop))
+
     async def add(self, count: int = 1, host: Host | None = None, **options: Any) -> None:
         listed = len(await self.keys())
         for _ in range(count):
-            cron = Cron(self.kv, "report", NIGHTLY, ttl=600, **options)
-            loop = run_on_host(cron, host or self.host, Handler(self._handle), overlap="skip", drain=SECONDS)
-            self.tasks.append(asyncio.create_task(loop))
+            self.start(host, **options)
         await self.has_workers(listed + count)
 
     async def _handle(self, fire: Fire) -> None:
@@ -196,23 +201,29 @@ async def test_cron_worker_registers_again_after_its_key_is_deleted(kv: Client, 
     await fleet.has_workers(1)
 
 
-async def test_evicted_cron_worker_reregisters_under_the_key_of_its_earlier_unconfirmed_write(
+async def test_delayed_put_of_an_evicted_cron_worker_leaves_no_second_entry(
     kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put = Client.put
-    delayed = []
-
-    async def delaying(self: Client, key: str, *args: Any, **options: Any) -> object:
-        if not delayed:
-            delayed.append(key)
-            raise OutcomeUnknownError(Code.UNAVAILABLE, "the connection broke")
-        return await put(self, key, *args, **options)
-
-    monkeypatch.setattr(Client, "put", delaying)
+    lost = lose_response(monkeypatch, default_owner().encode(), lambda _: asyncio.sleep(0))
     await fleet.add()
     await kv.delete(WORKERS, prefix=True)
     await fleet.has_workers(1)
-    assert await fleet.keys() == delayed
+    rejoined = await fleet.keys()
+    await lost[0]()
+    await fleet.has_workers(1)
+    assert await fleet.keys() == rejoined
+
+
+async def test_cron_worker_cancelled_during_its_put_leaves_no_entry(
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lost = lose_response(monkeypatch, default_owner().encode(), lambda _: asyncio.Event().wait())
+    fleet.start()
+    await eventually(lambda: lost)
+    fleet.tasks[0].cancel()
+    await asyncio.wait(fleet.tasks)
+    await lost[0]()
+    await fleet.has_workers(0)
 
 
 @pytest.mark.parametrize("is_shared", [True, False])

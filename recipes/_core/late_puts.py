@@ -1,0 +1,95 @@
+"""Deletes a key that a delayed put attaches to a lease after the key's owner has left.
+
+Revoking a lease voids the puts that are still in flight. Deleting their keys does not, so an owner whose lease outlives
+it has those keys watched for a while. Nothing waits for that, and it ends with the lease or the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import closing
+
+from kvserver.proto.rpc_pb2 import Compare, RangeRequest, TxnRequest
+from recipes._base.lifecycle import first_of, start_detached
+from recipes._core.leased_key import WakeSink
+from recipes.client.client import Client
+from recipes.client.internals import core_of, is_client_closed, watch_hub
+from recipes.client.lease_clock import SessionState
+from recipes.client.session import Attempts, Session
+from recipes.client.tracked_lease_id import LATE_SECONDS
+from recipes.client.transport.watch import WatchSpec
+from recipes.errors import ClientError, CompactedError
+
+
+def delete_if_put_late(
+    client: Client, lease: Session, key: bytes, is_in_use: Callable[[bytes], bool] = lambda _: False
+) -> None:
+    """For :data:`LATE_SECONDS`, delete a key in the background whenever it is attached to a lease.
+
+    Args:
+        client: The client.
+        lease: The session that owns the lease.
+        key: The absolute key.
+        is_in_use: Returns whether the key has a new owner on the same lease, who then deletes it.
+    """
+    task = start_detached(_LatePut(client, lease, key, is_in_use).run(), name=f"recipes-late-put {key!r}")
+    core_of(client).unfinished.adopt(task, idle=True)
+
+
+class _LatePut:
+    """The watch of one key."""
+
+    def __init__(self, client: Client, lease: Session, key: bytes, is_in_use: Callable[[bytes], bool]) -> None:
+        self._client = client
+        self._lease = lease
+        self._key = key
+        self._is_in_use = is_in_use
+        self._woken = asyncio.Event()
+        self._watch_error: ClientError | None = None
+
+    async def run(self) -> None:
+        self._lease.add_listener(self._lease_changed)
+        try:
+            await first_of(self._follow(), asyncio.sleep(LATE_SECONDS))
+        except RuntimeError:
+            if not is_client_closed(self._client):  # otherwise the key expires with the lease
+                raise
+        finally:
+            self._lease.remove_listener(self._lease_changed)
+
+    async def _follow(self) -> None:
+        attempts = Attempts(self._lease, self._key)
+        while self._lease.state is not SessionState.LOST:
+            self._woken.clear()
+            try:
+                await self._until_put(await self._delete_if_orphaned())
+            except ClientError as error:
+                await attempts.after(error)
+
+    async def _delete_if_orphaned(self) -> int:
+        """Return the revision at which the key was read."""
+        found = await self._client.rpc.kv.range(RangeRequest(key=self._key))
+        for item in found.kvs:
+            if item.lease == self._lease.lease_id and not self._is_in_use(self._key):
+                request = TxnRequest()  # guarded, because a new owner may put the key meanwhile
+                request.compare.add(key=self._key, target=Compare.MOD, mod_revision=item.mod_revision)
+                request.success.add().request_delete_range.key = self._key
+                await self._client.rpc.kv.txn(request)
+        return found.header.revision
+
+    async def _until_put(self, revision: int) -> None:
+        """Wait until the key may have been put after ``revision``, or the lease has changed its state."""
+        self._watch_error = None
+        spec = WatchSpec(self._key, deletes=False)
+        with closing(watch_hub(self._client).add(spec, WakeSink(self._wake), revision + 1)):
+            await self._woken.wait()
+        if self._watch_error is not None and not isinstance(self._watch_error, CompactedError):
+            raise self._watch_error
+
+    def _wake(self, error: ClientError | None) -> None:
+        self._watch_error = error
+        self._woken.set()
+
+    def _lease_changed(self, _: SessionState) -> None:
+        self._woken.set()

@@ -1,0 +1,184 @@
+"""A put that is applied after its share of a lease was closed leaves no key behind."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+
+import pytest
+import pytest_asyncio
+
+from recipes import Client, LeaseNotFoundError, OutcomeUnknownError, Put, Session, Txn, Version
+from recipes._core import late_puts
+from recipes._core.session_source import SharedSession
+from recipes.client import tracked_lease_id
+from recipes.client.internals import core_of
+from recipes.client.transport.channel import Channel
+from recipes.testing import FaultProxy
+from tests.recipes.unreliable import Deliver, lose_response
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+KEY = "address"
+VALUE = b"the delayed value"
+
+WRITES = {
+    "put": lambda kv, session: kv.put(KEY, VALUE, lease=session),
+    "put by id": lambda kv, session: kv.put(KEY, VALUE, lease=session.lease_id),
+    "txn": lambda kv, session: kv.txn(then=[Put(KEY, VALUE, lease=session)]),
+    "nested txn": lambda kv, session: kv.txn(
+        when=[Version(KEY) > 0], otherwise=[Txn(then=[Put(KEY, VALUE, lease=session)])]
+    ),
+}
+
+
+@pytest_asyncio.fixture
+async def shared(kv: Client) -> AsyncIterator[SharedSession]:
+    session = SharedSession(kv, 600)
+    yield session
+    await session.close()
+
+
+async def until_deleted(kv: Client) -> None:
+    async def is_deleted() -> bool:
+        return await kv.get(KEY) is None
+
+    await eventually(is_deleted)
+
+
+async def close_with_unanswered_put(kv: Client, shared: SharedSession, monkeypatch) -> Deliver:
+    """Close a share whose put is delayed. Return the function that delivers the put."""
+    share = await shared.share().live()
+    lost = lose_response(monkeypatch, VALUE, lambda _: asyncio.sleep(0))
+    with pytest.raises(OutcomeUnknownError):
+        await kv.put(KEY, VALUE, lease=share)
+    await share.close()
+    return lost[0]
+
+
+@pytest.mark.parametrize("write", WRITES)
+@pytest.mark.parametrize("state", ["in flight", "cancelled", "unanswered"])
+async def test_key_put_after_its_share_was_closed_is_deleted(kv: Client, shared, monkeypatch, write: str, state: str):
+    share = await shared.share().live()
+    may_fail = asyncio.Event()
+    lost = lose_response(monkeypatch, VALUE, lambda _: may_fail.wait())
+    writing = asyncio.create_task(WRITES[write](kv, share))
+    await eventually(lambda: lost)
+    if state == "cancelled":
+        writing.cancel()
+        await asyncio.wait({writing})
+    elif state == "unanswered":
+        may_fail.set()
+        await asyncio.wait({writing})
+    await share.close()
+    await lost[0]()
+    await until_deleted(kv)
+    may_fail.set()
+    with suppress(asyncio.CancelledError, OutcomeUnknownError):
+        await writing
+
+
+async def test_put_that_is_answered_between_the_listing_and_the_deletes_is_deleted(kv: Client, shared, monkeypatch):
+    share = await shared.share().live()
+    is_sent, is_listed, unary = asyncio.Event(), asyncio.Event(), Channel.unary
+
+    async def put_after_listing(self, path, message, *args, **options):
+        if VALUE in message:
+            is_sent.set()
+            await is_listed.wait()
+        response = await unary(self, path, message, *args, **options)
+        if path.endswith(b"/LeaseTimeToLive"):
+            is_listed.set()
+            await writing
+        return response
+
+    monkeypatch.setattr(Channel, "unary", put_after_listing)
+    writing = asyncio.create_task(kv.put(KEY, VALUE, lease=share))
+    await is_sent.wait()
+    await share.close()
+    await until_deleted(kv)
+
+
+async def test_saved_lease_id_of_a_closed_share_attaches_no_key(kv: Client, shared):
+    share = await shared.share().live()
+    lease_id = share.lease_id
+    await share.close()
+    with pytest.raises(LeaseNotFoundError):
+        await kv.put(KEY, "", lease=lease_id)
+    with pytest.raises(LeaseNotFoundError):
+        await kv.txn(then=[Put(KEY, "", lease=lease_id)])
+
+
+@pytest.mark.parametrize("owner", ["the next share", "another lease", "no lease"])
+async def test_watched_key_is_kept_once_it_has_a_new_owner(kv: Client, shared, monkeypatch, owner: str):
+    other = await Session(kv, ttl=600).open()
+    lease = {"the next share": await shared.share().live(), "another lease": other, "no lease": None}[owner]
+    checked, check = [0], late_puts._LatePut._delete_if_orphaned
+
+    async def record_check(self):
+        checked.append(await check(self))
+        return checked[-1]
+
+    monkeypatch.setattr(late_puts._LatePut, "_delete_if_orphaned", record_check)
+    await close_with_unanswered_put(kv, shared, monkeypatch)
+    written = await kv.put(KEY, "new", lease=lease)
+    await eventually(lambda: checked[-1] >= written.revision)
+    assert (await kv.get(KEY)).value == b"new"
+    await other.close()
+
+
+async def test_new_owners_put_just_before_the_delete_is_kept(kv: Client, shared, monkeypatch):
+    successor = await shared.share().live()
+    deliver = await close_with_unanswered_put(kv, shared, monkeypatch)
+    deletes, unary = [], Channel.unary
+
+    async def put_before_delete(self, path, message, *args, **options):
+        if not path.endswith(b"/Txn"):
+            return await unary(self, path, message, *args, **options)
+        await kv.put(KEY, "new", lease=successor)
+        deletes.append(await unary(self, path, message, *args, **options))
+        return deletes[-1]
+
+    monkeypatch.setattr(Channel, "unary", put_before_delete)
+    await deliver()
+    await eventually(lambda: deletes)
+    assert (await kv.get(KEY)).value == b"new"
+
+
+async def test_answered_and_rejected_puts_are_not_watched(kv: Client, shared):
+    share = await shared.share().live()
+    await kv.put(KEY, "", lease=share)
+    with pytest.raises(LeaseNotFoundError):
+        await kv.txn(then=[Put("first", "", lease=share), Put("second", "", lease=1)])
+    await share.close()
+    assert len(core_of(kv).unfinished) == 0
+
+
+async def test_old_unanswered_put_is_not_watched(kv: Client, shared, monkeypatch):
+    monkeypatch.setattr(tracked_lease_id, "LATE_SECONDS", 0)
+    await close_with_unanswered_put(kv, shared, monkeypatch)
+    assert len(core_of(kv).unfinished) == 0
+
+
+async def test_watch_ends_with_the_lease(kv: Client, shared, monkeypatch):
+    await close_with_unanswered_put(kv, shared, monkeypatch)
+    assert len(core_of(kv).unfinished) == 1
+    await shared.close()
+    await eventually(lambda: len(core_of(kv).unfinished) == 0)
+
+
+async def test_watch_ends_when_the_put_can_no_longer_arrive(kv: Client, shared, monkeypatch):
+    monkeypatch.setattr(late_puts, "LATE_SECONDS", 0.05)
+    await close_with_unanswered_put(kv, shared, monkeypatch)
+    await eventually(lambda: len(core_of(kv).unfinished) == 0)
+
+
+async def test_put_that_arrives_during_an_outage_is_deleted_afterwards(kv: Client, endpoint, namespace, monkeypatch):
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as client:
+        shared = SharedSession(client, 600)
+        await close_with_unanswered_put(client, shared, monkeypatch)
+        proxy.cut()
+        await kv.put(KEY, "", lease=shared.current)
+        proxy.restore()
+        await until_deleted(kv)
+        await shared.close()
