@@ -33,7 +33,7 @@ class TrackedRequest:
     def add_txn(self, txn: Txn, namespace: bytes) -> None:
         """Report the puts of both branches, at any depth."""
         for branch in (txn.then, txn.otherwise):
-            if not isinstance(branch, (list, tuple)):  # an iterator would be exhausted; encoding rejects a wrong type
+            if not isinstance(branch, (list, tuple)):  # encoding reports a wrong type
                 continue
             for operation in branch:
                 if isinstance(operation, Txn):

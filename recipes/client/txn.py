@@ -12,7 +12,7 @@ ModRevision('k') > 7
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import ClassVar, Literal, TypeAlias
 
@@ -314,6 +314,13 @@ class Txn:
     then: Sequence[Operation] = ()
     otherwise: Sequence[Operation] = ()
 
+    def __post_init__(self) -> None:
+        # A branch is read several times. An exhausted generator would make a txn look read-only, and safe to retry.
+        if not isinstance(self.then, (list, tuple)):
+            object.__setattr__(self, "then", _materialized(self.then))
+        if not isinstance(self.otherwise, (list, tuple)):
+            object.__setattr__(self, "otherwise", _materialized(self.otherwise))
+
     def message(self, namespace: bytes) -> rpc_pb2.TxnRequest:
         """Return the protobuf request.
 
@@ -364,9 +371,16 @@ class Txn:
         )
 
 
+def _materialized(branch: object) -> object:
+    """Return an iterable as a tuple. Any other value is kept for the error message."""
+    if isinstance(branch, Iterable) and not isinstance(branch, (str, bytes, Mapping)):
+        return tuple(branch)
+    return branch
+
+
 def _merged(branch: Sequence[Operation], operations: Sequence[Operation]) -> Sequence[Operation]:
     """Return the branch, or the replacement that one of the operations within it asks for."""
-    if isinstance(operations, (list, tuple)):  # the search would exhaust an iterator
+    if isinstance(operations, (list, tuple)):  # encoding reports a wrong type
         for operation in operations:
             if isinstance(operation, Txn) and (merged := operation._merge(branch)) is not None:
                 return merged

@@ -21,6 +21,7 @@ from recipes import (
     LeaseNotFoundError,
     Lock,
     ModRevision,
+    OutcomeUnknownError,
     Put,
     Txn,
     UnavailableError,
@@ -29,10 +30,10 @@ from recipes import (
     sync,
 )
 from recipes.client.transport.rpc import UnaryCall
-from recipes.testing import EmbeddedNode, compact
+from recipes.testing import EmbeddedNode, FaultProxy, compact
 from tests.recipes.conftest import free_port, not_through_proxy
 from tests.recipes.timeouts import why_unavailable
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -156,6 +157,23 @@ async def test_txn_compares_version_revision_value_and_lease(kv: Client) -> None
     for fails in (Version("k") == 1, Value("absent") == "", Lease("k") == 0, Value("k") < "v2"):
         assert not await kv.txn(when=[fails])
     await kv.revoke_lease(lease)
+
+
+@pytest.mark.parametrize("branch", ["then", "otherwise"])
+async def test_txn_with_writes_from_a_generator_is_not_retried_after_a_lost_response(
+    kv: Client, endpoint: str, namespace: str, branch: str
+) -> None:
+    when = [Version("absent") == (0 if branch == "then" else 1)]
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=60) as client:
+        await client.get("k")
+        proxy.hold_answers()
+        writing = asyncio.create_task(client.txn(when, **{branch: (Put(key, "") for key in ["k"])}))
+        await eventually(lambda: kv.get("k"))
+        proxy.drop()
+        proxy.restore()
+        with pytest.raises(OutcomeUnknownError):
+            await writing
+    assert (await kv.get("k")).version == 1
 
 
 async def test_txn_runs_the_branch_that_its_conditions_select_and_returns_its_results(kv: Client) -> None:
