@@ -18,10 +18,10 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextvars import Context
 from math import inf
-from typing import TYPE_CHECKING, ParamSpec
+from typing import TYPE_CHECKING, ParamSpec, TypeVar
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 logger = get_logger("recipes.client.keepalive")
 
 P = ParamSpec("P")
+T = TypeVar("T")
 
 TIMER_SECONDS_MIN = 0.01
 """The minimum delay between two checks of a lease, to guard against timer rounding."""
@@ -235,9 +236,7 @@ class KeepaliveHub:
             self._channel.leave("a keepalive is overdue")
             self._failed_over_at = present
         keeper.hedged_at = present
-        task = self._loop.create_task(self._hedge(keeper, stream))
-        self._hedges.add(task)
-        task.add_done_callback(self._hedges.discard)
+        self._start_task(self._hedge(keeper, stream), self._hedges)
 
     async def _hedge(self, keeper: LeaseKeeper, slow: ClientStream) -> None:
         """Renew a lease on the channel's new connection, and then move the slow stream there."""
@@ -340,9 +339,7 @@ class KeepaliveHub:
             keeper.due_at = min(present + keeper.clock.ttl / 3 * PROXY_STEP, sent_at + keeper.clock.ttl / 2)
 
     def _begin_revoke(self, lease_id: int, within_seconds: float) -> None:
-        task = self._loop.create_task(revoke_quietly(self._channel, lease_id, within_seconds))
-        self._revoking.add(task)
-        task.add_done_callback(self._revoking.discard)
+        self._start_task(revoke_quietly(self._channel, lease_id, within_seconds), self._revoking)
 
     def _begin_txn(self, request: rpc_pb2.TxnRequest) -> None:
         async def send() -> bool:
@@ -353,9 +350,12 @@ class KeepaliveHub:
                 return False
             return True
 
-        task = self._loop.create_task(send())
-        self._revoking.add(task)
-        task.add_done_callback(self._revoking.discard)
+        self._start_task(send(), self._revoking)
+
+    def _start_task(self, work: Coroutine[object, object, T], running: set[asyncio.Task[T]]) -> None:
+        task = self._loop.create_task(work)
+        running.add(task)
+        task.add_done_callback(running.discard)
 
     async def end(self) -> None:
         """Revoke all remaining leases at process exit, so that other clients need not wait for their TTLs."""
