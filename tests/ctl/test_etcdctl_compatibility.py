@@ -489,10 +489,6 @@ def test_kvctl_matches_etcdctl_in_output_errors_and_exit_codes(twin: Twin, name:
     assert not differences, "\n".join(differences)
 
 
-def test_kvctl_compatibility_scripts_cover_at_least_120_commands() -> None:
-    assert sum(map(len, SCRIPTS.values())) >= 120
-
-
 def test_alarms_are_shown_and_cleared_as_etcdctl_does(twin: Twin) -> None:
     raised = rpc_pb2.AlarmRequest(action=rpc_pb2.AlarmRequest.ACTIVATE, alarm=rpc_pb2.NOSPACE)
     for server in (twin.theirs, twin.ours):

@@ -107,7 +107,7 @@ class Row(NamedTuple):
 
 
 _EMPTY = "empty tasks, two workers"
-_EMBEDDED = "empty tasks, two workers, `embedded:`"
+_EMBEDDED = "empty tasks, `embedded:`, two workers against one"
 _CONTENDED = "one lock, four processes, held 2 ms"
 
 ROWS = (

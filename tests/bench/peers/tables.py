@@ -44,7 +44,7 @@ def tables(run: dict[str, Any], against_etcd: str = "") -> dict[str, str]:
         "peer-machine": machine(run),
         "peers": table(head, lines),
         "headlines": table(["throughput", "compared with", "ratio"], headlines.values()),
-        "last-release": table(["library's CPU time (µs)", "now", "last release", "ratio", "ratio of rates"], costs),
+        "last-release": table(["library's CPU time (µs)", "measured", "previous", "ratio", "ratio of rates"], costs),
     }
 
 
