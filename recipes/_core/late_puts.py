@@ -7,7 +7,7 @@ it has those keys watched for a while. Nothing waits for that, and it ends with 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from contextlib import closing
 
 from kvserver.proto.rpc_pb2 import Compare, RangeRequest, TxnRequest
@@ -23,27 +23,41 @@ from recipes.errors import ClientError, CompactedError
 
 
 def delete_if_put_late(
-    client: Client, lease: Session, key: bytes, is_in_use: Callable[[bytes], bool] = lambda _: False
+    client: Client,
+    lease: Session,
+    key: bytes,
+    value_hashes: Set[int] | None = None,
+    is_in_use: Callable[[bytes], bool] = lambda _: False,
 ) -> None:
-    """For :data:`LATE_SECONDS`, delete a key in the background whenever it is attached to a lease.
+    """For :data:`LATE_SECONDS`, delete a key in the background whenever a delayed put attaches it to a lease.
 
     Args:
         client: The client.
         lease: The session that owns the lease.
         key: The absolute key.
+        value_hashes: The ``hash()`` of each value that may arrive, unless the key is unique. Another process may put
+            other values with the same lease.
         is_in_use: Returns whether the key has a new owner on the same lease, who then deletes it.
     """
-    task = start_detached(_LatePut(client, lease, key, is_in_use).run(), name=f"recipes-late-put {key!r}")
-    core_of(client).unfinished.adopt(task, idle=True)
+    watch = _KeyWatch(client, lease, key, value_hashes, is_in_use)
+    core_of(client).unfinished.adopt(start_detached(watch.run(), name=f"recipes-late-put {key!r}"), idle=True)
 
 
-class _LatePut:
+class _KeyWatch:
     """The watch of one key."""
 
-    def __init__(self, client: Client, lease: Session, key: bytes, is_in_use: Callable[[bytes], bool]) -> None:
+    def __init__(
+        self,
+        client: Client,
+        lease: Session,
+        key: bytes,
+        value_hashes: Set[int] | None,
+        is_in_use: Callable[[bytes], bool],
+    ) -> None:
         self._client = client
         self._lease = lease
         self._key = key
+        self._value_hashes = value_hashes
         self._is_in_use = is_in_use
         self._woken = asyncio.Event()
         self._watch_error: ClientError | None = None
@@ -61,31 +75,40 @@ class _LatePut:
     async def _follow(self) -> None:
         attempts = Attempts(self._lease, self._key)
         while self._lease.state is not SessionState.LOST:
-            self._woken.clear()
             try:
-                await self._until_put(await self._delete_if_orphaned())
+                await self._watch()
+            except CompactedError:
+                continue
             except ClientError as error:
                 await attempts.after(error)
+
+    async def _watch(self) -> None:
+        """Check the key now and after each put, until the lease is lost."""
+        self._watch_error = None
+        revision = await self._delete_if_orphaned()
+        spec = WatchSpec(self._key, deletes=False)
+        with closing(watch_hub(self._client).add(spec, WakeSink(self._wake), revision + 1)):
+            while True:
+                await self._woken.wait()
+                self._woken.clear()
+                if self._lease.state is SessionState.LOST:
+                    return
+                if self._watch_error is not None:
+                    raise self._watch_error
+                if not self._is_in_use(self._key):
+                    await self._delete_if_orphaned()
 
     async def _delete_if_orphaned(self) -> int:
         """Return the revision at which the key was read."""
         found = await self._client.rpc.kv.range(RangeRequest(key=self._key))
         for item in found.kvs:
-            if item.lease == self._lease.lease_id and not self._is_in_use(self._key):
+            has_late_value = self._value_hashes is None or hash(item.value) in self._value_hashes
+            if has_late_value and item.lease == self._lease.lease_id and not self._is_in_use(self._key):
                 request = TxnRequest()  # guarded, because a new owner may put the key meanwhile
                 request.compare.add(key=self._key, target=Compare.MOD, mod_revision=item.mod_revision)
                 request.success.add().request_delete_range.key = self._key
                 await self._client.rpc.kv.txn(request)
         return found.header.revision
-
-    async def _until_put(self, revision: int) -> None:
-        """Wait until the key may have been put after ``revision``, or the lease has changed its state."""
-        self._watch_error = None
-        spec = WatchSpec(self._key, deletes=False)
-        with closing(watch_hub(self._client).add(spec, WakeSink(self._wake), revision + 1)):
-            await self._woken.wait()
-        if self._watch_error is not None and not isinstance(self._watch_error, CompactedError):
-            raise self._watch_error
 
     def _wake(self, error: ClientError | None) -> None:
         self._watch_error = error

@@ -154,15 +154,25 @@ class SessionShare(Session):
         return f"Session({self.lease.lease_id:x}, ttl={self.ttl}, shared, {self.state.value})"
 
 
-async def write_leased(lease: Session, keys: Sequence[bytes], write: Callable[[bytes], RequestOp]) -> None:
-    """Apply a write to each of the absolute keys that is still attached to a lease."""
+async def write_leased(
+    lease: Session, keys: Sequence[bytes], write: Callable[[bytes], RequestOp], *, unchanged_since: int | None = None
+) -> bool:
+    """Apply a write to each of the absolute keys that is still attached to a lease. Return whether all were.
+
+    With ``unchanged_since``, keys that were put after that revision are skipped too.
+    """
+    is_complete = True
     for first in range(0, len(keys), BATCH_KEYS):
         request = TxnRequest()
         for key in keys[first : first + BATCH_KEYS]:
             guarded = request.success.add().request_txn
             guarded.compare.add(key=key, target=Compare.LEASE, lease=lease.lease_id)
+            if unchanged_since is not None:
+                guarded.compare.add(key=key, target=Compare.MOD, result=Compare.LESS, mod_revision=unchanged_since + 1)
             guarded.success.append(write(key))
-        await lease.client.rpc.kv.txn(request)
+        response = await lease.client.rpc.kv.txn(request)
+        is_complete &= all(one.response_txn.succeeded for one in response.responses)
+    return is_complete
 
 
 def lease_of(session: Session) -> Session:

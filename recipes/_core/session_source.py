@@ -143,14 +143,16 @@ class SharedSession(PrivateSession):
         await closing(self.client, self._sweep(share))
 
     async def _sweep(self, share: SessionShare) -> None:
-        pending_keys = share.pending.keys()  # before the listing, which can miss a put that is answered after it
+        pending = share.pending.value_hashes()  # before the listing, which can miss a put that is answered after it
         try:
             async with self._opening:  # waits for a move, which changes the share's lease
                 lease = share.lease
             if lease.state is not SessionState.LOST:
-                await Attempts(lease).call(partial(self._delete_keys, share, lease))
-                for key in filter(share.owns, pending_keys):
-                    delete_if_put_late(self.client, lease, key, self._is_in_use)
+                attempts = Attempts(lease)
+                while not await attempts.call(partial(self._delete_keys, share, lease)):
+                    await attempts.backoff()
+                for key in filter(share.owns, pending):
+                    delete_if_put_late(self.client, lease, key, pending[key], self._is_in_use)
         except ClientError as error:
             await self._replace(lease, error)
         except RuntimeError:
@@ -160,7 +162,8 @@ class SharedSession(PrivateSession):
             self._shares.discard(share)
             self._released.notify_all()
 
-    async def _delete_keys(self, share: SessionShare, lease: Session) -> None:
+    async def _delete_keys(self, share: SessionShare, lease: Session) -> bool:
+        """Return False if a key has changed since it was listed, or the member's revision lagged behind the listing."""
         for fence, writes in list(share.fences.items()):
             if writes:
                 await self.client.put(fence, "", lease=lease)
@@ -168,7 +171,8 @@ class SharedSession(PrivateSession):
         listing = await self.client.rpc.lease.time_to_live(LeaseTimeToLiveRequest(ID=lease.lease_id, keys=True))
         others = [other for other in self._shares if not other.is_closed]
         keys = [key for key in listing.keys if share.owns(key) and not any(one.has_attached(key) for one in others)]
-        await write_leased(lease, keys, lambda key: RequestOp(request_delete_range=DeleteRangeRequest(key=key)))
+        # The revision keeps a delayed delete from hitting a key that the next share has put on the same lease.
+        return await write_leased(lease, keys, _delete, unchanged_since=listing.header.revision)
 
     def _is_in_use(self, key: bytes) -> bool:
         return any(share.owns(key) for share in self._shares if not share.is_closed)
@@ -238,6 +242,10 @@ class SharedSession(PrivateSession):
         if self._check is not None:
             self._check.cancel()
         await super()._close()
+
+
+def _delete(key: bytes) -> RequestOp:
+    return RequestOp(request_delete_range=DeleteRangeRequest(key=key))
 
 
 class _ShareSource:

@@ -351,7 +351,7 @@ class Client:
         if lease is None:
             return PutResult(await self._put(request, timeout=timeout), self._cut)
         with TrackedRequest() as tracked:
-            tracked.add_put(lease, raw)
+            tracked.add_put(lease, raw, request.value)
             request.lease = lease_id_of(lease, raw)
             return PutResult(await self._put(request, timeout=timeout), self._cut)
 

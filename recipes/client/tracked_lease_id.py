@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Self
+from typing import NamedTuple, Self
 
 from recipes.client.lease_clock import now
 
@@ -18,29 +18,40 @@ UNANSWERED_PUTS_MAX = 10_000
 """How many puts without a response are remembered; the oldest are dropped first."""
 
 
+class PendingPut(NamedTuple):
+    """A put that may still be applied: its absolute key, and the ``hash()`` of its value's bytes."""
+
+    key: bytes
+    value_hash: int
+
+
 class PendingPuts:
     """The puts that are in flight, or recently ended without a response. Thread-safe without a lock."""
 
     def __init__(self) -> None:
-        self._in_flight: set[tuple[object, bytes]] = set()
-        self._unanswered: deque[tuple[float, bytes]] = deque(maxlen=UNANSWERED_PUTS_MAX)
+        self._in_flight: set[tuple[object, PendingPut]] = set()
+        self._unanswered: deque[tuple[float, PendingPut]] = deque(maxlen=UNANSWERED_PUTS_MAX)
 
-    def begin(self, request: object, key: bytes) -> None:
-        """Record that a request is about to put an absolute key."""
-        self._in_flight.add((request, key))
+    def begin(self, request: object, put: PendingPut) -> None:
+        """Record that a request is about to be sent."""
+        self._in_flight.add((request, put))
 
-    def end(self, request: object, key: bytes, *, is_answered: bool) -> None:
+    def end(self, request: object, put: PendingPut, *, is_answered: bool) -> None:
         """Record that the caller no longer waits for the request."""
         if not is_answered:
-            self._unanswered.append((now(), key))
-        self._in_flight.discard((request, key))
+            self._unanswered.append((now(), put))
+        self._in_flight.discard((request, put))
 
-    def keys(self) -> set[bytes]:
-        """Return the keys whose put may still be applied."""
+    def value_hashes(self) -> dict[bytes, set[int]]:
+        """Return the hashes of the values that may still be put, by key."""
         # In the opposite order to end(), so that a put that ends on another thread is in at least one of the copies.
-        in_flight = {key for _, key in self._in_flight.copy()}
+        puts = [put for _, put in self._in_flight.copy()]
         oldest = now() - LATE_SECONDS
-        return in_flight | {key for ended_at, key in self._unanswered.copy() if ended_at > oldest}
+        puts += [put for ended_at, put in self._unanswered.copy() if ended_at > oldest]
+        hashes: dict[bytes, set[int]] = {}
+        for put in puts:
+            hashes.setdefault(put.key, set()).add(put.value_hash)
+        return hashes
 
 
 class TrackedLeaseId(int):

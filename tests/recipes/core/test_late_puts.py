@@ -56,6 +56,20 @@ async def close_with_unanswered_put(kv: Client, shared: SharedSession, monkeypat
     return lost[0]
 
 
+def record_checks(monkeypatch, after: asyncio.Event | None = None) -> list[int]:
+    """Return a list that receives the revision of each completed check of a watched key."""
+    checks, check = [], late_puts._KeyWatch._delete_if_orphaned
+
+    async def recorded(self):
+        if after is not None:
+            await after.wait()
+        checks.append(await check(self))
+        return checks[-1]
+
+    monkeypatch.setattr(late_puts._KeyWatch, "_delete_if_orphaned", recorded)
+    return checks
+
+
 @pytest.mark.parametrize("write", WRITES)
 @pytest.mark.parametrize("state", ["in flight", "cancelled", "unanswered"])
 async def test_key_put_after_its_share_was_closed_is_deleted(kv: Client, shared, monkeypatch, write: str, state: str):
@@ -109,22 +123,64 @@ async def test_saved_lease_id_of_a_closed_share_attaches_no_key(kv: Client, shar
         await kv.txn(then=[Put(KEY, "", lease=lease_id)])
 
 
-@pytest.mark.parametrize("owner", ["the next share", "another lease", "no lease"])
-async def test_watched_key_is_kept_once_it_has_a_new_owner(kv: Client, shared, monkeypatch, owner: str):
+@pytest.mark.parametrize("owner", ["the next share", "another process", "another lease", "no lease"])
+async def test_watched_key_is_kept_if_it_has_a_new_owner(kv: Client, shared, monkeypatch, owner: str):
     other = await Session(kv, ttl=600).open()
-    lease = {"the next share": await shared.share().live(), "another lease": other, "no lease": None}[owner]
-    checked, check = [0], late_puts._LatePut._delete_if_orphaned
-
-    async def record_check(self):
-        checked.append(await check(self))
-        return checked[-1]
-
-    monkeypatch.setattr(late_puts._LatePut, "_delete_if_orphaned", record_check)
+    successor = await shared.share().live()
+    lease, value = {
+        "the next share": (successor, VALUE),
+        "another process": (int(successor.lease_id), b"new"),
+        "another lease": (other, VALUE),
+        "no lease": (None, VALUE),
+    }[owner]
+    may_check = asyncio.Event()
+    checks = record_checks(monkeypatch, after=may_check)
     await close_with_unanswered_put(kv, shared, monkeypatch)
-    written = await kv.put(KEY, "new", lease=lease)
-    await eventually(lambda: checked[-1] >= written.revision)
-    assert (await kv.get(KEY)).value == b"new"
+    await kv.put(KEY, value, lease=lease)
+    may_check.set()
+    await eventually(lambda: checks)
+    assert await kv.get(KEY)
     await other.close()
+
+
+async def test_watched_key_is_not_read_while_the_next_share_uses_it(kv: Client, shared, monkeypatch):
+    checks = record_checks(monkeypatch)
+    deliver = await close_with_unanswered_put(kv, shared, monkeypatch)
+    await eventually(lambda: checks)
+    successor = await shared.share().live()
+    for _ in range(20):
+        await kv.put(KEY, "new", lease=successor)
+    assert len(checks) == 1
+    await successor.close()
+    await deliver()
+    await until_deleted(kv)
+
+
+async def test_delayed_delete_of_a_closed_share_spares_the_next_shares_key(kv: Client, shared, monkeypatch):
+    share = await shared.share().live()
+    await kv.put(KEY, "old", lease=share)
+    lost = lose_response(monkeypatch, KEY.encode(), lambda _: asyncio.sleep(0))
+    await share.close()
+    await kv.put(KEY, "new", lease=await shared.share().live())
+    await lost[0]()
+    assert await kv.get(KEY)
+
+
+async def test_key_that_changes_between_the_listing_and_the_delete_is_deleted(kv: Client, shared, monkeypatch):
+    share = await shared.share().live()
+    await kv.put(KEY, "old", lease=share)
+    changes, unary = [], Channel.unary
+
+    async def change_after_listing(self, path, *args, **options):
+        response = await unary(self, path, *args, **options)
+        if path.endswith(b"/LeaseTimeToLive") and not changes:
+            changes.append(await kv.put(KEY, "changed", lease=shared.current))
+        return response
+
+    monkeypatch.setattr(Channel, "unary", change_after_listing)
+    await share.close()
+    assert changes
+    assert await kv.get(KEY) is None
 
 
 async def test_new_owners_put_just_before_the_delete_is_kept(kv: Client, shared, monkeypatch):
@@ -178,7 +234,7 @@ async def test_put_that_arrives_during_an_outage_is_deleted_afterwards(kv: Clien
         shared = SharedSession(client, 600)
         await close_with_unanswered_put(client, shared, monkeypatch)
         proxy.cut()
-        await kv.put(KEY, "", lease=shared.current)
+        await kv.put(KEY, VALUE, lease=shared.current)
         proxy.restore()
         await until_deleted(kv)
         await shared.close()
