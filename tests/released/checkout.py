@@ -33,10 +33,7 @@ FOURTH = "5775b6d"
 FIFTH = "45238b2"
 """The commit of 0.5.0."""
 
-SIXTH = "6e0295e"
-"""The commit of 0.6.0."""
-
-RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
+RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH)
 
 
 @cache
