@@ -33,7 +33,10 @@ FOURTH = "5775b6d"
 FIFTH = "45238b2"
 """The commit of 0.5.0."""
 
-RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH)
+SIXTH = "2e60efb"
+"""The commit of 0.6.0."""
+
+RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
 
 
 @cache

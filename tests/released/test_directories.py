@@ -15,8 +15,8 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
 
-OLDER_FORMATS = RELEASES[:-1]
-"""The releases that must refuse an upgraded directory: 0.5.0 has the current format."""
+OLDER_FORMATS = (FIRST, SECOND, THIRD, FOURTH)
+"""The releases that must refuse an upgraded directory: later ones have the current format."""
 
 
 @pytest.mark.parametrize(
