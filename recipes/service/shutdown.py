@@ -334,7 +334,9 @@ class Coordinator:
         done = new_wakeups()
         try:
             self._post(everyone, step, partial(done.put, None))
-            while self._reachable():
+            while True:  # on Python 3.13, an interrupt at a conditional loop's backward jump bypasses the handler
+                if not self._reachable():
+                    return
                 with suppress(Empty):
                     done.get(timeout=POLL_SECONDS)
                     return

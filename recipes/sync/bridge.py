@@ -365,7 +365,10 @@ def run_here(work: Coroutine[Any, Any, T]) -> T:
     repair: Repair | None = None
     try:
         try:
-            while (step := work.send(None)) is not None:
+            while True:  # on Python 3.13, an interrupt at a conditional loop's backward jump bypasses the handlers
+                step = work.send(None)
+                if step is None:
+                    break
                 repair = step
         except StopIteration as done:
             result: T = done.value

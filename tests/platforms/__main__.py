@@ -39,6 +39,7 @@ _INTERPRETER = [
     "tests/recipes/service/test_shutdown.py",
     "tests/recipes/sync/test_bridge.py",
     "tests/recipes/sync/test_gevent.py",
+    "tests/recipes/sync/test_interrupt_handlers.py",
     "tests/recipes/sync/test_interrupts.py",
     "tests/recipes/sync/test_loop_bypass.py",
     "tests/recipes/sync/test_processes.py",

@@ -148,6 +148,11 @@ def alarms() -> None:
     def time_is_up(*_: object) -> None:
         raise armed.pop()
 
+    def read_while_armed() -> None:
+        # In its own frame: on Python 3.13, a signal at a while loop's backward jump bypasses the enclosing with block.
+        while armed:
+            kv.get("k")
+
     signal.signal(signal.SIGALRM, time_is_up)
     sys.unraisablehook = lambda _: armed.append(TimeLimitError) or signal.setitimer(signal.ITIMER_REAL, 0.001)
     with Lock(kv, "report", ttl=60) as held:
@@ -155,8 +160,7 @@ def alarms() -> None:
             with suppress(kind, TimeLimitError):
                 armed.append(kind)
                 signal.setitimer(signal.ITIMER_REAL, random.uniform(0.00001, 0.002))
-                while armed:
-                    kv.get("k")
+                read_while_armed()
                 until(lambda: False)  # only the exception ends this
             assert kv.get("k") is None
         held.check()
