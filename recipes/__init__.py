@@ -21,6 +21,7 @@ from recipes._base.moved_modules import MOVED
 if TYPE_CHECKING:
     from recipes._base.instance import Instance, Status
     from recipes._base.lifecycle import Openable, Reader
+    from recipes._base.problem import Problem
     from recipes._core.handoff import Handoff
     from recipes.client.client import Client
     from recipes.client.lease_clock import SessionState
@@ -210,6 +211,7 @@ __all__ = [
     "Participation",
     "Partition",
     "Partitioner",
+    "Problem",
     "Progress",
     "Put",
     "PutResult",
@@ -351,6 +353,7 @@ _MODULES = {
     "Participation": "recipes.primitives.double_barrier",
     "Partition": "recipes.primitives.partitioner.partitioner",
     "Partitioner": "recipes.primitives.partitioner.partitioner",
+    "Problem": "recipes._base.problem",
     "Progress": "recipes.jobs.work.work",
     "Put": "recipes.client.txn",
     "PutResult": "recipes.client.types",

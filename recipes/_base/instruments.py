@@ -10,15 +10,19 @@ Labels must have few values: no lock names, job ids or worker names. Spans are i
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 from weakref import ref
 
 from kvserver import __version__
+from kvserver.system.clock import continuous_time
 
 if TYPE_CHECKING:
     from opentelemetry.metrics import Histogram, MeterProvider, Observation
     from opentelemetry.trace import Tracer, TracerProvider
+
+    from recipes._base.problem import ProblemList
 
 T = TypeVar("T")
 
@@ -32,6 +36,10 @@ _created: dict[str, tuple[object, object]] = {}
 
 _views: dict[ref[Any], tuple[str, str, Callable[[Any], float]]] = {}
 """The kind, name and staleness function of each open view. The exporter's thread reads a copy."""
+
+_problem_lists: set[ref[ProblemList]] = set()
+_problem_kinds: set[str] = set()
+"""Those that have occurred. A kind's series returns to 0 instead of going stale."""
 
 
 class Instruments:
@@ -58,6 +66,7 @@ class Instruments:
         meter.create_observable_gauge(
             "recipes.view.staleness", [_staleness], "s", "Time since a view lost contact with the cluster."
         )
+        meter.create_observable_gauge("recipes.problems", [_problems], "{problem}", "Current problems of the recipes.")
 
 
 def tracer() -> Tracer | None:
@@ -107,3 +116,21 @@ def _staleness(_: object) -> list[Observation]:
         Observation(seconds, {"recipes.view.kind": kind, "recipes.view.name": name})
         for (kind, name), seconds in worst.items()
     ]
+
+
+def report_problem_kind(problems: ProblemList, kind: str) -> None:
+    """Count a list's problems in the gauge, now that it has one of this kind."""
+    _problem_kinds.add(kind)
+    _problem_lists.add(ref(problems, _problem_lists.discard))
+    instruments()
+
+
+def _problems(_: object) -> list[Observation]:
+    """Return the number of current problems of each kind."""
+    from opentelemetry.metrics import Observation
+
+    counts = Counter(dict.fromkeys(_problem_kinds.copy(), 0))
+    for reference in _problem_lists.copy():
+        if (problems := reference()) is not None:
+            counts.update(report.problem.kind for report in problems.current(continuous_time()))
+    return [Observation(count, {"recipes.problem.kind": kind}) for kind, count in counts.items()]

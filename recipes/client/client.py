@@ -95,6 +95,7 @@ class Client:
             )
             _core = _new_core(config)
         self._core = _core
+        self._problems = _core.problems
         self._prefix = to_bytes(namespace)
         self._cut = len(self._prefix)
         self._channel = _core.channel

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NoReturn, Protocol
 
+from recipes._base.problem import ProblemList
 from recipes.client.event_loops.background import lease_loop
 from recipes.client.event_loops.background_cleanup import CLOSE_SECONDS_MAX, BackgroundTasks
 from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
@@ -39,6 +40,7 @@ class Core:
         self.rpc = Rpc(self.channel)
         self.watches = WatchHub(self.channel, rng=rng)
         self.unfinished = BackgroundTasks()
+        self.problems = ProblemList()
         self._loop_keepalives: KeepaliveHub | None = None
         self._thread_keepalives: KeepaliveHub | None = None
         self._spare_leases: SpareLeases | None = None
@@ -55,6 +57,7 @@ class Core:
         """Reset in a forked child; the channel and the watch hub reset themselves."""
         keep((self._loop_keepalives, self._thread_keepalives, self.unfinished))
         self.unfinished = BackgroundTasks()
+        self.problems.after_fork()
         self._loop_keepalives = None
         self._thread_keepalives = None
         self._spare_leases = None

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
+    from recipes._base.problem import ProblemList
     from recipes.client.core import Core
     from recipes.client.transport.watch import WatchHub
     from recipes.client.types import RangeResult
@@ -19,6 +20,18 @@ class HasCore(Protocol):
 
     @property
     def _core(self) -> Core: ...
+
+
+class HasProblems(Protocol):
+    """A client, for the same reason."""
+
+    @property
+    def _problems(self) -> ProblemList: ...
+
+
+def problems_of(client: HasProblems) -> ProblemList:
+    """Return the problems of the recipes on a client. A service's client has one list for all event loops."""
+    return client._problems
 
 
 def core_of(client: HasCore) -> Core:

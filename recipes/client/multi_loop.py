@@ -12,6 +12,7 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from recipes._base.problem import ProblemList
 from recipes.client.client import Client
 from recipes.client.event_loops.background import on_background_thread
 from recipes.client.event_loops.forking import keep, register_after_fork
@@ -38,6 +39,7 @@ class CorePerLoop:
 
     Attributes:
         pinned: The core of a running service, which :meth:`close_current` leaves open.
+        problems: Those of the recipes on all loops.
     """
 
     def __init__(self, settings: Callable[[], ChannelConfig], *, blocking: bool) -> None:
@@ -47,11 +49,13 @@ class CorePerLoop:
         self._was_used = False
         self._cores: dict[Loop, Core] = {}
         self.pinned: Core | None = None
+        self.problems = ProblemList()
         register_after_fork(self)
 
     def after_fork(self) -> None:
         """Forget the cores of the parent's loops. The one without a loop resets itself."""
         keep(self._cores)
+        self.problems.after_fork()
         self.pinned = None
         self._cores = {loop: core for loop, core in self._cores.items() if loop is None}
 
@@ -117,6 +121,7 @@ class MultiLoopClient(Client):
 
     def __init__(self, cores: CorePerLoop, namespace: str | bytes = "") -> None:
         self._cores = cores
+        self._problems = cores.problems
         self._prefix = to_bytes(namespace)
         self._cut = len(self._prefix)
 

@@ -4,9 +4,17 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from recipes._base.problem import Problem
+
+
+class _ProblemsSlot:
+    """Holds the problems outside the fields, because applications serve ``asdict(health)`` to anyone who asks."""
+
+    __slots__ = ("_problems",)
+
 
 @dataclass(frozen=True, slots=True)
-class Health:
+class Health(_ProblemsSlot):
     """The state of a service in this process. It is true if ``ok`` is, and ``dataclasses.asdict`` makes it JSON.
 
     Attributes:
@@ -29,5 +37,16 @@ class Health:
     draining: bool
     failing: tuple[str, ...]
 
+    @property
+    def problems(self) -> tuple[Problem, ...]:
+        """What does not do its job in this process, oldest first. It affects neither ``ok`` nor ``asdict``."""
+        return getattr(self, "_problems", ())
+
     def __bool__(self) -> bool:
         return self.ok
+
+
+def with_problems(health: Health, problems: tuple[Problem, ...]) -> Health:
+    """Complete a new ``Health``, and return it."""
+    object.__setattr__(health, "_problems", problems)
+    return health

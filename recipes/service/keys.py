@@ -1,6 +1,8 @@
 """Key layout of a service's runtime. :mod:`recipes.service.worker_record` describes the values.
 
 - ``services.processes/<service>/<digest>/<process>``: leased; the worker record of one process;
+- ``services.processes/<service>/problems/<process>.json``: leased; exists while a process has problems
+  (:mod:`recipes.service.problem_record`);
 - ``services.handlers/<service>/<digest>.json``: a list of handlers, shared by all processes that run the same ones;
 - ``services.schedulers/<service>/<digest>/<position>``: leased; a process's place among those that serve the stored
   schedules of the same tasks.
@@ -14,7 +16,7 @@ SCHEDULERS = "services.schedulers/"
 _LIST_SUFFIX = ".json"
 
 RUNTIME_PATTERNS = {
-    PROCESSES: r"/(?P<processes>[0-9a-f]+/[^/]+)",
+    PROCESSES: r"/(?P<processes>[0-9a-f]+/[^/]+)|/(?P<problems>problems/[^/]+)",
     HANDLER_LISTS: r"/(?P<handlers>[0-9a-f]+\.json)",
     SCHEDULERS: r"/(?P<schedulers>[0-9a-f]+/[0-9a-f]+)",
 }
@@ -58,3 +60,19 @@ def split_process_key(key: str) -> tuple[str, str, str]:
     """Return the service, the digest and the process in a worker record's key. Raise ``ValueError`` for other keys."""
     service, digest, process = key.removeprefix(PROCESSES).split("/")
     return service, digest, process
+
+
+def problems_prefix(service: str) -> str:
+    """Return the prefix of a service's problem records. Roles that may write worker records cover it."""
+    return f"{PROCESSES}{service}/problems/"
+
+
+def problem_key(service: str, process: str) -> str:
+    """Return the key of a process's problem record."""
+    return f"{problems_prefix(service)}{process}.json"
+
+
+def service_of_problem_key(key: str) -> str | None:
+    """Return the service in the key of a problem record, or None for another key."""
+    service = key.removeprefix(PROCESSES).partition("/")[0]
+    return service if key.startswith(problems_prefix(service)) else None

@@ -24,6 +24,8 @@ from recipes._base.lifecycle import first_of, result_of, start_detached
 from recipes._core.host import Host
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, register_after_fork
+from recipes.client.internals import problems_of
+from recipes.client.lease_clock import now
 from recipes.service.app_resources import AppResource, EnteredResources
 from recipes.service.connection import Connection
 from recipes.service.handler_loops import HandlerLoops
@@ -31,7 +33,8 @@ from recipes.service.handlers.around_hooks import AroundHooks
 from recipes.service.handlers.declaration_record import Declaration, Declarations
 from recipes.service.handlers.handler_scope import is_handler_of
 from recipes.service.handlers.workload import Workload
-from recipes.service.health import Health
+from recipes.service.health import Health, with_problems
+from recipes.service.problem_record import ProblemRecord
 from recipes.service.process.application_server import gunicorn_worker_count, has_reloader
 from recipes.service.process.start_check import StartCheck
 from recipes.service.recipe_use import RecipeUse
@@ -67,6 +70,7 @@ class _Run:
     broadcasts: BroadcastLoops | None = None
     stopping: asyncio.Task[None] | None = None
     supervisor: Supervisor | None = None
+    problem_record: ProblemRecord | None = None
     starting: asyncio.Lock = field(default_factory=asyncio.Lock)  # a stop waits for it
     hurried: asyncio.Event = field(default_factory=asyncio.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
@@ -175,7 +179,7 @@ class Runtime:
         are_running = is_serving and not failing
         has_handlers = loops is not None and loops.has_handlers
         is_alive = loops is not None and has_handlers and loops.is_session_alive
-        return Health(
+        health = Health(
             ok=are_running and (is_alive or not has_handlers),
             started=is_started,
             handlers_running=are_running and has_handlers,
@@ -183,6 +187,7 @@ class Runtime:
             draining=run.is_draining,
             failing=failing,
         )
+        return with_problems(health, tuple(report.problem for report in problems_of(self.client).current(now())))
 
     def running_loop(self, action: str) -> asyncio.AbstractEventLoop:
         """Return the event loop, or raise ``RuntimeError`` if the service is not open."""
@@ -272,6 +277,7 @@ class Runtime:
                 run.resources = EnteredResources(self.name, self.app_resources, run.hurried)
                 await run.resources.enter()
                 run.supervisor = Supervisor(self.name)
+                run.problem_record = ProblemRecord(self.client, self.name, self.ttl, run.supervisor)
                 run.broadcasts = BroadcastLoops(self.broadcasts, self.drain_seconds, run.hurried, run.supervisor)
                 await run.broadcasts.start()
                 if workload is not None and not run.is_draining:
@@ -390,6 +396,8 @@ class Runtime:
             async with self._opened:
                 try:
                     async with AsyncExitStack() as steps:
+                        if run.problem_record is not None:
+                            steps.push_async_callback(run.problem_record.close)
                         if run.resources is not None:
                             steps.push_async_callback(run.resources.leave)
                         if run.broadcasts is not None:

@@ -21,7 +21,7 @@ T = TypeVar("T")
 ELSEWHERE = "elsewhere"
 """A field of a list's first handler, where earlier releases ignore it: the handlers that are left to other pools."""
 
-_MALFORMED = (ValueError, TypeError, AttributeError, OverflowError, OSError)
+MALFORMED = (ValueError, KeyError, TypeError, AttributeError, OverflowError, OSError)
 """What decoding a foreign value raises. The last two come from a time that is out of range."""
 
 
@@ -97,7 +97,7 @@ def decode_workers(
         try:
             service, digest, process = split_process_key(key)
             workers.append(_worker(service, process, value, handlers.get(handler_list_key(service, digest), ())))
-        except _MALFORMED as error:
+        except MALFORMED as error:
             logger.debug("%r is not a worker record: %s", key, error)
     return sorted(workers, key=lambda worker: (worker.service, worker.host, worker.pid, worker.started))
 
@@ -131,7 +131,7 @@ def _worker(service: str, process: str, value: str | bytes, handlers: tuple[Hand
 def _decode_handlers(key: str, value: str | bytes) -> tuple[HandlerInfo, ...]:
     try:
         return tuple(map(_handler, orjson.loads(value)))
-    except _MALFORMED as error:
+    except MALFORMED as error:
         logger.debug("%r is not a list of handlers: %s", key, error)
         return ()
 

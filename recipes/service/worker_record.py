@@ -52,6 +52,14 @@ def describe_handlers(declarations: Iterable[Declaration]) -> list[dict[str, obj
     return [one.describe() for one in sorted(declarations, key=lambda one: one.description)]
 
 
+def grant_command(client: Client, service: str) -> str:
+    """Return the command that lets a role write the records of a service's processes."""
+    words = ["kvctl", "role", "grant-recipe", "ROLE", "service", service]
+    if client.namespace:
+        words += ["--namespace", to_text(client.namespace)]
+    return shlex.join(words)
+
+
 class WorkerRecord:
     """Keeps one process's record up to date, in the background.
 
@@ -177,12 +185,9 @@ class WorkerRecord:
         return deletes
 
     def _warn_denied(self) -> None:
-        grant = ["kvctl", "role", "grant-recipe", "ROLE", "service", self._service]
-        if self._client.namespace:
-            grant += ["--namespace", to_text(self._client.namespace)]
         logger.warning(
             "service %s: this process is not listed as a worker, but its handlers run; "
             "to list it, run this and restart the process: %s",
             self._service,
-            shlex.join(grant),
+            grant_command(self._client, self._service),
         )

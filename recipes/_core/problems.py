@@ -1,0 +1,89 @@
+"""How a recipe reports a problem: a lasting state in which it does not do its job.
+
+A problem is logged when it begins and when it ends, and is counted in the gauge ``recipes.problems``. On a service's
+client it also appears in ``svc.health()`` and in the store (:mod:`recipes.service.problem_record`).
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from datetime import UTC, datetime
+
+from recipes._base.instruments import report_problem_kind
+from recipes._base.problem import Problem, Report
+from recipes.client.internals import HasProblems, problems_of
+from recipes.client.lease_clock import now
+
+FLAPPING_WARNINGS = 3
+FLAPPING_SECONDS = 60.0
+"""After so many warnings within this time, a problem's changes are not logged. Its last line is then a warning."""
+
+
+class ProblemReporter:
+    """Reports one kind of problem for one subject. Safe on any thread. Its owner calls :meth:`discard` when it closes.
+
+    Args:
+        client: The recipe's client.
+        logger: The recipe's logger.
+        kind: A constant, since it is a metric label.
+        subject: What is affected, such as ``"group 'billing' of topic 'orders'"``.
+        inherited: Whether a forked child has the problem too, as with a view that resumes there.
+    """
+
+    def __init__(
+        self, client: HasProblems, logger: logging.Logger, kind: str, subject: str, *, inherited: bool = False
+    ) -> None:
+        self._problems = problems_of(client)
+        self._logger = logger
+        self._kind = kind
+        self._subject = subject
+        self._is_inherited = inherited
+        self._warned_at: list[float] = []
+        self._is_logged = False  # whether the last log line says that the problem is active
+
+    @property
+    def is_active(self) -> bool:
+        """Whether the problem was reported, and has not ended."""
+        return self._problems.get(self, now()) is not None
+
+    def report(self, cause: str, remedy: str, *, error: BaseException | None = None, seconds: float = math.inf) -> None:
+        """Begin the problem with a warning, or update its texts without one.
+
+        Args:
+            cause: What is wrong. The texts are stored, so they must contain no secret or payload.
+            remedy: What to do about it.
+            error: An exception whose traceback belongs in the log.
+            seconds: After this time the problem ends by itself, unless it is reported again.
+        """
+        earlier = self._problems.get(self, now())
+        since = datetime.now(UTC) if earlier is None else earlier.since
+        problem = Problem(self._kind, self._subject, cause, remedy, since)
+        self._problems.put(self, Report(problem, now() + seconds, self._is_inherited), now())
+        if earlier is not None:
+            return
+        report_problem_kind(self._problems, self._kind)
+        if not self._is_flapping():
+            self._warned_at = [*self._warned_at, now()][-FLAPPING_WARNINGS:]
+            self._is_logged = True
+            self._logger.warning("%s: %s; %s", self._subject, cause, remedy, exc_info=error, extra=self._fields)
+
+    def clear(self) -> None:
+        """End the problem, if it is active, and log that."""
+        self._problems.remove(self)
+        if self._is_logged and not self._is_flapping():
+            self._is_logged = False
+            self._logger.info("%s: resolved (%s)", self._subject, self._kind.replace("_", " "), extra=self._fields)
+
+    def discard(self) -> None:
+        """End the problem without a log line. The next report is logged as a new problem."""
+        self._problems.remove(self)
+        self._warned_at = []
+        self._is_logged = False
+
+    @property
+    def _fields(self) -> dict[str, str]:
+        return {"problem": self._kind}
+
+    def _is_flapping(self) -> bool:
+        return len(self._warned_at) == FLAPPING_WARNINGS and now() - self._warned_at[0] < FLAPPING_SECONDS

@@ -1,0 +1,167 @@
+"""The record of a process's problems, which ``kvctl`` and the console show. Nothing else depends on it.
+
+The record is a JSON object of bounded size: ``host``, ``pid`` and ``problems``. It exists only while the process has a
+problem, and has its own lease: web processes have no other, and a healthy process should cost the cluster nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import socket
+from collections.abc import Iterable
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import NamedTuple
+
+import orjson
+
+from kvserver.errors import Code
+from recipes._base.arguments import unique_owner
+from recipes._base.lifecycle import first_of
+from recipes._base.loggers import get_logger
+from recipes._base.problem import Problem
+from recipes._core.session_source import PrivateSession
+from recipes.client.cancellation import past_deadline
+from recipes.client.client import Client
+from recipes.client.event_loops.cross_thread import post_unless_closed
+from recipes.client.internals import problems_of
+from recipes.client.lease_clock import now
+from recipes.client.retry import Retry
+from recipes.errors import ClientError, LeaseNotFoundError
+from recipes.service.keys import problem_key, service_of_problem_key
+from recipes.service.supervisor import Supervisor
+from recipes.service.worker_info import MALFORMED
+from recipes.service.worker_record import RETRY_SECONDS_MAX, grant_command
+
+logger = get_logger(__name__)
+
+WRITE_INTERVAL_SECONDS = 5.0
+"""The shortest time between two changes of a record, so that flapping problems do not load the cluster."""
+
+STORED_PROBLEMS_MAX = 20
+"""A record has only the oldest problems of a process."""
+
+TEXT_CHARS_MAX = 400
+"""Longer texts are truncated in the record."""
+
+
+class ProcessProblem(NamedTuple):
+    """A problem, and the process that has it."""
+
+    service: str
+    host: str
+    pid: int
+    problem: Problem
+
+
+class ProblemRecord:
+    """Keeps one process's record up to date, in the background, until it is closed."""
+
+    def __init__(self, client: Client, service: str, ttl: int | timedelta, supervisor: Supervisor) -> None:
+        self._client = client
+        self._service = service
+        self._ttl = ttl
+        self._key = problem_key(service, unique_owner())
+        self._problems = problems_of(client)
+        self._changed = asyncio.Event()
+        self._closed = asyncio.Event()
+        self._problems.listen(partial(post_unless_closed, asyncio.get_running_loop(), self._changed.set))
+        self._task = supervisor.start("problem record", self._maintain, self._closed, vital=False)
+
+    async def close(self) -> None:
+        """Delete the record. During an outage it expires instead."""
+        self._problems.listen(None)
+        self._closed.set()
+        self._task.cancel()
+        await asyncio.wait({self._task})
+
+    async def _maintain(self) -> None:
+        while True:
+            await self._wait_for_change([])
+            try:
+                await self._publish_until_healthy()
+            except ClientError as error:
+                if error.code != Code.PERMISSION_DENIED:
+                    raise
+                # Not a warning: the problem itself was one, and roles of earlier releases may lack the prefix.
+                grant = grant_command(self._client, self._service)
+                logger.info("service %s: kvctl cannot show this process's problems; run: %s", self._service, grant)
+                await self._wait_for_change(self._current())
+            await asyncio.sleep(WRITE_INTERVAL_SECONDS)
+
+    async def _publish_until_healthy(self) -> None:
+        what = f"service {self._service}: the problem record"
+        retry = Retry(logger, what, on=_is_permitted, max_backoff=RETRY_SECONDS_MAX)
+        sessions = PrivateSession(self._client, self._ttl)
+        try:
+            while problems := self._current():
+                try:
+                    session = await sessions.live()
+                    await self._client.put(self._key, _encode(problems), lease=session)
+                except ClientError as error:
+                    if isinstance(error, LeaseNotFoundError):
+                        sessions.current.probe()
+                    await retry.after(error)
+                    continue
+                retry.reset()
+                await asyncio.sleep(WRITE_INTERVAL_SECONDS)
+                await first_of(self._wait_for_change(problems), session.lost.wait())
+        finally:
+            with past_deadline(True):  # an unreachable cluster must not delay the shutdown
+                await sessions.close()
+
+    def _current(self) -> list[Problem]:
+        return [report.problem for report in self._problems.current(now())[:STORED_PROBLEMS_MAX]]
+
+    async def _wait_for_change(self, known: list[Problem]) -> None:
+        while True:
+            self._changed.clear()
+            expires_at = min((report.expires_at for report in self._problems.current(now())), default=math.inf)
+            if self._current() != known:
+                return
+            with suppress(TimeoutError):
+                async with asyncio.timeout(None if math.isinf(expires_at) else expires_at - now()):
+                    await self._changed.wait()
+
+
+def _is_permitted(error: BaseException) -> bool:
+    return isinstance(error, ClientError) and error.code != Code.PERMISSION_DENIED
+
+
+def _encode(problems: Iterable[Problem]) -> bytes:
+    entries = [
+        {
+            "kind": problem.kind,
+            "subject": _storable(problem.subject),
+            "cause": _storable(problem.cause),
+            "remedy": _storable(problem.remedy),
+            "since": int(problem.since.timestamp()),
+        }
+        for problem in problems
+    ]
+    return orjson.dumps({"host": socket.gethostname(), "pid": os.getpid(), "problems": entries})
+
+
+def _storable(text: str) -> str:
+    """Truncate a text, and escape the surrogates of a key that is not UTF-8, which JSON cannot hold."""
+    return text[:TEXT_CHARS_MAX].encode(errors="backslashreplace").decode()
+
+
+def decode_problems(records: Iterable[tuple[str, str | bytes]]) -> list[ProcessProblem]:
+    """Return the problems in these keys and values, by service, host and pid. Other keys and values are skipped."""
+    found = []
+    for key, value in records:
+        if (service := service_of_problem_key(key)) is None:
+            continue
+        try:
+            record = orjson.loads(value)
+            for entry in record["problems"]:
+                kind, subject, cause, remedy = (str(entry[name]) for name in ("kind", "subject", "cause", "remedy"))
+                problem = Problem(kind, subject, cause, remedy, datetime.fromtimestamp(entry["since"], UTC))
+                found.append(ProcessProblem(service, str(record["host"]), int(record["pid"]), problem))
+        except MALFORMED as error:
+            logger.debug("%r is not a problem record: %s", key, error)
+    return sorted(found, key=lambda one: (one.service, one.host, one.pid))
