@@ -1092,6 +1092,7 @@
         The traceback shows the cause, usually a mock or an exception that was injected into the library's thread. A
         call in flight may fail; later calls work.
   self_explanatory:
+    - every call of the … … will fail
     - gevent patched this process after a client had started
     - this call cannot wait any longer in gevent's hub
     - a client is used before uWSGI forks

@@ -75,6 +75,42 @@ def check_plain(name: str, function: F, advice: str = "use a plain def") -> F:
     return function
 
 
+class Adapter:
+    """Calls an application's function with the same number of arguments, for example on a thread.
+
+    Attributes:
+        original: The application's function.
+    """
+
+    __slots__ = ("original",)
+
+    original: Callable[..., object]
+
+
+def check_callback(name: str, function: F, *arguments: str) -> F:
+    """Like :func:`check_function`, and log a warning if the function cannot take these positional arguments.
+
+    It is no error, because a program whose callback always fails keeps running.
+    """
+    check_function(name, function)
+    original = function.original if isinstance(function, Adapter) else function
+    try:
+        signature = inspect.signature(original, follow_wrapped=False)  # a decorator may supply arguments
+    except (TypeError, ValueError):  # some builtins have no signature
+        return function
+    try:
+        signature.bind(*arguments)
+    except TypeError as error:
+        logger.warning(
+            "every call of the %s %s will fail (%s): give it the parameters (%s)",
+            name,
+            function_name(original),
+            error,
+            ", ".join(arguments),
+        )
+    return function
+
+
 def _is(kind: Callable[[object], bool], function: Callable[..., object]) -> bool:
     return kind(function) or kind(type(function).__call__)
 

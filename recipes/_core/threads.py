@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Generic, TypeVar, cast
 
-from recipes._base.callables import ABANDONED, called_by
+from recipes._base.callables import ABANDONED, Adapter, called_by
 from recipes._base.loggers import get_logger
 from recipes._core.django_connections import close_connections
 from recipes._core.owner import with_own_locks
@@ -131,7 +131,7 @@ class ThreadCall(Generic[T]):
             self._error = None
 
 
-class OnThread(Generic[T]):
+class OnThread(Adapter, Generic[T]):
     """A blocking function as an async one: each call runs on a thread of its own.
 
     A thread cannot be cancelled. A cancelled call waits for the function to return, which should check ``lost`` or
@@ -140,13 +140,19 @@ class OnThread(Generic[T]):
     Args:
         function: The function. If it returns a coroutine, that runs on the loop.
         deadline: Returns the end of a service's drain period.
+        original: The application's function, if ``function`` wraps it.
     """
 
     def __init__(
-        self, function: Callable[..., T], deadline: Callable[[], asyncio.Future[None] | None] = lambda: None
+        self,
+        function: Callable[..., T],
+        deadline: Callable[[], asyncio.Future[None] | None] = lambda: None,
+        *,
+        original: Callable[..., object] | None = None,
     ) -> None:
         self.function = function
         self.deadline = deadline
+        self.original = function if original is None else original
 
     async def __call__(self, *args: object) -> T:
         loop = asyncio.get_running_loop()

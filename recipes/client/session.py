@@ -24,7 +24,7 @@ from typing import Self
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from recipes._base.arguments import check_client, duration, whole_seconds
-from recipes._base.callables import call_listener, check_function
+from recipes._base.callables import call_listener, check_callback
 from recipes._base.instruments import instruments
 from recipes._base.lifecycle import Openable, any_thread
 from recipes._base.loggers import get_logger
@@ -239,7 +239,7 @@ class Session(Openable):
 
         The listener must not block. An ``async def`` listener runs as a task.
         """
-        check_function("listener", listener)
+        check_callback("listener", listener, "state")
         self._listeners.append(listener)
 
     def remove_listener(self, listener: Listener) -> None:

@@ -15,9 +15,9 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from typing import Literal, Self
+from typing import Literal, Self, overload
 
-from recipes._base.callables import call_inline, call_listener, check_function
+from recipes._base.callables import call_inline, call_listener, check_callback
 from recipes._base.instance import Instance, Status
 from recipes._base.lifecycle import Condition, Openable
 from recipes._base.loggers import get_logger
@@ -303,9 +303,20 @@ class Discovery(Openable):
         )
         return self
 
-    def on_change(self, listener: Listener) -> Listener:
-        """Register ``listener(change)`` to run on the event loop on changes. Usable as a decorator; must not block."""
-        self._listeners.append(check_function("listener", listener))
+    @overload
+    def on_change(self, listener: Listener) -> Listener: ...
+
+    @overload
+    def on_change(self, listener: None = None) -> Callable[[Listener], Listener]: ...
+
+    def on_change(self, listener: Listener | None = None) -> Listener | Callable[[Listener], Listener]:
+        """Register ``listener(change)`` for changes. Usable as a decorator, with or without parentheses.
+
+        In an asyncio program the listener runs on the event loop, and must not block.
+        """
+        if listener is None:
+            return self.on_change
+        self._listeners.append(check_callback("listener", listener, "change"))
         return listener
 
     # watching

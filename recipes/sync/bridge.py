@@ -37,7 +37,7 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, ParamSpec, TypeAlias, TypeVar, cast
 
 from recipes._base.arguments import in_seconds
-from recipes._base.callables import call_inline, check_plain, perform_blocking
+from recipes._base.callables import Adapter, call_inline, check_plain, perform_blocking
 from recipes._base.loggers import get_logger
 from recipes._base.wrapper import Wrapper
 from recipes._core.owner import blocking_caller, caller
@@ -633,7 +633,7 @@ class Event:
 # user callbacks
 
 
-class ThreadedListener:
+class ThreadedListener(Adapter):
     """A listener that is called on a thread, in order and independently of other listeners.
 
     Wrappers of equal functions compare equal, so that a listener can be removed.
@@ -642,16 +642,17 @@ class ThreadedListener:
     __slots__ = ("_executor",)
 
     def __init__(self, function: Callable[..., object]) -> None:
+        self.original = function
         self._executor = SerialExecutor(function)
 
     def __call__(self, *args: object) -> None:
         self._executor.submit(tuple(wrap(argument) for argument in args))
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, ThreadedListener) and self._executor.function == other._executor.function
+        return isinstance(other, ThreadedListener) and self.original == other.original
 
     def __hash__(self) -> int:
-        return hash(self._executor.function)
+        return hash(self.original)
 
 
 def as_listener(function: Callable[..., object]) -> ThreadedListener:
@@ -676,7 +677,7 @@ def as_handler(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
     def on_thread(*args: object) -> T:
         return perform_blocking(function, *map(wrap, args))
 
-    return OnThread(on_thread)
+    return OnThread(on_thread, original=function)
 
 
 F = TypeVar("F", bound=Callable[..., object])
@@ -690,3 +691,10 @@ def registering(register: Callable[..., object], how: Callable[[F], object]) -> 
         return function
 
     return decorate
+
+
+def decorating(method: Callable[..., Any], argument: object, how: Callable[[Any], object]) -> object:
+    """Call a method that is a decorator both with and without parentheses."""
+    if callable(argument):
+        return registering(method, how)(argument)
+    return registering(call(method, argument), how)

@@ -268,6 +268,10 @@ class ClassWriter:
             return self.property(key, member, node.returns, text)
         parameters, handed = self.signature(member)
         returns = self.translate(member, node.returns)
+        if (how := self.decorator_adapter(member)) is not None:
+            self.module.bridge |= {how, "decorating"}
+            work = f"decorating(self._inner.{key}, {node.args.args[1].arg}, {how})"
+            return self.signatures(key, member) + self.method(key, parameters, "object", text, work, None)
         if member.overloads and not isinstance(node, ast.AsyncFunctionDef):
             head = f"def {key}({parameters}) -> {returns}:\n{text}"
             return self.overloaded(key, member, head, returns, handed, any_thread="any_thread" in decorators)
@@ -329,6 +333,17 @@ class ClassWriter:
             return self.registration(key, member, parameters, returns, text, work, function)
         method = self.method(key, parameters, returns, text, work, self.result(member, returns))
         return self.signatures(key, member) + method
+
+    def decorator_adapter(self, member: Member) -> str | None:
+        """Return the bridge adapter if one of a method's overloads takes only a function, and returns it."""
+        for node in member.overloads:
+            assert node.returns is not None
+            arguments = [*node.args.posonlyargs, *node.args.args][1:]
+            taken = [ast.unparse(argument.annotation) for argument in arguments if argument.annotation is not None]
+            function = self.function_type(member, node.returns)
+            if function is not None and taken == [ast.unparse(node.returns)]:
+                return kind_of(function)
+        return None
 
     def undoable(self, member: Member, key: str, parameters: str, returns: str, text: str, call: str) -> str:
         """Return a method whose result is given back if an interrupt keeps it from reaching the caller."""

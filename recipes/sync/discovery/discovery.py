@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, cast, overload
 
 from recipes.discovery import discovery as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import Call, Within, as_inline, as_listener, call, finish, inner_client, run
+from recipes.sync.bridge import (
+    Call,
+    Within,
+    as_inline,
+    as_listener,
+    call,
+    decorating,
+    finish,
+    inner_client,
+    run,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
@@ -166,10 +176,20 @@ class Discovery(Openable):
             self._wrap(run(self._inner.wait_for(None if condition is None else as_inline(condition), timeout=timeout))),
         )
 
-    def on_change(self, listener: Callable[[InstanceChange], object]) -> Callable[[InstanceChange], object]:
-        """Register ``listener(change)`` to run on the event loop on changes. Usable as a decorator; must not block."""
-        call(self._inner.on_change, as_listener(listener))
-        return listener
+    @overload
+    def on_change(self, listener: Callable[[InstanceChange], object]) -> Callable[[InstanceChange], object]: ...
+
+    @overload
+    def on_change(
+        self, listener: None = None
+    ) -> Callable[[Callable[[InstanceChange], object]], Callable[[InstanceChange], object]]: ...
+
+    def on_change(self, listener: Callable[[InstanceChange], object] | None = None) -> object:
+        """Register ``listener(change)`` for changes. Usable as a decorator, with or without parentheses.
+
+        In an asyncio program the listener runs on the event loop, and must not block.
+        """
+        return decorating(self._inner.on_change, listener, as_listener)
 
     def open(self) -> Self:
         """List the instances and start watching for changes. A closed view can be opened again.
