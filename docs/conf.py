@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import yaml
 
 from kvserver import __version__
 
+sys.path.insert(0, str(Path(__file__).with_name("_ext")))
+
 project = "kvserver"
 author = copyright = "The kvserver authors"
 version = release = __version__
 extensions = [
+    "api_reference",
     "myst_parser",
+    "sphinx.ext.autodoc",
+    "sphinx.ext.intersphinx",
+    "sphinx.ext.napoleon",
     "sphinx_copybutton",
     "sphinx_external_toc",
     "sphinx_reredirects",
@@ -29,6 +36,22 @@ html_title = f"kvserver {__version__}"
 exclude_patterns = ["_build"]
 smartquotes = False  # they would turn the -- of a flag into a dash
 nitpicky = True
+
+autodoc_default_options = {
+    "members": True,
+    "show-inheritance": True,
+    # Inherited members are listed, except those of these classes.
+    "inherited-members": "object, str, BaseException, OSError, Enum, HTTPAdapter",
+    "exclude-members": "after_fork, engine",
+}
+autodoc_member_order = "bysource"
+python_maximum_signature_line_length = 88
+python_use_unqualified_type_names = True
+python_display_short_literal_types = True
+toc_object_entries_show_parents = "hide"
+napoleon_numpy_docstring = False
+# The objects.inv of Python 3.11's manual is checked in, so that the build needs no network.
+intersphinx_mapping = {"python": ("https://docs.python.org/3.11", "_python.inv")}
 
 # A redirect keeps the fragment. If that section is on another page, moved.js follows it there.
 _moved = yaml.safe_load(Path(__file__).with_name("_redirects.yml").read_text())

@@ -1,4 +1,4 @@
-"""What pages of the documentation take from other files: programs, the reference, and pictures made from text.
+"""What pages of the documentation take from other files: programs, indexes, and pictures made from text.
 
 After a change of such a file ``make pages`` brings the pages up to date; tests say when that was forgotten. Pages hold
 the code itself, not a directive, so that a git host shows it too.
@@ -15,11 +15,10 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from functools import cache
 from itertools import groupby
 from pathlib import Path
 
-from tests.docs import api, messages
+from tests.docs import messages
 
 ROOT = Path(__file__).resolve().parents[2]
 REFERENCE = ROOT / "docs" / "reference"
@@ -31,8 +30,9 @@ DARK = "--dark-theme=200"
 CODE = re.compile(r"^```([^`\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TAKEN = re.compile(r"^(<!-- (\S+) -->\n+```\w*\n)(.*?)(^```$)", re.MULTILINE | re.DOTALL)
 """A block of code below the name of the file that it comes from."""
-GENERATED = re.compile(r"^(<!-- generated (\w+)([^>]*)-->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
-"""Generated text: ``index``, ``messages``, or ``api`` with dotted names."""
+GENERATED = re.compile(r"^(<!-- generated (\w+) -->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
+"""Generated text: the ``index`` of classes, or that of ``messages``."""
+AUTODOC = re.compile(r"^\.\. auto(?:class|exception|function):: ([\w.]+)", re.MULTILINE)
 CONSTANT = re.compile(r"(<!--=([\w.]+)-->).*?(<!---->)")
 """A number in the text, after the dotted name of the constant that it comes from."""
 UNITS = {"BYTES": {"MiB": 2**20, "KiB": 2**10, "bytes": 1}, "SECONDS": {"days": 86_400, "hours": 3600, "seconds": 1}}
@@ -56,42 +56,24 @@ def numbered(anchors: Iterable[str]) -> Iterator[str]:
         seen[each] += 1
 
 
-def _entries(text: str) -> list[type]:
-    """Return the classes and functions that a text describes."""
-    names = [name for _, kind, listed in GENERATED.findall(text) if kind == "api" for name in listed.split()]
-    return [value for value in map(pkgutil.resolve_name, api.expand(names)) if callable(value)]
+def documented(page: Path) -> list[str]:
+    """Return the dotted names of the classes and functions that autodoc describes on a page."""
+    return AUTODOC.findall(page.read_text())
 
 
-@cache
-def described() -> dict[str, str]:
-    """Return the link to each class, function and member of the reference, by the name that the code gives it."""
-    texts = {page.name: CODE.sub("", page.read_text()) for page in sorted(REFERENCE.glob("*.md"))}
-    known = {api.full_name(value) for text in texts.values() for value in _entries(text)}
-    links = {}
-    for page, text in texts.items():
-        headings = []
-        for part in re.finditer(rf"{GENERATED.pattern}|^#+ ([^\n]+)", text, GENERATED.flags):
-            if part[4]:
-                headings.append(("", part[4]))
-            for value in _entries(part[0]):
-                members = api.members(value, known) if isinstance(value, type) else {}
-                for suffix in ["", *(f".{name}" for name, member in members.items() if member.is_method)]:
-                    headings.append((api.full_name(value) + suffix, value.__name__ + suffix))
-        places = numbered(anchor(heading) for _, heading in headings)
-        links |= {name: f"{page}#{place}" for (name, _), place in zip(headings, places, strict=True) if name}
-    return links
+def _class_index() -> list[str]:
+    """Return links to the reference's classes and functions, in one paragraph per initial."""
+    links = [
+        f"[`{name.rpartition('.')[2]}`]({page.name}#{name})"
+        for page in REFERENCE.glob("*.md")
+        for name in documented(page)
+    ]
+    by_initial = groupby(sorted(links, key=str.lower), lambda link: link.lstrip("[`")[0].lower())
+    return [",\n".join(group) for _, group in by_initial]
 
 
 def _generate(match: re.Match[str]) -> str:
-    links = described()
-    if match[2] == "api":
-        parts = list(api.describe(match[3].split(), links))
-    elif match[2] == "index":
-        values = [value for page in sorted(REFERENCE.glob("*.md")) for value in _entries(page.read_text())]
-        names = sorted((api.link_to(value, links) for value in values), key=str.lower)
-        parts = [",\n".join(group) for _, group in groupby(names, lambda name: name.lstrip("[`")[0].lower())]
-    else:
-        parts = list(messages.index())
+    parts = {"index": _class_index, "messages": messages.index}[match[2]]()
     return "\n\n".join([match[1].rstrip(), *filter(None, parts), "<!-- end -->"])
 
 
@@ -120,7 +102,7 @@ def amount(name: str) -> str:
 
 
 def with_code(text: str) -> str:
-    """Return a page's text with the present code of the files that it names, and the present reference."""
+    """Return a page's text with the present code of the files that it names, and the present indexes."""
     text = CONSTANT.sub(lambda match: match[1] + amount(match[2]) + match[3], text)
     return GENERATED.sub(_generate, TAKEN.sub(lambda match: match[1] + excerpt(match[2]) + match[4], text))
 

@@ -11,17 +11,23 @@ import random
 import re
 import resource
 import time
+from collections.abc import Iterable, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 
 from recipes import Client, Put, Session
-from tests.docs.api import table
 from tests.docs.pages import ROOT
 from tests.support.processes import NodeProcess
 
 PAGE = ROOT / "docs/sizing.md"
 CLIENTS = 1000
 LOAD_SECONDS = 10
+
+
+def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Return a table in Markdown."""
+    lines = [[" ".join(cell.split()).replace("|", "\\|") for cell in row] for row in [head, ["---"] * len(head), *rows]]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def processor_seconds(server: NodeProcess) -> float:

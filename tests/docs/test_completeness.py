@@ -10,16 +10,16 @@ import pytest
 import examples
 from kvserver.errors import TROUBLESHOOTING
 from tests.docs.messages import mismatched, unexplained
-from tests.docs.pages import described
+from tests.docs.pages import REFERENCE, documented
 from tests.docs.test_tutorials import DOCS
 
 
 @pytest.mark.parametrize("package", ["recipes", "recipes.testing"])
 def test_api_reference_documents_every_public_class_and_function(package: str) -> None:
     module = importlib.import_module(package)
-    exported = [getattr(module, name) for name in module.__all__]
-    missing = {f"{each.__module__}.{each.__qualname__}" for each in exported if callable(each)} - set(described())
-    assert not missing, "add them to docs/reference"
+    exported = {f"{package}.{name}" for name in module.__all__ if callable(getattr(module, name))}
+    missing = exported.difference(*map(documented, REFERENCE.glob("*.md")))
+    assert not missing, "add an autoclass or autofunction directive to docs/reference, and run 'make pages'"
 
 
 @pytest.mark.slow

@@ -16,7 +16,7 @@ from kvserver.cluster.commands import restore_parser, token_parser
 from kvserver.commands.cert import parser as cert_parser
 from kvserver.config import Config
 from recipes.ctl.tree import build
-from tests.docs.pages import CODE, GENERATED, PICTURES, ROOT, anchor, digest, numbered, pages, with_code
+from tests.docs.pages import CODE, GENERATED, PICTURES, ROOT, anchor, digest, documented, numbered, pages, with_code
 
 LINK = re.compile(r"(?<!`)\]\(([^()\s]+)\)")
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
@@ -27,15 +27,20 @@ PAGES = pytest.mark.parametrize("page", pages(), ids=lambda page: str(page.relat
 
 @cache
 def headings(page: Path) -> set[str]:
-    """Return the names that a git host gives a page's headings. Sphinx resolves links only to these."""
+    """Return the names that a git host gives a page's headings."""
     return set(numbered(map(anchor, HEADING.findall(CODE.sub("", page.read_text())))))
+
+
+def has_anchor(page: Path, place: str) -> bool:
+    """Return whether a page has that heading, object, or member's class. The site's build checks the member itself."""
+    return place in headings(page) or not {place, place.rpartition(".")[0]}.isdisjoint(documented(page))
 
 
 def exists(link: str) -> bool:
     """Return whether the target of a redirect, ``page`` or ``page#anchor``, exists."""
     name, _, place = link.partition("#")
     page = ROOT / "docs" / f"{name}.md"
-    return page.exists() and (not place or place in headings(page))
+    return page.exists() and (not place or has_anchor(page, place))
 
 
 def test_every_doc_page_of_a_past_release_still_exists_or_has_a_redirect() -> None:
@@ -57,15 +62,15 @@ def test_relative_links_in_the_docs_point_to_existing_files_and_headings(page: P
             continue
         name, _, place = link.partition("#")
         target = (page.parent / name).resolve() if name else page
-        if not target.exists() or (place and place not in headings(target)):
+        if not target.exists() or (place and not has_anchor(target, place)):
             broken.append(link)
     assert not broken
 
 
 @PAGES
-def test_doc_pages_contain_no_sphinx_only_directives(page: Path) -> None:
+def test_doc_pages_contain_no_sphinx_only_directives_except_autodoc(page: Path) -> None:
     """A git host prints the directives of Sphinx as text."""
-    assert not re.findall(r"^```\{.*|(?<!`)\{[a-z:]+\}`.*", page.read_text(), re.MULTILINE)
+    assert not re.findall(r"^```\{(?!eval-rst).*|(?<!`)\{[a-z:]+\}`.*", page.read_text(), re.MULTILINE)
 
 
 @PAGES

@@ -69,9 +69,9 @@ def browser() -> Iterator[Browser]:
         ("troubleshooting", "troubleshooting.html"),
         ("required revision has been compacted", "reference/messages.html"),
         ("lease not found", "reference/messages.html"),
-        ("Lock.acquire", "reference/locks.html#lock-acquire"),
-        ("HotConfig", "reference/config.html#hotconfig"),
-        ("put_many", "reference/jobs.html#queue-put-many"),
+        ("Lock.acquire", "reference/locks.html#recipes.Lock.acquire"),
+        ("HotConfig", "reference/config.html#recipes.HotConfig"),
+        ("put_many", "reference/jobs.html#recipes.Queue.put_many"),
     ],
 )
 def test_docs_site_search_ranks_the_expected_page_in_the_top_three(
@@ -97,11 +97,12 @@ def test_docs_site_search_ranks_the_expected_page_in_the_top_three(
         ("explanation/comparison.html#how-fast", "explanation/speed.html"),
         ("reference/recipes.html", "reference/index.html"),
         ("reference/recipes.html#numbers", "reference/primitives.html#counters-and-sequences"),
-        ("reference/recipes.html#semaphore", "reference/locks.html#semaphore"),
-        ("reference/recipes.html#recipes.queue.Queue.put_many", "reference/jobs.html#queue-put-many"),
-        ("reference/recipes.html#recipes.queue.QueueStats", "reference/jobs.html#queuestats"),
-        ("reference/recipes.html#recipes.group.Member", "reference/primitives.html#member"),
-        ("reference/client.html#recipes.client.client.Client.get", "reference/client.html#client-get"),
+        ("reference/recipes.html#semaphore", "reference/locks.html#recipes.Semaphore"),
+        ("reference/locks.html#lock-try-acquire", "reference/locks.html#recipes.Lock.try_acquire"),
+        ("reference/recipes.html#recipes.queue.Queue.put_many", "reference/jobs.html#recipes.Queue.put_many"),
+        ("reference/recipes.html#recipes.queue.QueueStats", "reference/jobs.html#recipes.QueueStats"),
+        ("reference/recipes.html#recipes.group.Member", "reference/primitives.html#recipes.Member"),
+        ("reference/client.html#recipes.client.client.Client.get", "reference/client.html#recipes.Client.get"),
     ],
 )
 def test_docs_site_redirects_urls_of_past_releases_to_the_current_section(
