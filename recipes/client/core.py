@@ -86,7 +86,10 @@ class Core:
         return self._loop_keepalives
 
     def _keepalive_channel(self) -> Channel:
-        return Channel(self.config, redial_seconds_max=RECONNECT_SECONDS_MAX)
+        calls = self.channel  # the lease loop must not keep a dropped client alive
+        renewals = Channel(self.config, redial_seconds_max=RECONNECT_SECONDS_MAX)
+        renewals.on_failover(lambda _, endpoint: calls.suspect(endpoint))
+        return renewals
 
     def keepalive_hubs(self) -> list[KeepaliveHub]:
         """Return the keep-alive hubs that have been created so far."""

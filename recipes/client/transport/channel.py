@@ -110,6 +110,7 @@ class Channel:
         "_local_metadata",
         "_loop",
         "_metadata",
+        "_on_failover",
         "_pool",
         "_redial_seconds_max",
         "_resuming",
@@ -140,6 +141,7 @@ class Channel:
         self._closed = False
         self._in_background = False
         self._resuming: list[Callable[[], None]] = []
+        self._on_failover: Callable[[GrpcConnection, Endpoint], None] | None = None
         self._begin()
         register_after_fork(self)
 
@@ -569,11 +571,24 @@ class Channel:
 
     def _leave(self, connection: GrpcConnection, reason: str, *, silent: bool = False) -> None:
         """Stop using a connection; the next call goes to the next endpoint."""
+        endpoint = None
         if self._connection is connection:
-            logger.info("failing over from %s: %s", self.connected_to, reason)
+            endpoint = self.connected_to
+            logger.info("failing over from %s: %s", endpoint, reason)
             self._connection = None
             self._health_check.stop()
         self._pool.leave(connection, silent=silent)
+        if endpoint is not None and self._several and self._on_failover is not None:
+            self._on_failover(connection, endpoint)
+
+    def on_failover(self, listener: Callable[[GrpcConnection, Endpoint], None]) -> None:
+        """Set the function that is called on the loop when the channel leaves one of several endpoints."""
+        self._on_failover = listener
+
+    def suspect(self, endpoint: Endpoint) -> None:
+        """Probe the connection if it goes to an endpoint that another channel has left. Safe on any thread."""
+        if self.connected_to == endpoint:
+            self._health_check.suspect()
 
     def _on_unresponsive(self, connection: GrpcConnection) -> None:
         self._leave(connection, "it is not responding", silent=True)

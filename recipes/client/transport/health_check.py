@@ -7,6 +7,7 @@ no per-call state, so it adds no cost to calls.
   response wins. This covers a hung server, and one that is partitioned from its cluster but has not noticed yet.
 - If the second server responds first, or the first misses a ping, the client fails over and later calls go to another
   server. Writes in flight keep waiting on the old connection, since they must not be sent twice.
+- A client that only waits for events has no pending call. It pings its server once its lease renewals have left that.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ class ServerHealthCheck:
         self._last_call = 0
         self._bytes_received = 0
         self._pinged = False
+        self._is_suspected = False
         self._included: dict[UnaryFuture, bool] = {}  # whether the call was pending at the last check
         self._hedged_reads: set[asyncio.Task[None]] = set()
 
@@ -70,8 +72,13 @@ class ServerHealthCheck:
         if self._timer is not None:
             self._included[call] = False
 
+    def suspect(self) -> None:
+        """Ping the server even without a pending call, until it responds. Safe on any thread."""
+        self._is_suspected = True
+
     def stop(self) -> None:
         """Stop monitoring."""
+        self._is_suspected = False
         self._included = {}
         self._connection = None
         if self._timer is not None:
@@ -101,7 +108,9 @@ class ServerHealthCheck:
         self._bytes_received = connection.bytes_received
         was_pinged = self._pinged
         self._pinged = False
-        if not waiting:
+        if not is_silent:
+            self._is_suspected = False
+        if not waiting and not self._is_suspected:
             return
         if is_silent and was_pinged:
             waiting = [*connection.unanswered(connection.last_call), *self._included]

@@ -46,8 +46,9 @@ from recipes.errors import (
 )
 
 if TYPE_CHECKING:
-    from kvserver.wire.client import ClientStream
-    from recipes.client.transport.channel import Channel
+    from kvserver.wire.client import ClientStream, GrpcConnection
+from recipes.client.transport.channel import Channel
+from recipes.client.transport.endpoints import Endpoint
 
 logger = get_logger("recipes.client.watch")
 
@@ -175,6 +176,7 @@ class WatchHub:
         self._rng = rng if rng is not None else random.Random()
         self._closed = False
         self._begin()
+        channel.on_failover(self._leave)
         register_after_fork(self)
 
     def _begin(self) -> None:
@@ -342,6 +344,8 @@ class WatchHub:
                 try:
                     if self._was_interrupted:
                         await self._check_store()
+                        if stream.machine is not self._channel.open_connection:
+                            raise UnavailableError("the client has failed over")
                     self._open(stream)
                     while (message := await stream.recv()) is not None:
                         response = rpc_pb2.WatchResponse.FromString(message)
@@ -396,6 +400,11 @@ class WatchHub:
         for subscription in list(self._subscriptions):
             if not subscription.paused:
                 self._send_create(stream, subscription)
+
+    def _leave(self, connection: GrpcConnection, _: Endpoint) -> None:
+        """Follow the calls to their next server. A frozen one would hold the stream until a keepalive ping expires."""
+        if self._stream is not None and self._stream.machine is connection:
+            self._stream.cancel()
 
     def _lost(self, stream: ClientStream) -> None:
         self._stream = None

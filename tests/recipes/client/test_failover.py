@@ -6,11 +6,13 @@ import asyncio
 import random
 import socket
 from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 
 import pytest
 import pytest_asyncio
 
-from recipes import Client, OutcomeUnknownError, UnavailableError
+from recipes import Client, OutcomeUnknownError, Session, UnavailableError
+from recipes.client.internals import core_of
 from recipes.client.transport import channel, connection_pool
 from recipes.client.transport.connection_pool import AVOID_SECONDS_MAX, FAILURE_RESET_SECONDS, Pool, Server
 from recipes.client.transport.endpoints import parse_endpoints
@@ -18,6 +20,7 @@ from recipes.client.transport.settings import ChannelConfig
 from recipes.testing import FaultProxy
 from tests.recipes.client.members import FakeMember
 from tests.support.processes import free_port
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
@@ -185,3 +188,27 @@ async def test_failing_endpoints_are_retried_round_robin() -> None:
         tried.append(server.endpoint.host)
     assert tried[:3] == tried[3:6] == tried[6:]
     assert len(set(tried)) == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("witness", ["read", "renewal"])
+async def test_watch_leaves_a_frozen_member_once_a_read_or_a_renewal_has(kv, endpoint, namespace, monkeypatch, witness):
+    monkeypatch.setattr(connection_pool, "PING_SECONDS", 600)
+    monkeypatch.setattr(connection_pool, "PING_TIMEOUT_SECONDS_WITH_OTHERS", 600)
+    async with FaultProxy(endpoint) as frozen, FaultProxy(endpoint) as other, AsyncExitStack() as stack:
+        other.cut()
+        client = Client([frozen.endpoint, other.endpoint], namespace=namespace, timeout=60)
+        await stack.enter_async_context(client)
+        watcher = await stack.enter_async_context(client.watch("k"))
+        if witness == "renewal":
+            await stack.enter_async_context(Session(client, ttl=9))
+            (hub,) = core_of(client).keepalive_hubs()
+            await eventually(lambda: str(hub._channel.connected_to) == frozen.endpoint)
+        stack.callback(frozen.cut)
+        other.restore()
+        frozen.freeze()
+        await kv.put("k", "during the freeze")
+        if witness == "read":
+            await client.get("k")
+        async with asyncio.timeout(60):
+            assert (await anext(watcher)).text == "during the freeze"
