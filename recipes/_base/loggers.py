@@ -18,6 +18,28 @@ from kvserver.system.tracebacks import format_traceback
 _EXTRA = 8
 """The position of ``extra`` among the arguments of ``Logger.makeRecord``."""
 
+_RELEASED_NAMES = {
+    "client": ("session", "embedded"),
+    "discovery": ("registration",),
+    "jobs": ("cron", "once", "queue", "schedules", "work"),
+    "locks": ("_parts.acquisition", "_parts.contender"),
+    "primitives": ("partitioner", "ratelimiter"),
+    "pubsub": ("groupsubscriber", "subscriber", "topic"),
+}
+"""By package: its loggers whose names, which applications may have configured, are not below the package's."""
+
+
+def _adopt_released_names() -> None:
+    """Make the level and handlers of a package's logger, such as ``recipes.pubsub``, apply to all of its loggers."""
+    library = logging.getLogger("recipes")
+    for package, names in _RELEASED_NAMES.items():
+        for logger in map(library.getChild, names):
+            if logger.parent is library:  # otherwise the application has configured a logger in between
+                logger.parent = library.getChild(package)
+
+
+_adopt_released_names()
+
 
 def get_logger(name: str) -> logging.Logger:
     """Return the standard logger of a name, set up to escape the text in its records.

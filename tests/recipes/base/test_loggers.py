@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ast
 import logging
+import pkgutil
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -107,3 +109,21 @@ def test_every_module_logs_through_the_librarys_logger_factory():
                 case ast.Call(func=ast.Attribute(attr="Logger")):
                     found.add(path)
     assert found == {root / "_base" / "loggers.py"}, "use recipes._base.loggers.get_logger"
+
+
+@pytest.mark.parametrize("package", ["client", "config", "discovery", "locks", "primitives", "pubsub", "service"])
+def test_package_level_applies_to_all_loggers_of_the_package(package, caplog):
+    caplog.set_level(7, f"recipes.{package}")
+    found = pkgutil.walk_packages(import_module(f"recipes.{package}").__path__, f"recipes.{package}.")
+    modules = [one.name for one in found if "gevent" not in one.name]
+    loggers = [module.logger for module in map(import_module, modules) if hasattr(module, "logger")]
+    assert {one.getEffectiveLevel() for one in loggers} == {7}
+    assert logger.getEffectiveLevel() != 7
+
+
+def test_level_of_a_released_logger_name_overrides_that_of_its_package(caplog):
+    caplog.set_level(logging.ERROR, "recipes.pubsub")
+    caplog.set_level(logging.DEBUG, "recipes.topic")
+    get_logger("recipes.topic.retention").debug("trimmed")
+    get_logger("recipes.subscriber").warning("hidden")
+    assert caplog.record_tuples == [("recipes.topic.retention", logging.DEBUG, "trimmed")]
