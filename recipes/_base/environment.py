@@ -100,6 +100,15 @@ def endpoints_conflict(environ: Mapping[str, str]) -> str:
     return f"KVCTL_ENDPOINTS={used!r} overrides ETCDCTL_ENDPOINTS={ignored!r}; unset one of them"
 
 
+def is_default_endpoint(text: str) -> bool:
+    """Return whether an endpoint list includes the default endpoint.
+
+    >>> is_default_endpoint("http://localhost:2379"), is_default_endpoint("embedded:data")
+    (True, False)
+    """
+    return not _servers(text).isdisjoint((DEFAULT_ENDPOINT, "localhost:2379"))
+
+
 def _servers(text: str) -> set[str]:
     try:
         return {endpoint.rpartition("://")[2].rstrip("/") for endpoint in split_endpoints(text)}

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Literal, NoReturn, overload
 
 from kvserver.proto import rpc_pb2
 from recipes._base.arguments import in_seconds, whole_seconds
+from recipes._base.environment import DEFAULT_ENDPOINT
 from recipes._base.serialization import Storable, to_value
 from recipes.client.key_ranges import resolve, to_bytes
 from recipes.client.tracked_request import TrackedRequest
@@ -48,12 +49,20 @@ PAGE_KEYS = 1000
 """The default page size of :meth:`Client.scan`."""
 
 
+class _Omitted(str):
+    """A default that identity distinguishes from the same text as an argument."""
+
+
+OMITTED_ENDPOINTS: str = _Omitted(DEFAULT_ENDPOINT)
+
+
 class Client:
     """A client for an etcd v3 cluster.
 
     Args:
         endpoints: ``"h:p"``, ``"h1:p,h2:p"``, ``"http://h:p"``, ``"unix://PATH"``, or a sequence of these. List
             every member. ``"embedded:PATH"`` uses the server for that data directory, and starts it if none runs.
+            The default, ``127.0.0.1:2379``, ignores the environment: see :meth:`from_env`.
         namespace: A prefix added to every key and stripped from results.
         timeout: The default deadline for each call, in seconds.
         dial_timeout: The connect timeout for each endpoint, in seconds.
@@ -74,7 +83,7 @@ class Client:
 
     def __init__(
         self,
-        endpoints: str | Sequence[str] = "127.0.0.1:2379",
+        endpoints: str | Sequence[str] = OMITTED_ENDPOINTS,
         *,
         namespace: str | bytes = "",
         timeout: float | timedelta = 5.0,
@@ -85,6 +94,10 @@ class Client:
         _core: Core | None = None,
     ) -> None:
         if _core is None:
+            if endpoints is OMITTED_ENDPOINTS:
+                from recipes.client.transport.environment import warn_if_ignored
+
+                warn_if_ignored(os.environ)
             config = ChannelConfig.parse(
                 endpoints,
                 timeout=in_seconds(timeout),

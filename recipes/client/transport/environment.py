@@ -8,7 +8,13 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import TypeVar
 
-from recipes._base.environment import DEFAULT_ENDPOINT, endpoints_conflict, split_user, variables_of
+from recipes._base.environment import (
+    DEFAULT_ENDPOINT,
+    endpoints_conflict,
+    is_default_endpoint,
+    split_user,
+    variables_of,
+)
 from recipes._base.loggers import get_logger
 from recipes.client.transport.settings import ChannelConfig
 from recipes.client.transport.tls import Tls, reloading_context
@@ -62,6 +68,13 @@ def config_of(environ: Mapping[str, str], timeout: float | None) -> ChannelConfi
         user=user or None,
         password=password or "",
     )
+
+
+def warn_if_ignored(environ: Mapping[str, str]) -> None:
+    """Warn that a client without arguments does not use the endpoints in the environment."""
+    variable = next(filter(environ.get, variables_of("endpoints")), None)
+    if variable is not None and not is_default_endpoint(environ[variable]):
+        _warn_once(f"Client() connects to {ENDPOINT} and ignores {variable}: use Client.from_env() to read it")
 
 
 @cache

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast, overload
 
 from recipes._base.serialization import to_value
 from recipes.client import client as source
-from recipes.client.client import PAGE_KEYS
+from recipes.client.client import OMITTED_ENDPOINTS, PAGE_KEYS
 from recipes.sync.bridge import BlockingProxy, Stream, call, entering, finish, leave, run, run_here, wrap
 from recipes.sync.serializing import serialized_operations
 from recipes.sync.with_statement import watched
@@ -35,6 +35,7 @@ class Client(BlockingProxy):
     Args:
         endpoints: ``"h:p"``, ``"h1:p,h2:p"``, ``"http://h:p"``, ``"unix://PATH"``, or a sequence of these. List
             every member. ``"embedded:PATH"`` uses the server for that data directory, and starts it if none runs.
+            The default, ``127.0.0.1:2379``, ignores the environment: see :meth:`from_env`.
         namespace: A prefix added to every key and stripped from results.
         timeout: The default deadline for each call, in seconds.
         dial_timeout: The connect timeout for each endpoint, in seconds.
@@ -57,7 +58,7 @@ class Client(BlockingProxy):
 
     def __init__(
         self,
-        endpoints: str | Sequence[str] = "127.0.0.1:2379",
+        endpoints: str | Sequence[str] = OMITTED_ENDPOINTS,
         *,
         namespace: str | bytes = "",
         timeout: float | timedelta = 5.0,

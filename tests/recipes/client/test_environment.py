@@ -9,7 +9,7 @@ import pytest
 
 import recipes.sync
 from recipes import Client
-from recipes.client.transport.environment import config_of
+from recipes.client.transport.environment import _warn_once, config_of
 from tests.recipes.client.secure import Certificates, SecureEtcd
 
 
@@ -102,3 +102,18 @@ def test_environment_variables_enable_tls_and_set_certificate_verification() -> 
 def test_client_from_env_names_an_invalid_variable_in_its_error(variables: dict[str, str], text: str) -> None:
     with pytest.raises(ValueError, match=text):
         Client.from_env(variables)
+
+
+@pytest.mark.parametrize("client", [Client, recipes.sync.Client])
+def test_client_without_arguments_warns_once_if_the_environment_names_other_endpoints(client, monkeypatch, caplog):
+    _warn_once.cache_clear()
+    monkeypatch.setenv("KVCTL_ENDPOINTS", "http://localhost:2379")
+    client()
+    monkeypatch.setenv("KVCTL_ENDPOINTS", "127.0.0.1:1")
+    client("127.0.0.1:2379")
+    client.from_env().namespaced("shop/")
+    assert caplog.messages == []
+    client()
+    client()
+    (message,) = caplog.messages
+    assert "ignores KVCTL_ENDPOINTS: use Client.from_env()" in message
