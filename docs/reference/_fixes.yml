@@ -22,6 +22,7 @@
         - Failed to defragment etcd member[…]
         - … is not responding.
         - "could not check the store: …"
+        - the client has failed over
         - "no lease for the receipts in …: …"
         - "no lease for messages of topic …: …"
       fix: |
@@ -87,6 +88,8 @@
         A flag and its `ETCDCTL_` variable are both set. Override the variable instead:
         `ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl ...`.
   self_explanatory:
+    - "service …: kvctl cannot show its problems"
+    - Client() connects to … and ignores
     - discovery by DNS is not supported
     - "… is a learner: add the other members to the client's endpoints"
 

@@ -16,10 +16,12 @@ from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.cron_state import ALERT_SECONDS
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.live_catalog import LiveCatalog
+from recipes.inventory.problems import problems_in
 from recipes.inventory.queue_activity import states_in
 from recipes.inventory.workers import roster_in
 from recipes.jobs.cron.missed_runs import MISSED
 from recipes.pubsub.keys import TopicKeys
+from recipes.service.problem_record import ProcessProblem
 
 PAGES = {
     RecipeKind.SERVICE: "/services",
@@ -92,6 +94,7 @@ def recipe_alerts(live: LiveCatalog, below: str, now: float) -> list[Alert]:
         return [Alert("warn", "Application status is unknown", f"Cannot read the applications' keys: {live.problem}.")]
     return [
         *_services(live.catalog, below, now),
+        *_problems(live.catalog, below),
         *_configurations(live, below),
         *_stopped_queues(live.catalog, below, now),
         *_retention(live.catalog, below, now),
@@ -125,6 +128,17 @@ def _services(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
         elif not counts and (left := service.released_at + GONE_SECONDS - now) > 0:
             advice = f"Start one. If it was stopped on purpose, this alert clears in {length(left)}."
             yield Alert("warn", f"Service {_name(service)} has no instance left", advice)
+
+
+def _problems(catalog: Catalog, below: str) -> Iterator[Alert]:
+    for service in _below(catalog, RecipeKind.WORKERS, below):
+        alike: defaultdict[tuple[str, str], list[ProcessProblem]] = defaultdict(list)
+        for one in problems_in(service):
+            alike[one.problem.kind, one.problem.subject].append(one)
+        for first, *others in alike.values():
+            more = f" and {many(len(others), 'other process', 'other processes')}" if others else ""
+            what = f"Service {_name(service)} has a problem in {first.host}:{first.pid}{more}"
+            yield _about(service, "service", what, str(first.problem))
 
 
 def _configurations(live: LiveCatalog, below: str) -> Iterator[Alert]:

@@ -21,7 +21,19 @@ from recipes.inventory.key_classifier import BULK_PARTS, KeyRole, RecipeKind, ro
 from recipes.inventory.locks import queue_of
 
 READ_PARTS = frozenset(
-    {"instances", "contenders", "shards", "lost", "policy", "count", "runs", "declared", "processes", "handlers"}
+    {
+        "instances",
+        "contenders",
+        "shards",
+        "lost",
+        "policy",
+        "count",
+        "runs",
+        "declared",
+        "processes",
+        "handlers",
+        "problems",
+    }
 )
 """The parts whose value or lease is needed."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import heapq
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 
 from prometheus_client.core import Metric
@@ -21,6 +21,7 @@ from recipes.inventory.backlog import Retained
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.live_catalog import LiveCatalog
+from recipes.inventory.problems import problems_in
 from recipes.inventory.queue_activity import states_in
 from recipes.jobs.cron.missed_runs import MISSED
 
@@ -46,6 +47,7 @@ GAUGES = {
     "group_lost_messages": "Messages that retention deleted before a consumer group processed them.",
     "group_failed_messages": "Dead letters of a consumer group.",
     "service_instances": "Instances of a service by state.",
+    "service_problems": "Problems that the processes of a service report, by kind.",
     "locks": "Locks and elections that are currently held.",
     "lock_held_seconds": "Time since the current holder acquired the lock or became leader.",
     "lock_contenders": "Holders and waiters of a lock.",
@@ -153,6 +155,9 @@ def _services(catalog: Catalog) -> _Samples:
         counts = statistics.instances_by_status(service)
         for status in Status:
             yield "service_instances", _labels(service, state=status.value), counts[status.value]
+    for service in catalog.all(RecipeKind.WORKERS):
+        for kind, count in Counter(one.problem.kind for one in problems_in(service)).items():
+            yield "service_problems", _labels(service, kind=kind), count
 
 
 def _locks(catalog: Catalog, now: float) -> _Samples:

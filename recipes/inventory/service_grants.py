@@ -14,6 +14,7 @@ from recipes.jobs.queue.keys import ADMITTED, DELAYED, READY, RECEIPTS, TRIES, V
 from recipes.jobs.schedules.keys import schedules_base
 from recipes.primitives.keys import PARTITIONS
 from recipes.pubsub.keys import TopicKeys
+from recipes.service.keys import problems_prefix
 from recipes.service.recipe_use import RecipeUse
 
 
@@ -56,6 +57,8 @@ def _permissions_of(use: RecipeUse, namespace: bytes) -> Iterable[Permission]:
             return prefixes(READ, use.name)
         case "write":
             return prefixes(ALL, use.name)
+        case "problems":
+            return prefixes(ALL, problems_prefix(use.name))
         case "enqueue":  # without write access to the claims, it cannot take an item
             base = queue_base(use.name)
             parts = (READY, DELAYED, TRIES, ADMITTED, RECEIPTS, VOIDED)

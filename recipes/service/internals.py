@@ -21,6 +21,7 @@ def recipe_uses(service: BaseService[Any]) -> list[RecipeUse]:
     # A subscriber declares a topic for its shards. Any other service does so because it publishes.
     subscribed = {declaration.name for declaration in runtime.declarations.of_kind("subscription")}
     published = {RecipeUse("publish", topic) for topic in service._declared_shards.keys() - subscribed}
-    own = {RecipeUse("service", runtime.name)} if handlers or runtime.announcer is not None else set()
+    is_listed = handlers or runtime.announcer is not None
+    own = {RecipeUse("service" if is_listed else "problems", runtime.name)}
     limits = {RecipeUse("limit", limit.name) for limit in service._limits.values()}
     return sorted(runtime.uses | handlers | published | own | limits)

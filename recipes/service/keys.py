@@ -16,7 +16,7 @@ SCHEDULERS = "services.schedulers/"
 _LIST_SUFFIX = ".json"
 
 RUNTIME_PATTERNS = {
-    PROCESSES: r"/(?P<processes>[0-9a-f]+/[^/]+)|/(?P<problems>problems/[^/]+)",
+    PROCESSES: r"/(?P<processes>[0-9a-f]+/[^/]+)|/problems/(?P<problems>[^/]+)",
     HANDLER_LISTS: r"/(?P<handlers>[0-9a-f]+\.json)",
     SCHEDULERS: r"/(?P<schedulers>[0-9a-f]+/[0-9a-f]+)",
 }

@@ -7,6 +7,7 @@ problem, and has its own lease: web processes have no other, and a healthy proce
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import os
 import socket
@@ -40,6 +41,9 @@ logger = get_logger(__name__)
 
 WRITE_INTERVAL_SECONDS = 5.0
 """The shortest time between two changes of a record, so that flapping problems do not load the cluster."""
+
+DENIED_RETRY_SECONDS = 60.0
+"""How often a process with a problem checks whether it may write its record by now."""
 
 STORED_PROBLEMS_MAX = 20
 """A record has only the oldest problems of a process."""
@@ -79,6 +83,7 @@ class ProblemRecord:
         await asyncio.wait({self._task})
 
     async def _maintain(self) -> None:
+        level = logging.INFO  # not a warning: the problem was one, and roles of earlier releases may lack the prefix
         while True:
             await self._wait_for_change([])
             try:
@@ -86,10 +91,10 @@ class ProblemRecord:
             except ClientError as error:
                 if error.code != Code.PERMISSION_DENIED:
                     raise
-                # Not a warning: the problem itself was one, and roles of earlier releases may lack the prefix.
                 grant = grant_command(self._client, self._service)
-                logger.info("service %s: kvctl cannot show this process's problems; run: %s", self._service, grant)
-                await self._wait_for_change(self._current())
+                logger.log(level, "service %s: kvctl cannot show its problems; run: %s", self._service, grant)
+                level = logging.DEBUG
+                await asyncio.sleep(DENIED_RETRY_SECONDS)
             await asyncio.sleep(WRITE_INTERVAL_SECONDS)
 
     async def _publish_until_healthy(self) -> None:

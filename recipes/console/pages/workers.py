@@ -1,4 +1,4 @@
-"""The worker processes of services, and the handlers of each."""
+"""The worker processes of services, the handlers of each, and the problems of all their processes."""
 
 from __future__ import annotations
 
@@ -10,11 +10,15 @@ from recipes.console.pagination import paged
 from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Page, RequestContext
 from recipes.inventory.key_classifier import RecipeKind
+from recipes.inventory.problems import read_problems
 from recipes.inventory.workers import HandlerInfo, WorkerInfo, list_workers
 from recipes.service.keys import PROCESSES
 
 POOLS_MAX = 30
 """The maximum number of pools in the summary above the workers."""
+
+PROBLEMS_MAX = 50
+"""The maximum number of problems above the workers."""
 
 _HANDLER_PAGES = {
     "task": ("/queues", "queue"),
@@ -48,6 +52,8 @@ async def show(ctx: RequestContext) -> Page:
         "pager": pager,
         "pools": sorted(_running_by_pool(workers).items()),
         "pools_max": POOLS_MAX,
+        "problems": await read_problems(ctx.recipes, service or None),
+        "problems_max": PROBLEMS_MAX,
         "now": time.time(),
         "elsewhere": [] if workers else await elsewhere(ctx, RecipeKind.WORKERS),
     }

@@ -279,6 +279,13 @@ def recipe_commands() -> tuple[Command, ...]:
             group=RECIPES,
         ),
         Command(
+            "problems [service]",
+            "Lists what does not work in the processes of services, with the cause and the remedy",
+            "recipes.ctl.admin.problems:run",
+            flags=(_NAMESPACE,),
+            group=RECIPES,
+        ),
+        Command(
             "locks [prefix]",
             "Lists lock holders and waiters",
             "recipes.ctl.admin.locks:locks",

@@ -27,6 +27,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import recipes
 from recipes import AcquireTimeoutError, Client, Job, Lock, Queue, SessionLostError, Topic, Work, sync
+from recipes._core.problems import ProblemReporter
 from recipes._core.trace_headers import additions
 from recipes.testing import EmbeddedNode, FaultProxy, expire_session
 from tests.recipes.conftest import Connect
@@ -460,6 +461,12 @@ async def test_prometheus_scrape_shows_the_recipe_metrics(
             await expire_session(held.session)
     assert values("recipes_sessions_lost_total") == [1]
     assert not [word for word in ("invoices", "host-17") if word in str(scrape())]
+
+    reporter = ProblemReporter(kv, logging.getLogger("recipes.example"), "example", "an example")
+    reporter.report("it is broken", "repair it")
+    assert values("recipes_problems", recipes_problem_kind="example") == [1]
+    reporter.clear()
+    assert values("recipes_problems", recipes_problem_kind="example") == [0]
 
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace, timeout=30) as behind:
         async with (
