@@ -114,6 +114,10 @@ def whole_seconds(name: str, value: int | timedelta, *, least: int = 1, most: in
     return whole_number(name, value, least=least, most=most)
 
 
+class Undeclared(int):
+    """A default that can be distinguished from the same number passed explicitly."""
+
+
 def plain_name(what: str, name: str) -> str:
     """Validate and return a key segment: a non-empty string without slashes.
 

@@ -76,11 +76,16 @@ def to_value(value: Storable) -> bytes:
     if _is_model(value):
         return _write_model(value)
     if isinstance(value, Mapping | list):
-        return _ENCODER.encode(value).encode()
+        return to_json(value)
     raise TypeError(
         f"a key or value must be str or bytes, not {type(value).__name__}; a value may also be a dict, a "
         "list, a dataclass or a pydantic model, which is stored as JSON"
     )
+
+
+def to_json(value: object) -> bytes:
+    """Serialize plain data, which may contain models, as JSON."""
+    return _ENCODER.encode(value).encode()
 
 
 def _is_model(value: object) -> bool:

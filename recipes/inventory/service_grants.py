@@ -13,7 +13,7 @@ from recipes.inventory.permissions import ALL, READ, permissions
 from recipes.jobs.queue.keys import ADMITTED, DELAYED, READY, RECEIPTS, TRIES, VOIDED, hook_base, queue_base
 from recipes.jobs.schedules.keys import schedules_base
 from recipes.primitives.keys import PARTITIONS
-from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.keys import PUBLISHER_ROOTS, TOPICS, TopicKeys
 from recipes.service.keys import problems_prefix
 from recipes.service.recipe_use import RecipeUse
 
@@ -63,11 +63,14 @@ def _permissions_of(use: RecipeUse, namespace: bytes) -> Iterable[Permission]:
             base = queue_base(use.name)
             parts = (READY, DELAYED, TRIES, ADMITTED, RECEIPTS, VOIDED)
             return [*prefixes(READ, base), *prefixes(ALL, *(base + part for part in parts), schedules_base(use.name))]
+        case "publish" if use.is_prefix:
+            written = prefixes(ALL, *(root + use.name for root in PUBLISHER_ROOTS))
+            return [*written, *prefixes(READ, PARTITIONS + use.name)]
         case "publish":  # publishers trim the topic, and charge each group with the messages that it loses
             written = prefixes(ALL, topic.messages, topic.buckets, topic.receipts, topic.groups)
             return [*written, Permission(ALL, floor), *prefixes(READ, PARTITIONS + topic.partitioner(""))]
         case "broadcast":
-            return read
+            return prefixes(READ, TOPICS + use.name) if use.is_prefix else read
         case "subscribe":
             own = (topic.group(use.group), topic.partitions(use.group), hook_base(topic.partitioner(use.group)))
             return [*read, *prefixes(ALL, *own, *topic.dead_letters(use.group))]

@@ -22,6 +22,9 @@ DEAD_VALUES = "topics.dead.values/"
 REVIVED = "topics.revived/"
 RECEIPTS = "topics.receipts/"
 
+PUBLISHER_ROOTS = (TOPICS, FLOORS, BUCKETS, RECEIPTS, CONSUMER_GROUPS)
+"""Where a publisher writes."""
+
 # Under a consumer group's prefix:
 SHARDS = "shards/"
 LOST = "lost"
@@ -48,6 +51,12 @@ TOPIC_BOOKKEEPING = rf"{TOPICS}[^/]+/[0-9a-f]{{8}}[^/]+-\d{{2,3}}(?:/@[^/]+)?\Z|
 
 Span: TypeAlias = tuple[bytes, bytes]
 """A half-open key range."""
+
+
+def prefix_span(prefix: str) -> Span:
+    """Return the key range of the messages of all topics whose names start with a prefix."""
+    first = to_bytes(TOPICS + prefix)
+    return first, prefix_end(first)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,12 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass
+from datetime import timedelta
+
+from recipes._base.arguments import Undeclared, duration, whole_number
+
+MESSAGES_KEPT: int = Undeclared(100_000)
+"""The default number of messages that a topic keeps."""
 
 SEGMENTS = 20
 """Segments that ``keep_bytes`` is divided into."""
@@ -23,12 +29,26 @@ class RetentionPolicy:
         keep_bytes: The total size of the values to keep.
         keep_seconds: How long to keep messages.
         segments: The last offset and the size of each segment, oldest first.
+        is_declared: Whether a program chose the limits. Otherwise they are the defaults.
     """
 
     keep_messages: int | None = None
     keep_bytes: int | None = None
     keep_seconds: float | None = None
     segments: tuple[tuple[int, int], ...] = ()
+    is_declared: bool = False
+
+    @classmethod
+    def of(
+        cls, keep_messages: int | None, keep_bytes: int | None, keep_seconds: float | timedelta | None
+    ) -> RetentionPolicy:
+        """Validate a caller's arguments and return their policy."""
+        return cls(
+            None if keep_messages is None else whole_number("keep_messages", keep_messages),
+            None if keep_bytes is None else whole_number("keep_bytes", keep_bytes),
+            None if keep_seconds is None else duration("keep_seconds", keep_seconds),
+            is_declared=keep_messages is not MESSAGES_KEPT or keep_bytes is not None or keep_seconds is not None,
+        )
 
     def encode(self) -> bytes:
         """Return the policy as JSON."""
@@ -41,7 +61,9 @@ class RetentionPolicy:
             parsed = json.loads(record)
             messages, size, seconds = (parsed[name] or 0 for name in ("keep_messages", "keep_bytes", "keep_seconds"))
             segments = tuple((int(offset), int(size)) for offset, size in parsed["segments"])
-            return cls(int(messages) or None, int(size) or None, float(seconds) or None, segments)
+            limits = int(messages) or None, int(size) or None, float(seconds) or None
+            is_declared = parsed.get("is_declared", limits != (MESSAGES_KEPT, None, None))  # new in 0.7.0
+            return cls(*limits, segments, bool(is_declared))
         except (ValueError, KeyError, TypeError, OverflowError):
             return cls()
 

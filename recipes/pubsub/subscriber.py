@@ -25,10 +25,10 @@ from recipes.client.client import Client
 from recipes.client.event_loops.forking import Origin
 from recipes.client.retry import Retry
 from recipes.client.txn import Get
-from recipes.client.types import KeyValue, Payload
+from recipes.client.types import KeyValue, Payload, RangeResult
 from recipes.client.watcher import Watcher
 from recipes.errors import ClientError, CompactedError, StoreReplacedError
-from recipes.pubsub.keys import Span, TopicKeys
+from recipes.pubsub.keys import TOPICS, Span, TopicKeys
 
 logger = get_logger("recipes.subscriber")
 
@@ -51,7 +51,8 @@ class Message(Payload):
     Attributes:
         topic: The topic's name.
         id: The message's id, unique within the topic.
-        offset: The message's position in the topic. Messages of one batch share an offset.
+        offset: The message's position in the topic. Messages of one batch share an offset, so resume from
+            ``subscriber.offset`` instead.
         value: The payload.
     """
 
@@ -119,16 +120,16 @@ class Resync:
 
 
 def to_message(keys: TopicKeys, item: KeyValue) -> Message:
-    """Return the message that a key stores."""
-    return Message._of(keys.name, item.key[len(keys.messages) :], item.mod_revision, item.value)
+    """Return the message that a key stores, in this topic or in one whose name starts with this topic's."""
+    rest, _, name = item.key[len(TOPICS) + len(keys.name) :].partition("/")
+    return Message._of(keys.name + rest, name, item.mod_revision, item.value)
 
 
 def to_messages(keys: TopicKeys, items: list[KeyValue]) -> list[Message]:
     """Return the messages in the topic's order. A watch and a range return those of one txn in different orders."""
-    cut = len(keys.messages)
 
     def order(item: KeyValue) -> tuple[int, int, bytes]:
-        metadata = item.key[cut:].partition("/")[2]
+        metadata = "".join(item.key.split("/", 3)[3:])
         return item.mod_revision, sequence_in(metadata) if metadata else 0, item.raw_key
 
     if len(items) > 1:
@@ -273,6 +274,7 @@ class Subscriber(Reader):
                 self._first, range_end=self._end, sort_by="mod", descending=True, limit=self._last, keys_only=True
             )
             self._read_offset = newest[-1].mod_revision - 1 if newest else newest.revision
+            self.offset = self._read_offset
             self._last = None
             self._known = True
         if await self._read_page() and not self._closed:
@@ -294,21 +296,17 @@ class Subscriber(Reader):
         """Read a page of messages after the offset. Return whether it was the last page."""
         after = self._read_offset
         limit = self._page_messages
-        result = await self._client.txn(
-            then=[
-                Get(self._first, range_end=self._end, min_mod_revision=after + 1, sort_by="mod", limit=limit),
-                Get(self._keys.floor),
-                Get(self._keys.buckets, prefix=True, keys_only=True),
-            ]
+        page, read_at, gone = await self._fetch(
+            Get(self._first, range_end=self._end, min_mod_revision=after + 1, sort_by="mod", limit=limit)
         )
-        page = result.range(0)
-        gone = self._keys.gone(result.range(1).first, result.range(2))
-        if result.revision < after:  # reads are linearizable, so this is not a lagging member
+        if read_at < after:  # reads are linearizable, so this is not a lagging member
             self._restart()
             self._known = False
             return False
         if self._known and gone > after:
             self._pending.append(Resync(after, gone))
+        if not self._known:  # so that resuming inside the first batch does not report earlier trims as a gap
+            self.offset = min(gone, page[0].mod_revision - 1) if page else gone
         self._known = True
         items = list(page)
         if size := sum(len(item.value) for item in items):
@@ -326,8 +324,14 @@ class Subscriber(Reader):
         if page.more:
             self._read_offset = items[-1].mod_revision if items else after
             return False
-        self._read_offset = result.revision
+        self._read_offset = read_at
         return True
+
+    async def _fetch(self, page: Get) -> tuple[RangeResult, int, int]:
+        """Return a page, the revision at which it was read, and the highest offset that was deleted by then."""
+        keys = self._keys
+        result = await self._client.txn(then=[page, Get(keys.floor), Get(keys.buckets, prefix=True, keys_only=True)])
+        return result.range(0), result.revision, keys.gone(result.range(1).first, result.range(2))
 
     def _restart(self) -> None:
         """Report a store reset and restart from the oldest message."""

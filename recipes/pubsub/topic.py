@@ -30,9 +30,9 @@ from datetime import timedelta
 from functools import partial
 from hashlib import blake2b
 from typing import TypeVar
+from uuid import UUID
 
-from recipes._base.arguments import duration, in_seconds, plain_name, whole_number
-from recipes._base.serialization import Storable, to_value
+from recipes._base.arguments import in_seconds, plain_name, whole_number
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handoff import Handoff, compose_handoff, receipt_lease
 from recipes._core.metadata import encode_metadata, stamp, with_sequence
@@ -46,17 +46,15 @@ from recipes.client.txn import CreateRevision, Delete, Operation, Put
 from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError
 from recipes.jobs.queue.keys import hook_base
 from recipes.primitives.keys import MEMBERS
+from recipes.pubsub.arguments import Publishable, ordering_key, to_payload, topic_name
 from recipes.pubsub.consumer_group.group_subscriber import DEFAULT_TRIES, GroupSubscriber
 from recipes.pubsub.deduplication import note_revision, published_at, recent_revision
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention import Retention
-from recipes.pubsub.retention_policy import RetentionPolicy
+from recipes.pubsub.retention_policy import MESSAGES_KEPT, RetentionPolicy
 from recipes.pubsub.subscriber import Message, Subscriber, to_messages
 
 T = TypeVar("T")
-
-MESSAGES_KEPT = 100_000
-"""The default number of messages that a topic keeps."""
 
 SHARDS = 8
 """The default number of shards of a consumer group."""
@@ -124,21 +122,17 @@ class Topic:
         keep_seconds: float | timedelta | None = None,
         keep_bytes: int | None = None,
     ) -> None:
-        self.name = plain_name("topic", name)
+        self.name = topic_name(name)
         self._client = client
         self._keys = TopicKeys(name)
-        policy = RetentionPolicy(
-            None if keep_messages is None else whole_number("keep_messages", keep_messages),
-            None if keep_bytes is None else whole_number("keep_bytes", keep_bytes),
-            None if keep_seconds is None else duration("keep_seconds", keep_seconds),
-        )
+        policy = RetentionPolicy.of(keep_messages, keep_bytes, keep_seconds)
         self._retention = Retention(client, self._keys, policy)
 
     async def publish(
         self,
-        value: Storable,
+        value: Publishable,
         *,
-        key: str | None = None,
+        key: str | int | UUID | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
@@ -148,8 +142,10 @@ class Topic:
         If the response is lost, the publish is retried without creating a duplicate, even if the message was trimmed.
 
         Args:
-            value: The payload: a string or bytes. A dict, list, dataclass or pydantic model is stored as JSON.
+            value: The payload: a string, bytes, an enum member or a UUID. A dict, list, dataclass or pydantic model is
+                stored as JSON.
             key: The ordering key. Messages with the same key go to the same member of a consumer group, in order.
+                An int or a UUID is converted to text.
             id: An idempotency key. If a message with this id is stored, its offset is returned and nothing is
                 published. Pass the id of an ``OutcomeUnknownError``, with the same ``key``, to retry that call, or your
                 own id, without slashes.
@@ -164,9 +160,9 @@ class Topic:
 
     async def publish_many(
         self,
-        values: Sequence[Storable],
+        values: Sequence[Publishable],
         *,
-        key: str | None = None,
+        key: str | int | UUID | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
@@ -221,9 +217,9 @@ class Topic:
 
     async def prepare_publish(
         self,
-        value: Storable,
+        value: Publishable,
         *,
-        key: str | None = None,
+        key: str | int | UUID | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
@@ -243,9 +239,9 @@ class Topic:
 
     async def prepare_publish_many(
         self,
-        values: Sequence[Storable],
+        values: Sequence[Publishable],
         *,
-        key: str | None = None,
+        key: str | int | UUID | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
@@ -268,8 +264,8 @@ class Topic:
 
     def _batch(
         self,
-        values: Sequence[Storable],
-        key: str | None,
+        values: Sequence[Publishable],
+        key: str | int | UUID | None,
         id: str | None,
         headers: Mapping[str, str] | None,
         *,
@@ -279,7 +275,8 @@ class Topic:
             raise TypeError("publish_many would publish the keys of a dict: pass a list, or call publish")
         if not 0 < len(values) <= BATCH_MESSAGES_MAX:
             raise ValueError(f"{len(values)} messages: a batch must have 1 to {BATCH_MESSAGES_MAX}")
-        stored = [to_value(value) for value in values]
+        key = ordering_key(key)
+        stored = [to_payload(value) for value in values]
         size = sum(map(len, stored))
         if size > MESSAGE_BYTES_MAX:
             raise ValueError(
@@ -308,8 +305,9 @@ class Topic:
         By default it receives the messages published after it is entered or first read.
 
         Args:
-            after: Resume after this offset, usually that of the last processed message. An offset beyond the store's
-                revision means that the store was reset: a gap is reported, and delivery starts at the oldest message.
+            after: Resume after this offset, a saved ``subscriber.offset``. A message's own offset would skip the rest
+                of its batch. An offset beyond the store's revision means that the store was reset: a gap is reported,
+                and delivery starts at the oldest message.
             replay: Start with the oldest retained message.
             last: Start with this many of the most recent messages.
         """

@@ -12,8 +12,6 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Concatenate, Generic, Literal, TypedDict, TypeVar, cast, overload
 
 from recipes._base.arguments import duration, plain_name, whole_number
-from recipes._base.serialization import Storable, to_value
-from recipes.client.client import Client
 from recipes.config.binding import Model
 from recipes.config.document import DocumentFormat
 from recipes.config.hot_config import HotConfig
@@ -26,9 +24,11 @@ from recipes.jobs.queue.job import QueueItem
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.primitives.rate_limiter.limit import Limit, OnOutage
+from recipes.pubsub.arguments import Publishable, to_payload, topic_name
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
+from recipes.pubsub.retention_policy import MESSAGES_KEPT, RetentionPolicy
 from recipes.pubsub.subscriber import Resync
-from recipes.pubsub.topic import SHARDS, Topic
+from recipes.pubsub.topic import SHARDS
 from recipes.routing.resolver import AnyClient, Listed
 from recipes.service.app_resources import AppResource
 from recipes.service.connection import Connection
@@ -51,7 +51,7 @@ from recipes.service.registration import Announcer
 from recipes.service.reloader_guard import ReloaderGuard
 from recipes.service.runtime import Runtime
 from recipes.service.tasks.task import C, Enqueued, P, R, Task, TaskDecorator
-from recipes.service.topics.default_topic import DEFAULT_MESSAGES, DefaultTopic
+from recipes.service.topics.registry import TopicDeclaration, TopicRegistry
 from recipes.service.worker_info import WorkerInfo, read_workers
 
 Hook = TypeVar("Hook", bound=Callable[[HandlerCall], Iterator[object] | AsyncIterator[object]])
@@ -122,9 +122,8 @@ class BaseService(Generic[Enqueued]):
         )
         self._sites: dict[str, DeclarationSite] = {}
         self._tasks: dict[str, Task[Any, Any, Enqueued]] = {}
-        self._topics: dict[str, Callable[[], Topic]] = {}
+        self._topics = TopicRegistry(self._connection)
         self._limits: dict[tuple[object, ...], Limit] = {}
-        self._declared_shards: dict[str, int] = {}
         self._http_clients: HttpClients | None = None
         if self._is_blocking:
             self._runtime.resources.append(ReloaderGuard(self._runtime))
@@ -231,8 +230,9 @@ class BaseService(Generic[Enqueued]):
         self,
         name: str,
         *,
+        prefix: bool = False,
         keep_bytes: int | None = None,
-        keep_messages: int | None = DEFAULT_MESSAGES,
+        keep_messages: int | None = MESSAGES_KEPT,
         keep_seconds: float | timedelta | None = None,
         shards: int = SHARDS,
     ) -> None:
@@ -246,6 +246,8 @@ class BaseService(Generic[Enqueued]):
 
         Args:
             name: The topic's name.
+            prefix: Apply to every topic whose name starts with ``name``, each with limits of its own. The longest match
+                wins.
             keep_bytes: Keep the newest messages up to this total payload size. None for no limit.
             keep_messages: Keep this many of the newest messages. None for no limit.
             keep_seconds: Keep each message for this long. None for no limit.
@@ -253,17 +255,12 @@ class BaseService(Generic[Enqueued]):
                 messages. Must be the same for all members of a group.
         """
         self._runtime.check_not_running("topic")
-        if self._is_duplicate(f"topic {name}") and name in self._declared_shards:
-            raise ValueError(f"topic {name!r} is already declared: pass all its options to one svc.topic call")
-        whole_number("shards", shards)
-        create: Callable[[Client], Topic] = partial(DefaultTopic, name=name)
-        declares_limits = keep_messages is not DEFAULT_MESSAGES or keep_bytes is not None or keep_seconds is not None
-        if declares_limits:
-            create = partial(
-                Topic, name=name, keep_bytes=keep_bytes, keep_messages=keep_messages, keep_seconds=keep_seconds
-            )
-        self._topics[name] = self._connection.per_connection(create)  # validates the arguments now
-        self._declared_shards[name] = shards
+        policy = RetentionPolicy.of(keep_messages, keep_bytes, keep_seconds)
+        declaration = TopicDeclaration(topic_name(name), prefix, policy, whole_number("shards", shards))
+        what = f"topic prefix {name!r}" if prefix else f"topic {name!r}"
+        if self._is_duplicate(what):
+            raise ValueError(f"{what} is already declared: pass all its options to one svc.topic call")
+        self._topics.declare(declaration)
 
     def subscribe(
         self,
@@ -279,12 +276,14 @@ class BaseService(Generic[Enqueued]):
         on_dead_letter: Callable[[DeadLetter], object] | None = None,
         pool: str = DEFAULT_POOL,
         broadcast: bool = False,
+        prefix: bool = False,
         on_gap: Callable[[Resync], object] | Callable[[], object] | None = None,
     ) -> Callable[[F], F]:
         """Handle a topic's messages with the decorated function: each one on one instance, at least once.
 
-        The annotation of its parameter decides how messages are parsed: a model, ``str``, ``bytes`` or ``Message``.
-        Invalid messages are dead-lettered without retries. A parameter annotated with ``Delivery`` receives that.
+        The annotation of its parameter decides how messages are parsed: a model, ``str``, ``bytes``, an enum or any
+        other type that pydantic validates. Invalid messages are dead-lettered without retries. A parameter annotated
+        with ``Message`` or ``Delivery`` receives that, for example to read ``message.topic``.
 
         Args:
             topic: The topic's name.
@@ -299,11 +298,13 @@ class BaseService(Generic[Enqueued]):
             pool: Only processes that run this pool join the group; see :meth:`serve`.
             broadcast: Handle each message in every started process instead, in order and with one attempt, also with
                 ``workers=False``. There is no group, so of the other options only ``timeout`` applies.
+            prefix: With ``broadcast``: receive every topic whose name starts with ``topic``, through one watch.
             on_gap: With ``broadcast``: called if this process may have missed a message, or the function failed on one.
                 It may take a ``Resync``.
         """
         if not isinstance(topic, str):
             raise TypeError('@subscribe takes a topic: write @svc.subscribe("order-events")')
+        topic_name(topic)
         if broadcast:
             is_given = {
                 "group": group is not None,
@@ -316,13 +317,18 @@ class BaseService(Generic[Enqueued]):
             }
             if unusable := ", ".join(f"{option}=" for option, given in is_given.items() if given):
                 raise TypeError(f"a broadcast reaches every process once, without a consumer group: remove {unusable}")
-            return broadcast_decorator(self._runtime, topic, on_gap, timeout)
+            return broadcast_decorator(self._runtime, topic, on_gap, timeout, is_prefix=prefix)
+        if prefix:
+            raise TypeError(
+                "prefix=True needs broadcast=True, because a consumer group reads one topic; to share the work "
+                "instead, publish to one topic and pass the rest of the name as key="
+            )
         if on_gap is not None:
             raise TypeError("on_gap= needs broadcast=True; the messages that a consumer group loses are logged")
         return partial(
             declare_subscription,
             self._runtime,
-            self._declared_shards,
+            self._topics.shards_of,
             topic=topic,
             group=self.name if group is None else group,
             max_tries=max_tries,
@@ -578,17 +584,12 @@ class BaseService(Generic[Enqueued]):
         return self._limits.setdefault(arguments, limit)
 
     def _publish(
-        self, method: Callable[..., Awaitable[R]], topic: str, value: Storable, **options: Any
+        self, method: Callable[..., Awaitable[R]], topic: str, value: Publishable, **options: Any
     ) -> Coroutine[Any, Any, R]:
-        payload = to_value(value)
+        payload = to_payload(value)
         if options["headers"] is None:
             options["headers"] = {}
-        return self._connection.send(lambda: method(self._topic(topic), payload, **options))
-
-    def _topic(self, topic: str) -> Topic:
-        if topic not in self._topics:
-            self._topics[topic] = self._connection.per_connection(partial(DefaultTopic, name=topic))
-        return self._topics[topic]()
+        return self._connection.send(lambda: method(self._topics.publisher(topic), payload, **options))
 
     def _read_workers(self) -> Coroutine[Any, Any, list[WorkerInfo]]:
         return self._connection.send(lambda: read_workers(self._runtime.client, self.name))

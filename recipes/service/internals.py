@@ -20,7 +20,11 @@ def recipe_uses(service: BaseService[Any]) -> list[RecipeUse]:
     handlers = {RecipeUse.of(declaration) for declaration in runtime.declarations}
     # A subscriber declares a topic for its shards. Any other service does so because it publishes.
     subscribed = {declaration.name for declaration in runtime.declarations.of_kind("subscription")}
-    published = {RecipeUse("publish", topic) for topic in service._declared_shards.keys() - subscribed}
+    published = {
+        RecipeUse("publish", topic.name, is_prefix=topic.is_prefix)
+        for topic in service._topics
+        if topic.is_prefix or topic.name not in subscribed
+    }
     is_listed = handlers or runtime.announcer is not None
     own = {RecipeUse("service" if is_listed else "problems", runtime.name)}
     limits = {RecipeUse("limit", limit.name) for limit in service._limits.values()}

@@ -23,18 +23,20 @@ class RecipeUse(NamedTuple):
             ``problems`` for only the problem records of a service; or ``read`` or ``write`` for a key prefix.
         name: The recipe's name, or the prefix. A lock's name may have placeholders.
         group: A subscription's consumer group.
+        is_prefix: Whether the name stands for all topics that start with it.
     """
 
     kind: str
     name: str
     group: str = ""
+    is_prefix: bool = False
 
     @classmethod
     def of(cls, handler: Declaration) -> RecipeUse:
         """Return what a handler uses."""
-        return cls(_HANDLER_KINDS[handler.kind], handler.name, handler.group)
+        return cls(_HANDLER_KINDS[handler.kind], handler.name, handler.group, handler.is_prefix)
 
     @property
     def description(self) -> str:
         """What listings call it."""
-        return f"{self.kind} {self.name}"
+        return f"{self.kind} prefix {self.name}" if self.is_prefix else f"{self.kind} {self.name}"

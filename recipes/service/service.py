@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, cast
+from uuid import UUID
 
-from recipes._base.serialization import Storable
 from recipes._core.handoff import Handoff
 from recipes._core.stop_signal import unless_stopped
 from recipes.client.client import Client
@@ -25,6 +25,7 @@ from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.primitives.rate_limiter.limit import Limit, OnOutage
+from recipes.pubsub.arguments import Publishable
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.handlers.nested_locks import with_callers_locks
@@ -146,9 +147,9 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
     async def publish(
         self,
         topic: str,
-        value: Storable,
+        value: Publishable,
         *,
-        key: str | None = None,
+        key: str | int | UUID | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> int:
@@ -158,9 +159,9 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
     async def prepare_publish(
         self,
         topic: str,
-        value: Storable,
+        value: Publishable,
         *,
-        key: str | None = None,
+        key: str | int | UUID | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Handoff:

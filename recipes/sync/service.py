@@ -10,8 +10,8 @@ from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar, Unpack, cast
+from uuid import UUID
 
-from recipes._base.serialization import Storable
 from recipes._core.handoff import Handoff
 from recipes._core.stop_signal import unless_stopped
 from recipes.client.event_loops.concurrency import in_gevent_hub
@@ -22,6 +22,7 @@ from recipes.discovery.outlier_ejection import Ejection
 from recipes.locks.lock import Lock
 from recipes.locks.semaphore import Semaphore
 from recipes.primitives.rate_limiter.limit import OnOutage
+from recipes.pubsub.arguments import Publishable
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.handlers.workload import Workload
@@ -117,9 +118,9 @@ class Service(BaseService[str]):
     def publish(
         self,
         topic: str,
-        value: Storable,
+        value: Publishable,
         *,
-        key: str | None = None,
+        key: str | int | UUID | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> int:
@@ -129,9 +130,9 @@ class Service(BaseService[str]):
     def prepare_publish(
         self,
         topic: str,
-        value: Storable,
+        value: Publishable,
         *,
-        key: str | None = None,
+        key: str | int | UUID | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Handoff:

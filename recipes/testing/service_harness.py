@@ -228,10 +228,10 @@ class ServiceHarness:
         """Return the topics whose broadcast handlers are behind. They run without the harness."""
         topics = []
         for broadcast in list(self._runtime.broadcasts.values()):
-            keys = broadcast.keys
+            first, end = broadcast.span
             position = broadcast.position
-            if position is None or await self._client.range(keys.messages, prefix=True, min_mod_revision=position + 1):
-                topics.append(keys.name)
+            if position is None or await self._client.range(first, range_end=end, min_mod_revision=position + 1):
+                topics.append(broadcast.keys.name)
         return topics
 
     async def _lags(self, topic: str, group: str) -> bool:

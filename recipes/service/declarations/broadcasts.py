@@ -18,7 +18,12 @@ from recipes.service.topics.subscription import MessageParser
 
 
 def broadcast_decorator(
-    runtime: Runtime, topic: str, on_gap: Callable[..., object] | None, timeout: float | timedelta | None
+    runtime: Runtime,
+    topic: str,
+    on_gap: Callable[..., object] | None,
+    timeout: float | timedelta | None,
+    *,
+    is_prefix: bool,
 ) -> Callable[[F], F]:
     """Return a decorator that declares a broadcast subscription."""
     report_gap = _gap_handler(runtime, on_gap, topic)
@@ -30,10 +35,11 @@ def broadcast_decorator(
         invoke = Invoker(runtime, function, signature, "subscription", topic)
         messages = MessageParser(signature)
         handle = invoke.handler(messages.parse, is_context=False)
-        broadcast = Broadcast(runtime.client, topic, handle, report_gap, timeout)
+        broadcast = Broadcast(runtime.client, topic, handle, report_gap, timeout, is_prefix=is_prefix)
         declaration = Declaration(
             kind="broadcast",
             name=topic,
+            is_prefix=is_prefix,
             group=getattr(function, "__qualname__", None) or repr(function),
             function=function,
             invoke=invoke,

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import Any
 
-from recipes._base.arguments import plain_name, whole_number
+from recipes._base.arguments import whole_number
 from recipes._core.attempt import Handler
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber, run_on_host
@@ -22,7 +22,7 @@ from recipes.service.topics.subscription import MessageParser, reject_invalid
 
 def declare_subscription(
     runtime: Runtime,
-    declared_shards: Mapping[str, int],
+    shards_of: Callable[[str], int | None],
     function: F,
     *,
     topic: str,
@@ -43,8 +43,8 @@ def declare_subscription(
 
     def join() -> GroupSubscriber:
         chosen: dict[str, Any] = {"ttl": runtime.ttl, **group_options, **runtime.group_overrides}
-        shards = declared_shards.get(topic, SHARDS)
-        keys = TopicKeys(plain_name("topic", topic))
+        shards = shards_of(topic) or SHARDS
+        keys = TopicKeys(topic)
         return GroupSubscriber(runtime.client, keys, group, shards=shards, **chosen)
 
     def run() -> Awaitable[None]:

@@ -30,10 +30,6 @@ _DUPLICATE_FIXES: dict[Kind, str] = {
 }
 
 
-class Undeclared(int):
-    """A default that can be distinguished from the same number passed explicitly."""
-
-
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Declaration:
     """A function that a service runs as a task, a subscription, a broadcast subscription, a cron job or a leader.
@@ -48,6 +44,7 @@ class Declaration:
         concurrency: How many calls one process runs concurrently. None for a cron job whose runs may overlap.
         pool: The pool that it belongs to.
         group: A subscription's consumer group, or the function's name for a broadcast.
+        is_prefix: Whether a broadcast receives all topics whose names start with ``name``.
         schedule: A cron job's expression or interval, as it was declared.
         zone: A cron job's time zone, as it was declared.
         schedules: A task's stored schedules.
@@ -64,6 +61,7 @@ class Declaration:
     concurrency: int | None = 1
     pool: str = DEFAULT_POOL
     group: str = ""
+    is_prefix: bool = False
     schedule: str | int | timedelta | None = None
     zone: str | tzinfo | None = None
     schedules: ScheduleStore | None = None
@@ -76,7 +74,7 @@ class Declaration:
         if self.kind == "subscription":
             return f"subscription to {self.name!r} in group {self.group!r}"
         if self.kind == "broadcast":
-            return f"broadcast subscription to {self.name!r} by {self.group}"
+            return f"broadcast subscription to {'prefix ' if self.is_prefix else ''}{self.name!r} by {self.group}"
         return f"{'cron job' if self.kind == 'cron' else self.kind} {self.name!r}"
 
     def describe(self) -> dict[str, object]:

@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from recipes._base.arguments import whole_number
-from recipes.service.handlers.declaration_record import DEFAULT_POOL, Declaration, Undeclared
+from recipes._base.arguments import Undeclared, whole_number
+from recipes.service.handlers.declaration_record import DEFAULT_POOL, Declaration
 
 TASK_CONCURRENCY: int = Undeclared(1)
 """The default of a task's ``concurrency``, which the service's ``task_concurrency`` replaces."""

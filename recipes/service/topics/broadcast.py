@@ -13,7 +13,6 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import TypeVar
 
-from recipes._base.arguments import plain_name
 from recipes._base.callables import UNWIND_SECONDS
 from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
@@ -24,7 +23,8 @@ from recipes._core.stop_signal import StopReason
 from recipes._core.telemetry import AttemptTrace
 from recipes.client.client import Client
 from recipes.client.retry import Retry
-from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.keys import TopicKeys, prefix_span
+from recipes.pubsub.prefix_subscriber import PrefixSubscriber
 from recipes.pubsub.subscriber import Message, Resync, Subscriber
 from recipes.service.supervisor import Supervisor
 
@@ -78,9 +78,11 @@ class Broadcast:
         handle: Calls the handler with a message.
         on_gap: Called where messages were missed.
         timeout: Seconds after which a call of either function fails.
+        is_prefix: Whether to follow all topics whose names start with ``topic``.
 
     Attributes:
         keys: The topic's keys.
+        span: The key range of the messages.
         position: The revision up to which messages were handled, or None before the subscription has begun.
         failures: How many calls of either function have failed.
     """
@@ -92,14 +94,18 @@ class Broadcast:
         handle: Callable[[Message], Awaitable[object]],
         on_gap: Callable[[Resync], Awaitable[object]],
         timeout: float | timedelta | None,
+        *,
+        is_prefix: bool = False,
     ) -> None:
+        self._is_prefix = is_prefix
         self._client = client
         self._handle = Handler.checked(handle, timeout)
         self._on_gap = Handler.checked(on_gap, timeout)
         self._has_missed_start = False
         self._began = asyncio.Event()
         self._stop = asyncio.Event()
-        self.keys = TopicKeys(plain_name("topic", topic))
+        self.keys = TopicKeys(topic)
+        self.span = prefix_span(topic) if is_prefix else self.keys.span()
         self.position: int | None = None
         self.failures = 0
 
@@ -133,7 +139,7 @@ class Broadcast:
         if self._has_missed_start:
             await self._report(Resync(after=0, trimmed=self.position))
             self._has_missed_start = False
-        async with Subscriber(self._client, self.keys, after=self.position) as subscriber:
+        async with self._subscribe(self.position) as subscriber:
             while not stop.is_set():
                 reading = asyncio.ensure_future(subscriber.next())
                 await first_of(reading, stop.wait())
@@ -143,9 +149,14 @@ class Broadcast:
                 await (self._report(found) if isinstance(found, Resync) else self._deliver(found))
                 self.position = subscriber.offset
 
+    def _subscribe(self, after: int) -> Subscriber:
+        if self._is_prefix:
+            return PrefixSubscriber(self._client, self.keys.name, after=after)
+        return Subscriber(self._client, self.keys, after=after)
+
     async def _find_position(self) -> None:
         retry = Retry(logger, f"topic {self.keys.name}")
-        self.position = (await retry.call(lambda: self._client.range(self.keys.floor))).revision
+        self.position = (await retry.call(lambda: self._client.range(self.span[0]))).revision
 
     async def _deliver(self, message: Message) -> None:
         """Call the handler once. A retry would hold up the messages behind it, so a failure counts as a gap."""

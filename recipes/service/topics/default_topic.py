@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from recipes.client.client import Client
 from recipes.pubsub.handled_messages import HandledLimit
-from recipes.pubsub.topic import MESSAGES_KEPT, Topic
-from recipes.service.handlers.declaration_record import Undeclared
-
-DEFAULT_MESSAGES: int = Undeclared(MESSAGES_KEPT)
+from recipes.pubsub.topic import Topic
 
 
 class DefaultTopic(Topic):

@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from inspect import Parameter
+from typing import TYPE_CHECKING, Any
 
+from recipes._base.loggers import get_logger
 from recipes._base.serialization import validation_summary
 from recipes.pubsub.consumer_group.group_subscriber import Delivery
 from recipes.pubsub.subscriber import Message
 from recipes.service.handlers.handler_signature import HandlerSignature, InvalidPayloadError, UnresolvedAnnotationError
+from recipes.service.topics.ambiguous_unions import ambiguous_members
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
+
+logger = get_logger(__name__)
 
 
 class MessageParser:
@@ -23,7 +33,8 @@ class MessageParser:
         self._signature = signature
         required = [one for one in signature.arguments() if one.default is one.empty]
         receives_nothing = not required and not signature.context
-        if len(required) > 1 or receives_nothing:
+        payloads = [one for one in required if one.annotation is not Message]
+        if len(payloads) > 1 or receives_nothing:
             raise TypeError(f"{signature.label}: declare one parameter for the message, such as 'event: OrderPlaced'")
         self._required = required
         self._parsers: dict[str, Callable[[Message], object]] | None = None
@@ -45,7 +56,24 @@ class MessageParser:
         if annotation is str:
             return lambda message: message.value.decode()
         adapter = self._signature.adapter(parameter)
-        return lambda message: adapter.validate_json(message.value)
+        if not isinstance(annotation, type):
+            self._warn_if_ambiguous(adapter)
+        return partial(_parse_json_or_text, adapter)
+
+    def _warn_if_ambiguous(self, adapter: TypeAdapter[Any]) -> None:
+        import pydantic
+
+        try:
+            schema = adapter.json_schema()
+        except pydantic.PydanticInvalidForJsonSchema:  # the application's own validator decides
+            return
+        if members := ambiguous_members(schema):
+            logger.warning(
+                "%s: %s and %s can have the same JSON, so one may arrive as the other; use models with a discriminator "
+                "field, such as kind: Literal['placed'] = 'placed'",
+                self._signature.label,
+                *members,
+            )
 
     def parse(self, message: Message) -> dict[str, object]:
         """Return the arguments by name, or raise ``InvalidPayloadError``."""
@@ -53,6 +81,19 @@ class MessageParser:
             return {name: parse(message) for name, parse in self.resolve().items()}
         except ValueError as error:
             raise InvalidPayloadError(validation_summary(error)) from None
+
+
+def _parse_json_or_text(adapter: TypeAdapter[Any], message: Message) -> object:
+    """Validate a payload as JSON, or else as a string: ``publish`` stores strings without quotes."""
+    try:
+        return adapter.validate_json(message.value)
+    except ValueError as json_error:
+        try:
+            return adapter.validate_json(json.dumps(message.value.decode()))
+        except ValueError as text_error:
+            if message.value.lstrip().startswith((b"{", b"[", b'"')):
+                raise json_error from None
+            raise ValueError(f"{validation_summary(json_error)}; as text, {validation_summary(text_error)}") from None
 
 
 async def reject_invalid(delivery: Delivery, error: Exception) -> bool:

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-from recipes._base.serialization import to_value
 from recipes.pubsub import topic as source
 from recipes.pubsub.consumer_group.group_subscriber import DEFAULT_TRIES
-from recipes.pubsub.topic import MESSAGES_KEPT, SHARDS
+from recipes.pubsub.retention_policy import MESSAGES_KEPT
+from recipes.pubsub.topic import SHARDS
 from recipes.sync.bridge import BlockingProxy, call, inner_client, run, run_here
-from recipes.sync.serializing import serialized_values
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
     from datetime import timedelta
+    from uuid import UUID
 
-    from recipes._base.serialization import Storable
     from recipes._core.handoff import Handoff
+    from recipes.pubsub.arguments import Publishable
     from recipes.pubsub.subscriber import Message
     from recipes.sync.client.client import Client
     from recipes.sync.pubsub.consumer_group.group_subscriber import GroupSubscriber
@@ -74,9 +74,9 @@ class Topic(BlockingProxy):
 
     def publish(
         self,
-        value: Storable,
+        value: Publishable,
         *,
-        key: str | None = None,
+        key: str | int | UUID | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
@@ -86,8 +86,10 @@ class Topic(BlockingProxy):
         If the response is lost, the publish is retried without creating a duplicate, even if the message was trimmed.
 
         Args:
-            value: The payload: a string or bytes. A dict, list, dataclass or pydantic model is stored as JSON.
+            value: The payload: a string, bytes, an enum member or a UUID. A dict, list, dataclass or pydantic model is
+                stored as JSON.
             key: The ordering key. Messages with the same key go to the same member of a consumer group, in order.
+                An int or a UUID is converted to text.
             id: An idempotency key. If a message with this id is stored, its offset is returned and nothing is
                 published. Pass the id of an ``OutcomeUnknownError``, with the same ``key``, to retry that call, or your
                 own id, without slashes.
@@ -98,13 +100,13 @@ class Topic(BlockingProxy):
             OutcomeUnknownError: the message may or may not have been published. Retrying with the error's ``id`` is
                 safe for as long as the topic would retain the message.
         """
-        return run_here(self._inner.publish(to_value(value), key=key, id=id, headers=headers, timeout=timeout))
+        return run_here(self._inner.publish(value, key=key, id=id, headers=headers, timeout=timeout))
 
     def publish_many(
         self,
-        values: Sequence[Storable],
+        values: Sequence[Publishable],
         *,
-        key: str | None = None,
+        key: str | int | UUID | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
@@ -118,15 +120,13 @@ class Topic(BlockingProxy):
             headers: The headers of each message; see :meth:`publish`.
             timeout: Deadline in seconds. Defaults to the client's timeout.
         """
-        return run_here(
-            self._inner.publish_many(serialized_values(values), key=key, id=id, headers=headers, timeout=timeout)
-        )
+        return run_here(self._inner.publish_many(values, key=key, id=id, headers=headers, timeout=timeout))
 
     def prepare_publish(
         self,
-        value: Storable,
+        value: Publishable,
         *,
-        key: str | None = None,
+        key: str | int | UUID | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
@@ -142,23 +142,19 @@ class Topic(BlockingProxy):
             id: The operation does nothing if a message with this id and ``key`` is stored, or if an operation with them
                 was applied in the last ten minutes.
         """
-        return run(self._inner.prepare_publish(to_value(value), key=key, id=id, headers=headers, timeout=timeout))
+        return run(self._inner.prepare_publish(value, key=key, id=id, headers=headers, timeout=timeout))
 
     def prepare_publish_many(
         self,
-        values: Sequence[Storable],
+        values: Sequence[Publishable],
         *,
-        key: str | None = None,
+        key: str | int | UUID | None = None,
         id: str | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> Handoff:
         """Return an operation that publishes up to 60 messages in order; see :meth:`prepare_publish`."""
-        return run(
-            self._inner.prepare_publish_many(
-                serialized_values(values), key=key, id=id, headers=headers, timeout=timeout
-            )
-        )
+        return run(self._inner.prepare_publish_many(values, key=key, id=id, headers=headers, timeout=timeout))
 
     def subscribe(self, *, after: int | None = None, replay: bool = False, last: int | None = None) -> Subscriber:
         """Return a subscriber. Iterate over its ``messages()``, or over the subscriber to also get ``Resync`` gaps.
@@ -166,8 +162,9 @@ class Topic(BlockingProxy):
         By default it receives the messages published after it is entered or first read.
 
         Args:
-            after: Resume after this offset, usually that of the last processed message. An offset beyond the store's
-                revision means that the store was reset: a gap is reported, and delivery starts at the oldest message.
+            after: Resume after this offset, a saved ``subscriber.offset``. A message's own offset would skip the rest
+                of its batch. An offset beyond the store's revision means that the store was reset: a gap is reported,
+                and delivery starts at the oldest message.
             replay: Start with the oldest retained message.
             last: Start with this many of the most recent messages.
         """

@@ -1,0 +1,76 @@
+"""A service's topic declarations, and the publishers that it has used recently."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import lru_cache, partial
+
+from recipes._base.arguments import plain_name
+from recipes.client.client import Client
+from recipes.pubsub.retention_policy import RetentionPolicy
+from recipes.pubsub.topic import Topic
+from recipes.service.connection import Connection
+from recipes.service.topics.default_topic import DefaultTopic
+
+CACHED_PUBLISHERS = 1024
+"""How many topics' publishers a connection keeps. A miss costs at most one more request."""
+
+
+@dataclass(frozen=True, slots=True)
+class TopicDeclaration:
+    """The arguments of one ``svc.topic`` call."""
+
+    name: str
+    is_prefix: bool
+    policy: RetentionPolicy
+    shards: int
+
+    def covers(self, topic: str) -> bool:
+        """Return whether the declaration applies to a topic."""
+        return topic.startswith(self.name) if self.is_prefix else topic == self.name
+
+
+class TopicRegistry:
+    """Resolves a topic's name to its declaration and its publisher. Safe on any thread."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._declarations: dict[tuple[str, bool], TopicDeclaration] = {}
+        self._publishers = connection.per_connection(self._create_cache)
+
+    def declare(self, declaration: TopicDeclaration) -> None:
+        """Add a declaration. It also applies to topics that were already published to."""
+        self._declarations[declaration.name, declaration.is_prefix] = declaration
+        self._publishers = self._connection.per_connection(self._create_cache)
+
+    def __iter__(self) -> Iterator[TopicDeclaration]:
+        return iter(list(self._declarations.values()))  # a copy: another thread may be importing a module
+
+    def shards_of(self, topic: str) -> int | None:
+        """Return the number of shards of this service's consumer groups, or None if the topic is not declared."""
+        return next((one.shards for one in self._matches(topic)), None)
+
+    def publisher(self, topic: str) -> Topic:
+        """Return the current connection's publisher."""
+        return self._publishers()(topic)
+
+    def _matches(self, topic: str) -> list[TopicDeclaration]:
+        """Return the declarations that cover a topic, the most specific first."""
+        return sorted((one for one in self if one.covers(topic)), key=lambda one: (one.is_prefix, -len(one.name)))
+
+    def _create_cache(self, client: Client) -> Callable[[str], Topic]:
+        return lru_cache(CACHED_PUBLISHERS)(partial(self._create_publisher, client))
+
+    def _create_publisher(self, client: Client, topic: str) -> Topic:
+        declared = next((one for one in self._matches(plain_name("topic", topic)) if one.policy.is_declared), None)
+        if declared is None:
+            return DefaultTopic(client, topic)
+        policy = declared.policy
+        return Topic(
+            client,
+            topic,
+            keep_messages=policy.keep_messages,
+            keep_bytes=policy.keep_bytes,
+            keep_seconds=policy.keep_seconds,
+        )

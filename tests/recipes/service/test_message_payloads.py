@@ -1,0 +1,129 @@
+"""What is published arrives as that."""
+
+from dataclasses import dataclass
+from enum import Enum, IntEnum, StrEnum
+from typing import Annotated, Any, Literal
+from uuid import UUID
+
+import pytest
+from pydantic import BaseModel, Field
+
+from recipes import Client, Message, Topic
+from recipes.pubsub.arguments import to_payload
+from recipes.service.handlers.handler_signature import HandlerSignature, InvalidPayloadError
+from recipes.service.topics.subscription import MessageParser
+
+Command = StrEnum("Command", {"RELOAD": "reload", "DIGITS": "7"})
+Action = Enum("Action", {"RELOAD": "reload"})
+Level = IntEnum("Level", {"HIGH": 3})
+ID = UUID(int=7)
+
+
+class Placed(BaseModel):
+    id: int
+
+
+class Cancelled(BaseModel):
+    id: int
+
+
+class Refunded(Placed):
+    reason: str = ""
+
+
+class Paid(Placed):
+    kind: Literal["paid"] = "paid"
+
+
+class Shipped(Placed):
+    kind: Literal["shipped"] = "shipped"
+
+
+@dataclass
+class Viewed:
+    id: int
+
+
+@dataclass
+class Rated:
+    id: int
+    stars: int
+
+
+def receive(annotation, published):
+    def handle(value: annotation): ...
+
+    parser = MessageParser(HandlerSignature(handle, "subscribe"))
+    return parser.parse(Message("orders", "id", 1, to_payload(published)))["value"]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Command, Command.RELOAD),
+        (Command, Command.DIGITS),
+        (Action, Action.RELOAD),
+        (Level, Level.HIGH),
+        (UUID, ID),
+        (Command | UUID, ID),
+        (Literal["true", "flush"], "true"),
+        (str | None, "7"),
+        (Annotated[str, Field(max_length=9)], 'a "é"\n'),
+        (Any, "hello"),
+        (Any, ""),
+        (Any, {"id": 7}),
+        (Placed | str, "hello"),
+        (Placed | Refunded, Refunded(id=7)),
+        (Viewed | Rated, Rated(7, 5)),
+        (Paid | Shipped, Shipped(id=7)),
+        (Annotated[Paid | Shipped, Field(discriminator="kind")], Shipped(id=7)),
+    ],
+)
+def test_payload_round_trips_without_a_warning(annotation, value, caplog):
+    received = receive(annotation, value)
+    assert (type(received), received) == (type(value), value)
+    assert "same JSON" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Placed | Cancelled, Cancelled(id=7)),
+        (Refunded | Placed | None, Placed(id=7)),
+        (Placed | Viewed, Viewed(7)),
+        (list[Placed | Cancelled], [Cancelled(id=7)]),
+        (Command | Action, Action.RELOAD),
+        (str | UUID, str(ID)),
+    ],
+)
+def test_union_that_changes_a_class_warns_at_its_declaration(annotation, value, caplog):
+    assert receive(annotation, value) != value
+    assert "discriminator" in caplog.text
+
+
+def test_invalid_text_names_the_expected_values():
+    with pytest.raises(InvalidPayloadError, match="should be 'reload'"):
+        receive(Command, "restart")
+
+
+@pytest.mark.asyncio
+async def test_int_and_uuid_ordering_keys_equal_their_text(kv: Client):
+    topic = Topic(kv, "orders")
+    for key in (7, "7", ID, str(ID)):
+        await topic.publish(ID, key=key)
+    assert len({(message.key, message.id[:8]) for message in await topic.messages()}) == 2
+    with pytest.raises(TypeError, match="key: expected a str"):
+        await topic.publish("x", key=(7,))
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("start", [{"replay": True}, {"last": 3}])
+async def test_resuming_from_the_subscriber_offset_repeats_a_partly_read_batch(kv: Client, start):
+    topic = Topic(kv, "orders")
+    await topic.publish("trimmed")
+    await topic.publish_many(["1", "2", "3"])
+    await topic.trim(keep=3)
+    async with topic.subscribe(**start) as first:
+        await first.next(60)
+    async with topic.subscribe(after=first.offset) as resumed:
+        assert [(await resumed.next(60)).text for _ in range(3)] == ["1", "2", "3"]
