@@ -59,6 +59,7 @@ def resolve_public_name(
 
 
 def setup(app: Sphinx) -> ExtensionMetadata:
+    app.setup_extension("sphinx.ext.autodoc")
     app.connect("autodoc-process-signature", specialize_return_type)
     app.connect("doctree-read", register_anchors)
     app.connect("missing-reference", resolve_public_name, priority=950)  # after intersphinx
