@@ -207,8 +207,8 @@ endif
 
 SEEDS ?= 200
 
-test-model: $(VENV)/.dev ## the task engine through random scripts in virtual time (SEEDS=10000 SEED=0)
-	$(BIN)/python -m tests.campaigns.engine_model --seeds $(SEEDS) --jobs $(JOBS) $(if $(SEED),--seed $(SEED))
+test-model: $(VENV)/.dev ## the recipes through random scripts in virtual time (SCENARIO=pubsub SEEDS=10000 SEED=0)
+	$(BIN)/python -m tests.campaigns.engine_model $(SCENARIO) --seeds $(SEEDS) --jobs $(JOBS) $(if $(SEED),--seed $(SEED))
 
 sim: test-sim  # its released name
 

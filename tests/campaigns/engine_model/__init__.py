@@ -1,7 +1,7 @@
-"""The model test of the task engine: real services on a real member, in virtual time.
+"""The model test: real services on a real member, in virtual time.
 
-``script`` generates what happens and shrinks it. ``simulation`` plays a script with the workers of ``application``, on
-the processes of ``world`` and the member of ``network``. ``ledger`` records what handlers and stored keys show, and
-``checker`` judges that by six properties: progress, fairness, limits, finality, attempts and rest. ``seams`` is the
-only module that knows the library's internals. ``campaign`` runs each script in a forked child.
+A ``script`` says what happens. A ``simulation`` plays it with the workers of a ``fleet``, on the processes of ``world``
+and the member of ``network``. ``seams`` connects the library to them, and ``campaign`` runs scripts in forked children.
+
+Each recipe has a scenario, a subclass of ``Simulation`` with its own declarations, steps and properties.
 """

@@ -13,37 +13,29 @@ import signal
 import sys
 import traceback
 from collections.abc import Callable
+from dataclasses import replace
 
 from tests.campaigns.engine_model import seams
-from tests.campaigns.engine_model.checker import Violation
-from tests.campaigns.engine_model.script import Cancel, Lane, Script, Send, shrink
-from tests.campaigns.engine_model.simulation import Result, Simulation
+from tests.campaigns.engine_model.script import Script, shrink
+from tests.campaigns.engine_model.simulation import Result, Simulation, Violation
 
 HANG_SECONDS = 240
 """Real seconds after which a child prints its stacks and dies: it has blocked outside virtual time."""
-
-_WARM_UP_LANES = (
-    Lane("a", locked=True, timeout=5),
-    Lane("b", "subscription", plain=True),
-    Lane("c", "cron"),
-    Lane("d", "schedule"),
-)
-_WARM_UP_STEPS = (Send(0, "a", outcome="raise once"), Send(0, "b"), Send(4, "a", delay=1), Cancel(4.5, "a"))
 
 _finished: list[Simulation] = []
 """Kept, so that none of their objects is finalized."""
 
 
-def prepare() -> None:
+def prepare(scenario: type[Simulation]) -> None:
     """Install the seams, and load what the library imports on first use, so that no child has to."""
     gc.disable()  # a run's objects must be freed without it
     seams.install()
     for is_blocking in (False, True):
-        _run(Script(0, _WARM_UP_LANES, _WARM_UP_STEPS, blocking=is_blocking), None)
+        _run(scenario, replace(scenario.warm_up, blocking=is_blocking), None)
     signal.alarm(0)
 
 
-def play(scripts: list[Script], trace: Callable[[str], None] | None = None) -> list[Result]:
+def play(scenario: type[Simulation], scripts: list[Script], trace: Callable[[str], None] | None = None) -> list[Result]:
     """Run some scripts in one child."""
     reader, writer = os.pipe()
     sys.stdout.flush()
@@ -51,7 +43,7 @@ def play(scripts: list[Script], trace: Callable[[str], None] | None = None) -> l
     if child == 0:
         try:
             faulthandler.register(signal.SIGALRM, chain=True)
-            results = [_run(script, trace) for script in scripts]
+            results = [_run(scenario, script, trace) for script in scripts]
             with open(writer, "wb") as pipe:
                 pickle.dump(results, pipe)
         except BaseException:
@@ -66,21 +58,23 @@ def play(scripts: list[Script], trace: Callable[[str], None] | None = None) -> l
     if answer:
         return pickle.loads(answer)
     if len(scripts) > 1:
-        return [result for script in scripts for result in play([script])]
+        return [result for script in scripts for result in play(scenario, [script])]
     return [Result([Violation("harness", 0, "the run has crashed")], 0, 0, 0)]
 
 
-def _run(script: Script, trace: Callable[[str], None] | None) -> Result:
+def _run(scenario: type[Simulation], script: Script, trace: Callable[[str], None] | None) -> Result:
     signal.alarm(HANG_SECONDS)
-    _finished.append(Simulation(script, trace))
+    _finished.append(scenario(script, trace))
     return _finished[-1].run()
 
 
-def shrunk(script: Script, rule: str) -> tuple[Script, Violation]:
+def shrunk(scenario: type[Simulation], script: Script, rule: str) -> tuple[Script, Violation]:
     """Return a short script that breaks the same rule, and how it does."""
 
     def violation_in(candidate: Script) -> Violation | None:
-        return next((violation for violation in play([candidate])[0].violations if violation.rule == rule), None)
+        return next(
+            (violation for violation in play(scenario, [candidate])[0].violations if violation.rule == rule), None
+        )
 
     script = shrink(script, lambda candidate: violation_in(candidate) is not None)
     violation = violation_in(script)

@@ -26,6 +26,8 @@ T = TypeVar("T")
 CONFIG = Config(data_dir="/data", heartbeat_interval=500, election_timeout=2500)
 """Slow ticks, which would otherwise be most of a run's cost."""
 
+HOST = "member.invalid"
+
 LATENCY_SECONDS = (0.0003, 0.004)
 
 
@@ -78,7 +80,12 @@ class Network:
             make_driver=Driver,
         )
         self._node = NodeService(
-            self._driver.engine, clock=clock, rng=Random(0), request_bytes_max=1 << 20, txn_operations_max=128
+            self._driver.engine,
+            clock=clock,
+            rng=Random(0),
+            request_bytes_max=1 << 20,
+            txn_operations_max=128,
+            bcrypt_cost=4,
         )
         self._server = GrpcServer(build_methods(self._node), clock=loop.time)
         loop.call_soon(self._driver.start)
@@ -96,6 +103,10 @@ class Network:
                 if transport.client is process:
                     transport.reset()
 
+    def reachable_at(self, process: Process) -> float:
+        """Return when the last outage of a process ends."""
+        return max(self._cut_until.get(process, 0), self._refuses_until.get(process, 0))
+
     def arrival(self, client: Process) -> float:
         """Return when a packet to or from a client arrives."""
         return max(self.world.now, self._cut_until.get(client, 0)) + self.world.rng.uniform(*LATENCY_SECONDS)
@@ -106,8 +117,12 @@ class Network:
         if self.world.now < self._refuses_until.get(client, 0):
             raise ConnectionRefusedError
 
-    async def connect(self, loop: VirtualLoop, create: Callable[[], asyncio.Protocol]) -> tuple[Any, asyncio.Protocol]:
+    async def connect(
+        self, loop: VirtualLoop, create: Callable[[], asyncio.Protocol], host: str
+    ) -> tuple[Any, asyncio.Protocol]:
         """Do what ``loop.create_connection`` does."""
+        if host != HOST:
+            raise OSError(f"no route to {host}")
         await self.reach(loop.process)
         near = _Transport(self, loop, loop.process, create())
         far = _Transport(self, self.member.loop, loop.process, self._server.protocol())

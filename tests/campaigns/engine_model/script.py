@@ -1,19 +1,21 @@
 """Scripts: a service's declarations and what happens to it. A seed generates one, and a failing one is shrunk.
 
-A script's ``repr`` omits defaults, so the simplest script is also the shortest.
+The steps here happen to the fleet, and each scenario adds its own.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import MISSING, dataclass, fields, replace
 from random import Random
-from typing import Any, Literal
+from typing import Any, Self
 
-Outcome = Literal["ok", "raise", "raise once", "poison"]
+record = dataclass(frozen=True, repr=False)
 
 
-class _Terse:
+class Record:
+    """A part of a script. Its ``repr`` omits defaults, so the simplest script is also the shortest."""
+
     def __repr__(self) -> str:
         shown = []
         for field in fields(self):
@@ -24,83 +26,32 @@ class _Terse:
                 shown.append(f"{field.name}={value!r}")
         return f"{type(self).__name__}({', '.join(shown)})"
 
+    def simpler(self) -> Iterator[Self]:
+        """Yield copies with one simplification each."""
+        for field in fields(self):
+            value = getattr(self, field.name)
+            if field.default not in (MISSING, value) and field.name != "kind":
+                yield replace(self, **{field.name: field.default})
+            if field.name in ("count", "workers") and value > 2:
+                yield replace(self, **{field.name: (value + 1) // 2})
+            for simpler in _simpler_parts(value):
+                yield replace(self, **{field.name: simpler})
 
-record = dataclass(frozen=True, repr=False)
 
-
-@record
-class Lane(_Terse):
-    """A handler. A ``schedule`` is a task that a stored schedule enqueues.
-
-    Attributes:
-        cleanup: How long an async function needs to end after it was cancelled.
-        has_hook: Whether it has an ``on_dead_letter`` function.
-        seconds: How long a run of a cron job or a schedule takes.
-        outcome: How the cron job's runs for one of its times end.
-    """
-
-    name: str
-    kind: Literal["task", "subscription", "cron", "schedule"] = "task"
-    plain: bool = False
-    concurrency: int = 1
-    max_tries: int = 5
-    timeout: float | None = None
-    locked: bool = False
-    prefetch: int | None = None
-    pool: str = "default"
-    cleanup: float = 0
-    has_hook: bool = False
-    retry: bool = False
-    seconds: float = 0.01
-    outcome: Outcome = "ok"
+def _simpler_parts(value: object) -> Iterator[object]:
+    if isinstance(value, Record):
+        yield from value.simpler()
+    elif isinstance(value, tuple):
+        for index, part in enumerate(value):
+            for simpler in _simpler_parts(part):
+                yield (*value[:index], simpler, *value[index + 1 :])
 
 
 @record
-class Step(_Terse):
+class Step(Record):
     """Something that happens ``at`` seconds after the start."""
 
     at: float
-
-
-@record
-class Send(Step):
-    """Enqueue jobs or publish messages: ``count`` of them, at intervals of ``every``."""
-
-    lane: str
-    count: int = 1
-    every: float = 0
-    seconds: float = 0.01
-    outcome: Outcome = "ok"
-    delay: float | None = None
-    priority: int | None = None
-    debounce_keys: int = 0
-    has_headers: bool = False
-
-
-@record
-class Cancel(Step):
-    """Cancel one of a task's unfinished jobs, counted from the oldest."""
-
-    lane: str
-    position: int = 0
-
-
-@record
-class Pause(Step):
-    lane: str
-    seconds: float = 3
-
-
-@record
-class RetryDead(Step):
-    lane: str
-
-
-@record
-class HoldLock(Step):
-    """Another program holds the lock of the ``locked`` handlers."""
-
-    seconds: float = 3
 
 
 @record
@@ -134,87 +85,81 @@ class ClockStep(Step):
 
 
 @record
-class Script(_Terse):
+class Deploy(Step):
+    """Replace the workers one by one, as a rollback does too. A later deploy supersedes one that is in progress.
+
+    Attributes:
+        first: The worker to begin with.
+        every: Seconds between two replacements.
+        surge: Whether a new process starts before the old one stops.
+    """
+
+    release: Any
+    first: int = 0
+    every: float = 0
+    surge: bool = False
+
+
+@record
+class Script(Record):
     """A whole run. Workers that end are restarted.
 
     Attributes:
         seed: Decides latencies, jitter and ids.
-        concurrency: The limit of each process.
+        release: What the service declares at the start. Its type depends on the scenario.
         blocking: Whether the workers use ``recipes.sync``, and so only plain functions.
-        splits_pools: Whether only the first worker runs all pools.
     """
 
     seed: int
-    lanes: tuple[Lane, ...]
+    release: Any
     steps: tuple[Step, ...]
     workers: int = 1
-    concurrency: int | None = None
     blocking: bool = False
-    splits_pools: bool = False
+
+    def simpler(self) -> Iterator[Self]:
+        for index in reversed(range(len(self.steps))):
+            yield replace(self, steps=self.steps[:index] + self.steps[index + 1 :])
+        yield from super().simpler()
 
 
-def generate(seed: int) -> Script:
-    """Return a random script. Each uses a few kinds of step often, which finds more than a little of everything."""
+def random_script(
+    seed: int,
+    release: Callable[[Random, Any], Record],
+    step: Callable[[Random, type[Step], float], Step],
+    *,
+    usual: Sequence[type[Step]],
+    occasional: Sequence[type[Step]],
+) -> Script:
+    """Return a script that uses a few kinds of step often, which finds more than a little of everything.
+
+    Args:
+        release: Returns the release after a given one, or after None the first.
+        step: Returns one of the scenario's own steps, given its kind and time.
+        usual: The kinds of step that every script may have. It begins with the first.
+        occasional: The kinds of which it has up to three.
+    """
     rng = Random(seed)
     pick = rng.choice
-    lanes = tuple(_lane(rng, name) for name in "abc"[: pick([1, 2, 2, 2, 3])])
-    workers = pick([1, 1, 2, 2, 2, 3])
-    kinds = [Send, *rng.sample([Cancel, Pause, RetryDead, HoldLock, Kill, Kill, Drain, Outage, ClockStep], 3)]
-    shapes = rng.sample(["few"] * 6 + ["failing"] * 3 + ["poison", "poison", "stream", "stream", "backlog"], 3)
-    steps = []
+    workers = pick([1, 2, 2, 3])
+    kinds = [*usual, *rng.sample(occasional, 3)]
+    releases = [release(rng, None)]
+    steps: list[Step] = []
     at = 0.0
-    for number in range(rng.randint(3, 9)):
-        kind = Send if number < 2 or rng.random() < 0.2 else pick(kinds)
-        if (step := _step(rng, kind, round(at, 3), lanes, workers, shapes)) is not None:
-            steps.append(step)
-            at += pick([0, 0.003, 0.01, 0.1, 0.5, 1, 1, 2, 3, 6])
-    return Script(
-        seed,
-        lanes,
-        tuple(steps),
-        workers,
-        concurrency=pick([None, None, None, 1, 2, 3]),
-        blocking=rng.random() < 0.2,
-        splits_pools=rng.random() < 0.2,
-    )
+    for kind in [usual[0], *rng.choices(kinds, k=rng.randint(2, 7))]:
+        worker = rng.randrange(workers + 1)
+        if kind is Deploy:
+            is_rollback = len(releases) > 1 and rng.random() < 0.4
+            releases.append(releases[-2] if is_rollback else release(rng, releases[-1]))
+            steps.append(Deploy(at, releases[-1], worker, pick([0, 0.3, 2]), surge=rng.random() < 0.5))
+        else:
+            steps.append(random_fault(rng, kind, at, worker) or step(rng, kind, at))
+        at = round(at + pick([0, 0.01, 0.1, 0.55, 1, 1, 2, 3, 6]), 3)
+    return Script(seed, releases[0], tuple(steps), workers, blocking=rng.random() < 0.2)
 
 
-def _lane(rng: Random, name: str) -> Lane:
+def random_fault(rng: Random, kind: type[Step], at: float, worker: int) -> Step | None:
+    """Return a step of this kind, or None if it is not a fault."""
     pick = rng.choice
-    kind = pick(["task"] * 5 + ["subscription"] * 2 + ([] if name == "a" else ["cron", "cron", "schedule"]))
-    lane = Lane(
-        name,
-        kind,
-        plain=rng.random() < 0.5,
-        timeout=pick([None, None, None, 1, 3, 600]),
-        locked=rng.random() < 0.2,
-        pool=pick(["default", "default", "heavy"]),
-        cleanup=pick([0, 0, 0.5]),
-    )
-    if kind == "cron":
-        outcome = pick(["ok", "ok", "raise", "poison"])
-        return replace(lane, retry=rng.random() < 0.5, seconds=pick([0.01, 0.3, 2]), outcome=outcome)
-    lane = replace(lane, concurrency=pick([1, 1, 2, 4]), max_tries=pick([1, 2, 2, 3, 3, 5]))
-    lane = replace(lane, has_hook=rng.random() < 0.15)
-    return replace(lane, prefetch=pick([None, None, None, 0, 3])) if kind == "task" else lane
-
-
-def _step(
-    rng: Random, kind: type[Step], at: float, lanes: tuple[Lane, ...], workers: int, shapes: list[str]
-) -> Step | None:
-    pick = rng.choice
-    lane = pick([lane for lane in lanes if lane.kind in ("task", "subscription")])
-    worker = rng.randrange(workers)
-    if kind is Send:
-        return _send(rng, at, lane, pick(shapes))
-    if kind is Cancel and lane.kind == "task":
-        return Cancel(at, lane.name, pick([0, 0, 1, 2]))
-    if kind is Pause and lane.kind == "task":
-        return Pause(at, lane.name, pick([0.01, 3, 8]))
-    if kind is RetryDead:
-        return RetryDead(at, lane.name)
-    if kind is HoldLock and any(lane.locked for lane in lanes):
-        return HoldLock(at, pick([0.5, 3, 8]))
     if kind in (Kill, Drain):
         return kind(at, worker)
     if kind is Outage:
@@ -224,36 +169,12 @@ def _step(
     return None
 
 
-def _send(rng: Random, at: float, lane: Lane, shape: str) -> Send:
-    pick = rng.choice
-    if shape == "few":
-        send = Send(at, lane.name, count=pick([1, 1, 2, 4]), seconds=pick([0.01, 0.3, 2, 5, 12]))
-    elif shape == "failing":
-        outcome = pick(["raise", "raise once"])
-        send = Send(at, lane.name, count=pick([1, 2]), seconds=pick([0.01, 0.3]), outcome=outcome)
-    elif shape == "poison":
-        send = Send(at, lane.name, seconds=pick([0, 0.01, 0.5]), outcome="poison")
-    elif shape == "stream":
-        send = Send(at, lane.name, count=pick([6, 14]), every=pick([0.1, 0.3]), seconds=pick([0.01, 0.5]))
-    else:  # long enough for adaptive prefetching, and sometimes for full batches
-        return Send(at, lane.name, count=pick([45] * 7 + [250]) if lane.kind == "task" else 10, seconds=0.001)
-    if lane.kind != "task":
-        return send
-    return replace(
-        send,
-        delay=pick([None, None, None, 0.5, 3]),
-        priority=pick([None] * 5 + [1, 200]),
-        debounce_keys=pick([0] * 5 + [1, 3]),
-        has_headers=rng.random() < 0.25,
-    )
-
-
 def shrink(script: Script, fails: Callable[[Script], bool]) -> Script:
     """Return a script that still fails, and that no single simplification leaves failing."""
     position = 0
     has_shrunk = False
     while True:
-        candidates = list(_simpler(script))
+        candidates = list(script.simpler())
         if position >= len(candidates):
             if not has_shrunk:
                 return script
@@ -264,26 +185,3 @@ def shrink(script: Script, fails: Callable[[Script], bool]) -> Script:
             has_shrunk = True
         else:
             position += 1
-
-
-def _simpler(script: Script) -> Iterator[Script]:
-    for lane in script.lanes if len(script.lanes) > 1 else ():
-        steps = tuple(step for step in script.steps if getattr(step, "lane", None) != lane.name)
-        yield replace(script, lanes=tuple(other for other in script.lanes if other is not lane), steps=steps)
-    for index in reversed(range(len(script.steps))):
-        yield replace(script, steps=script.steps[:index] + script.steps[index + 1 :])
-    yield from _with_simpler_field(script)
-    for name in ("lanes", "steps"):
-        parts = getattr(script, name)
-        for index, part in enumerate(parts):
-            for simpler in _with_simpler_field(part):
-                yield replace(script, **{name: (*parts[:index], simpler, *parts[index + 1 :])})
-
-
-def _with_simpler_field(part: Any) -> Iterator[Any]:
-    for field in fields(part):
-        value = getattr(part, field.name)
-        if field.default not in (MISSING, value) and field.name != "kind":
-            yield replace(part, **{field.name: field.default})
-        if field.name in ("count", "workers") and value > 2:
-            yield replace(part, **{field.name: (value + 1) // 2})

@@ -1,4 +1,4 @@
-"""Connects the library to the simulated world. No other module of the campaign knows the library's internals.
+"""Connects the library to the simulated world. No other module of the campaign replaces a part of it.
 
 The replacements are permanent, so they belong in a process of their own.
 """
@@ -12,12 +12,15 @@ import socket
 import sys
 import time
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 from recipes._core import crash_isolation, threads
 from recipes.client import lease_clock
 from recipes.client.event_loops import background, concurrency
 from recipes.client.transport import http_date
+from recipes.discovery import process_identity
+from recipes.sync import callbacks
 from tests.campaigns.engine_model.network import Network
 from tests.campaigns.engine_model.world import Process, SimulatedThread, VirtualLoop, Wakeups, World
 
@@ -26,6 +29,8 @@ PER_PROCESS: list[tuple[object, str, Callable[[], object]]] = [
     (background, "_background", lambda: background._LoopThread("background")),
     (threads, "_idle", dict),
     (crash_isolation, "_isolation", crash_isolation.Isolation),
+    (callbacks, "_shared_pool", lambda: cache(callbacks.ListenerPool)),
+    (os, "environ", dict),
 ]
 """The global variables of which each simulated process has its own copy, and their initial values."""
 
@@ -67,13 +72,15 @@ def install() -> None:
     signal.signal = lambda number, handler: signal.getsignal(number)  # a real signal is not for the simulated services
     os.getpid = lambda: 1
     socket.gethostname = lambda: _world.process.name
+    _replace(process_identity.has_exited, lambda identity: False)  # each process has its own host
 
     background._LoopThread._start = lambda self: (VirtualLoop(_world.process), None)
-    _replace(concurrency.start_thread, lambda target, name: SimulatedThread(_world.process, target, name))
+    for start in (concurrency.start_thread, concurrency.start_os_thread):
+        _replace(start, lambda target, name, daemon=True: SimulatedThread(_world.process, target, name))
     for create in (concurrency.new_latch, concurrency.new_wakeups, concurrency.new_pool_wakeups):
         _replace(create, Wakeups)
 
-    VirtualLoop.create_connection = lambda loop, create, *address, **tls: _network.connect(loop, create)
+    VirtualLoop.create_connection = lambda loop, create, host, port, **tls: _network.connect(loop, create, host)
 
 
 def _replace(original: object, replacement: object) -> None:

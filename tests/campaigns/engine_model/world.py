@@ -174,6 +174,12 @@ class VirtualLoop(asyncio.BaseEventLoop):
     def create_task(self, work: Coroutine[Any, Any, Any], **options: Any) -> asyncio.Task[Any]:
         return _NumberedTask(next(self._task_numbers), work, loop=self, **options)
 
+    def run_in_executor(self, executor: object, function: Callable[..., object], *args: Any) -> asyncio.Task[Any]:
+        async def run() -> object:
+            return function(*args)
+
+        return self.create_task(run())
+
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if self.process.is_alive:
             self._world.errors.append(f"{self.process.name}: {context['message']}: {context.get('exception')!r}")

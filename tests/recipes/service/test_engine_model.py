@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.engine_model.script import ClockStep, Kill, Lane, Outage, Script, Send, generate, shrink
+from tests.campaigns.engine_model.script import ClockStep, Kill, Outage, shrink
+from tests.campaigns.engine_model.tasks.script import Lane, Send, TaskScript, generate
 
 ROOT = Path(__file__).parents[3]
 
@@ -29,7 +30,7 @@ def run_model(*arguments: str) -> str:
 @needs_fork
 @pytest.mark.processes
 def test_the_first_seeds_break_no_rule() -> None:
-    assert run_model("--seeds=8", "--no-shrink").startswith("8 seeds, 0 failed")
+    assert run_model("tasks", "--seeds=8", "--no-shrink").startswith("8 seeds, 0 failed")
 
 
 @needs_fork
@@ -37,18 +38,18 @@ def test_the_first_seeds_break_no_rule() -> None:
 @pytest.mark.processes
 def test_cron_time_that_a_wrong_clock_made_due_is_not_run_after_its_correction() -> None:
     steps = (ClockStep(4, seconds=9), Outage(6.01, seconds=8))
-    script = Script(1116, (Lane("b", "cron", retry=True, seconds=2),), steps, workers=3)
-    trace = run_model(f"--script={script}").splitlines()
+    script = TaskScript(1116, (Lane("b", "cron", retry=True, seconds=2),), steps, workers=3)
+    trace = run_model("tasks", f"--script={script}").splitlines()
     after_outage = [line for line in trace[1:] if 14.5 < float(line.split()[0]) < 16]
     assert sum(line.endswith("begins") for line in after_outage) == 1
 
 
 REGRESSIONS = {
-    "an abandoned function fails": Script(
+    "an abandoned function fails": TaskScript(
         0, (Lane("a", plain=True, timeout=1, max_tries=1),), (Send(0, "a", seconds=2, outcome="raise"),)
     ),
     **{
-        f"a {kind} fails in an outage": Script(
+        f"a {kind} fails in an outage": TaskScript(
             0, (Lane("a", kind, plain=True),), (Send(2, "a", seconds=0.3, outcome="raise once"), Outage(2.2, seconds=4))
         )
         for kind in ("task", "subscription")
@@ -65,16 +66,16 @@ REGRESSIONS = {
 @pytest.mark.processes
 @pytest.mark.parametrize("name", REGRESSIONS)
 def test_script_that_once_failed_breaks_no_rule(name: str) -> None:
-    assert "begins" in run_model(f"--script={REGRESSIONS[name]}")
+    assert "begins" in run_model("tasks", f"--script={REGRESSIONS[name]}")
 
 
 def test_shrinking_keeps_only_what_the_failure_needs() -> None:
-    def fails(script: Script) -> bool:
+    def fails(script: TaskScript) -> bool:
         has_poison = any(isinstance(step, Send) and step.outcome == "poison" for step in script.steps)
         return has_poison and any(isinstance(step, Kill) for step in script.steps)
 
     script = shrink(next(filter(fails, map(generate, range(1000)))), fails)
     (lane,) = script.lanes
     kill, send = sorted(script.steps, key=lambda step: type(step).__name__)
-    assert script == Script(script.seed, (Lane(lane.name, lane.kind),), script.steps)
+    assert script == TaskScript(script.seed, (Lane(lane.name, lane.kind),), script.steps)
     assert (kill, send) == (Kill(kill.at), Send(send.at, lane.name, outcome="poison"))

@@ -6,12 +6,11 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from tests.campaigns.engine_model.ledger import FAULT, TOLERANCE_SECONDS, Attempt, Job, Ledger
-from tests.campaigns.engine_model.script import Lane, Script
+from tests.campaigns.engine_model.fleet import TTL
+from tests.campaigns.engine_model.tasks.ledger import FAULT, TOLERANCE_SECONDS, Attempt, Job, Ledger
+from tests.campaigns.engine_model.tasks.script import Lane, TaskScript
 from tests.campaigns.engine_model.world import Process, World
 
-TTL = 4
-DRAIN_SECONDS = 1.0
 RETRY_SECONDS = 0.05
 PERIOD_SECONDS = 4
 """The options of the simulated service. The period is that of its cron jobs and schedules."""
@@ -32,18 +31,6 @@ OVERTAKES_MAX = 12
 """How many attempts of other handlers a process may start while one handler waits for a slot."""
 
 
-@dataclass(frozen=True)
-class Violation:
-    """A broken rule. Its name starts with the property's."""
-
-    rule: str
-    at: float
-    detail: str
-
-    def __str__(self) -> str:
-        return f"{self.rule}: at {self.at:.2f} s, {self.detail}"
-
-
 @dataclass
 class _Wait:
     """A handler has had work, and room under its own limit, in one process."""
@@ -54,19 +41,18 @@ class _Wait:
 
 
 class Checker:
-    """Is told what happens, and records the first violation of each rule.
+    """Is notified of what happens, and reports violations.
 
     Attributes:
         workers: The processes that take work, and their handlers.
         calm_at: When the effects of the faults so far are over.
     """
 
-    def __init__(self, script: Script, world: World, ledger: Ledger, log: Callable[[str], None]) -> None:
+    def __init__(self, script: TaskScript, world: World, ledger: Ledger, report: Callable[[str, str], None]) -> None:
         self._script = script
         self._world = world
         self._ledger = ledger
-        self._log = log
-        self.violations: dict[str, Violation] = {}
+        self.report = report
         self.workers: dict[Process, list[Lane]] = {}
         self._waits: dict[tuple[str, Process], _Wait] = {}
         self._entered_at: dict[str, float] = {}
@@ -78,11 +64,6 @@ class Checker:
         ledger.on_publish = self._note_publish
         ledger.on_claim = self._check_order
         ledger.on_dead_letter = self._check_dead_letter
-
-    def report(self, rule: str, detail: str) -> None:
-        if rule not in self.violations:
-            self.violations[rule] = Violation(rule, self._world.now, detail)
-            self._log(f"VIOLATION {rule}: {detail}")
 
     # faults
 

@@ -11,7 +11,7 @@ from itertools import groupby
 from weakref import ref
 
 from kvserver.proto.kv_pb2 import Event
-from tests.campaigns.engine_model.script import Lane, Outcome
+from tests.campaigns.engine_model.tasks.script import Lane, Outcome
 from tests.campaigns.engine_model.world import Process
 
 TOLERANCE_SECONDS = 0.1

@@ -10,10 +10,10 @@ from typing import Any
 from weakref import ref
 
 import recipes
-import recipes.sync
-from tests.campaigns.engine_model.checker import DRAIN_SECONDS, PERIOD_SECONDS, RETRY_SECONDS, TTL, Checker
-from tests.campaigns.engine_model.ledger import Attempt, Job, Ledger, Work
-from tests.campaigns.engine_model.script import Lane, Script
+from tests.campaigns.engine_model.fleet import new_service
+from tests.campaigns.engine_model.tasks.checker import PERIOD_SECONDS, RETRY_SECONDS, Checker
+from tests.campaigns.engine_model.tasks.ledger import Attempt, Job, Ledger, Work
+from tests.campaigns.engine_model.tasks.script import Lane, TaskScript
 from tests.campaigns.engine_model.world import Process, current_thread
 
 LOCK = "shared"
@@ -40,7 +40,7 @@ class Application:
 
     def __init__(
         self,
-        script: Script,
+        script: TaskScript,
         process: Process,
         ledger: Ledger,
         checker: Checker,
@@ -58,12 +58,9 @@ class Application:
         has_default_pool = any(lane.pool == "default" for lane in script.lanes)
         runs_all = not (script.splits_pools and is_worker) or process.name.startswith("w0.")
         self.lanes = [lane for lane in script.lanes if runs_all or lane.pool == "default"]
-        self.service: Any = (recipes.sync.Service if self.is_blocking else recipes.Service)(
-            "model",
-            endpoints="member.invalid:2379",
+        self.service = new_service(
+            is_blocking=self.is_blocking,
             workers=is_worker and (runs_all or has_default_pool),
-            ttl=TTL,
-            drain=DRAIN_SECONDS,
             concurrency=script.concurrency,
             pools=None if runs_all else ["default"],
         )

@@ -1,0 +1,8 @@
+"""A topic and its consumer groups, through deploys that change shards and retention.
+
+- Conservation: each group handles or dead-letters each message, unless it is counted as lost or a seek skips it.
+- No false alarm: no handled message is reported as lost, and a healthy fleet has no problems.
+- Order and time: a key's messages are first handled in order, and no retry begins before it is due.
+- Retention: only a declared limit deletes a message.
+- Convergence: after a deploy, its shards and limits apply.
+"""

@@ -1,0 +1,201 @@
+"""What happens to each message, as the store and the handlers show it, and the rules for each such event."""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+from kvserver.proto.kv_pb2 import Event
+from tests.campaigns.engine_model.fleet import Worker
+from tests.campaigns.engine_model.pubsub.script import MAX_TRIES, Limits
+from tests.campaigns.engine_model.simulation import Simulation
+
+COMMIT_SECONDS = 0.2
+"""How long the outcome of an attempt may stay uncommitted."""
+
+METADATA_BYTES = 80
+"""At least what ``keep_bytes`` counts for a message besides its payload."""
+
+RETRY_FACTOR = 4
+
+CLOCK_RESOLUTION_SECONDS = 0.001
+"""That of a stored due time."""
+
+
+@dataclass(eq=False)
+class Message:
+    """A message. Its payload is its number, padded to its size."""
+
+    number: int
+    key: str | None
+    size: int
+    seconds: float
+    failures: int
+    offset: int = 0
+    stored_at: float = math.inf
+    is_deleted: bool = False
+
+    @property
+    def payload(self) -> str:
+        return str(self.number).ljust(self.size)
+
+    def __repr__(self) -> str:
+        return f"message {self.number}"
+
+
+@dataclass(eq=False)
+class Attempt:
+    """A call of a handler. ``tries`` counts the earlier failures, as its delivery says."""
+
+    worker: Worker
+    tries: int
+    outcome: str = "unfinished"
+    ended_at: float = math.inf
+
+
+@dataclass
+class History:
+    """What one group has done with one message."""
+
+    attempts: list[Attempt] = field(default_factory=list)
+    is_dead: bool = False
+
+    def ended(self, outcome: str) -> list[Attempt]:
+        return [attempt for attempt in self.attempts if attempt.outcome == outcome]
+
+    @property
+    def is_settled(self) -> bool:
+        return self.is_dead or bool(self.ended("handled"))
+
+
+class TopicLedger:
+    """The messages of the topic.
+
+    Attributes:
+        messages: All that a publisher has tried to send, by number.
+        published: Those that the store has accepted, by id, in the order of their offsets.
+    """
+
+    def __init__(self, simulation: Simulation) -> None:
+        self._simulation = simulation
+        self.messages: list[Message] = []
+        self.published: dict[bytes, Message] = {}
+
+    @property
+    def retained(self) -> list[Message]:
+        return [message for message in self.published.values() if not message.is_deleted]
+
+    def on_events(self, events: list[Event]) -> None:
+        for event in events:
+            message_id = event.kv.key.split(b"/")[2]
+            if event.type == Event.PUT:
+                self._store(message_id, self.messages[int(event.kv.value.rstrip())], event.kv.mod_revision)
+            else:
+                self._delete(self.published[message_id])
+
+    def _store(self, message_id: bytes, message: Message, offset: int) -> None:
+        self._simulation.log(f"{message} is stored at offset {offset} as {message_id[:8].decode()}")
+        if message.offset:
+            self._simulation.report("conservation/duplicate", f"{message} is published twice")
+        message.offset = offset
+        message.stored_at = self._simulation.world.now
+        self.published[message_id] = message
+
+    def _delete(self, message: Message) -> None:
+        self._simulation.log(f"{message} is deleted")
+        message.is_deleted = True
+        if not self._has_expired(message) and not self._is_surplus(message):
+            self._simulation.report("retention/deleted", f"{message} is deleted, although no declared limit allows it")
+
+    def _has_expired(self, message: Message) -> bool:
+        """A message's lifetime is set when it is published."""
+        age = self._simulation.world.now - message.stored_at
+        was_delayed = self._simulation.fleet.had_fault(None, message.stored_at, message.stored_at)
+        lifetimes = [limits.keep_seconds for limits in self._limits_at(message.stored_at) if limits.keep_seconds]
+        return any(age >= seconds - COMMIT_SECONDS or was_delayed for seconds in lifetimes)
+
+    def _is_surplus(self, message: Message) -> bool:
+        newer = [other for other in self.published.values() if other.offset > message.offset]
+        size = sum(other.size + METADATA_BYTES for other in newer)
+        return any(
+            len(newer) >= (limits.keep_messages or math.inf) or size >= (limits.keep_bytes or math.inf)
+            for limits in self._limits_at(self._simulation.world.now)
+        )
+
+    def _limits_at(self, at: float) -> list[Limits]:
+        """Return the limits of the processes whose requests may arrive at a time."""
+        fleet = self._simulation.fleet
+        return [
+            worker.release.limits
+            for worker in fleet.workers
+            if worker.release.limits is not None
+            and (worker.created_at <= at <= worker.ended_at + COMMIT_SECONDS or fleet.had_fault(worker, at, at))
+        ]
+
+
+class GroupLedger:
+    """The attempts of one consumer group."""
+
+    def __init__(self, simulation: Simulation, topic: TopicLedger, name: str) -> None:
+        self._simulation = simulation
+        self._topic = topic
+        self.name = name
+        self.histories: dict[Message, History] = defaultdict(History)
+
+    @property
+    def waiting(self) -> list[Message]:
+        return [message for message in self._topic.retained if not self.histories[message].is_settled]
+
+    def lost_range(self) -> range:
+        """Return the right counts of lost messages. The group cannot know of a success that was not committed."""
+        deleted = [self.histories[message] for message in self._topic.published.values() if message.is_deleted]
+        least = sum(not history.is_settled for history in deleted)
+        known = sum(history.is_dead or any(map(self._is_committed, history.ended("handled"))) for history in deleted)
+        return range(least, len(deleted) - known + 1)
+
+    def _is_committed(self, attempt: Attempt) -> bool:
+        """Return whether nothing has kept an attempt's outcome from the store."""
+        worker = attempt.worker
+        was_abandoned = attempt.ended_at > worker.drained_at - COMMIT_SECONDS
+        had_fault = self._simulation.fleet.had_fault(worker, attempt.ended_at, attempt.ended_at + COMMIT_SECONDS)
+        return not was_abandoned and not had_fault
+
+    def begin(self, message: Message, attempt: Attempt) -> None:
+        self._simulation.log(f"{self.name} begins {message} after {attempt.tries} tries")
+        history = self.histories[message]
+        if not history.is_settled:
+            self._check_order(message)
+            self._check_retry(message, attempt)
+        history.attempts.append(attempt)
+
+    def end(self, message: Message, attempt: Attempt, outcome: str) -> None:
+        self._simulation.log(f"{self.name} has {outcome} {message}")
+        attempt.outcome = outcome
+        attempt.ended_at = self._simulation.world.now
+
+    def _check_order(self, message: Message) -> None:
+        if message.key is None:
+            return
+        for other in self.waiting:
+            is_earlier = other.key == message.key and (other.offset, other.number) < (message.offset, message.number)
+            has_tries_left = all(attempt.tries + 1 < MAX_TRIES for attempt in self.histories[other].attempts)
+            if is_earlier and has_tries_left:
+                self._simulation.report("order/key", f"{self.name} begins {message} before it has handled {other}")
+
+    def _check_retry(self, message: Message, attempt: Attempt) -> None:
+        for failed in filter(self._is_committed, self.histories[message].ended("failed")):
+            due = failed.ended_at + failed.worker.release.retry_delay * RETRY_FACTOR**failed.tries
+            if (early := due - self._simulation.world.now) > CLOCK_RESOLUTION_SECONDS:
+                self._simulation.report("time/early", f"{self.name} retries {message} {early:.3f} s before it is due")
+            if attempt.tries <= failed.tries:
+                self._simulation.report("time/tries", f"{self.name} has forgotten a failed attempt of {message}")
+
+    def on_letter_events(self, events: list[Event]) -> None:
+        for event in events:
+            message = self._topic.published[event.kv.key.split(b"/")[3]]
+            self._simulation.log(f"{self.name} dead-letters {message}")
+            history = self.histories[message]
+            history.is_dead = True
+            if len(history.attempts) < MAX_TRIES and not self._simulation.fleet.had_fault(None, message.stored_at):
+                self._simulation.report("time/dead", f"{self.name} dead-letters {message} before its last attempt")

@@ -1,0 +1,93 @@
+"""The releases and steps of the pub/sub scenario, and its random scripts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+from tests.campaigns.engine_model.script import Deploy, Drain, Kill, Outage, Record, Script, Step, random_script, record
+
+MAX_TRIES = 3
+
+
+@record
+class Limits(Record):
+    keep_messages: int | None = None
+    keep_bytes: int | None = None
+    keep_seconds: float | None = None
+
+
+@record
+class Release(Record):
+    """What the service declares. A deploy changes only the shards and the limits."""
+
+    shards: int = 2
+    limits: Limits | None = None
+    groups: tuple[str, ...] = ("billing",)
+    concurrency: int = 1
+    retry_delay: float = 0.1
+
+
+@record
+class Publish(Step):
+    """Publish ``count`` messages, one after the other.
+
+    Attributes:
+        keys: How many ordering keys they share, or 0 for none.
+        seconds: How long each takes to handle.
+        failures: How many attempts of the first message fail, in the group "billing".
+        is_foreign: Whether the publisher is another service, which declares nothing about the topic.
+        is_batch: Whether one txn publishes them all, so that they share an offset.
+    """
+
+    count: int = 1
+    every: float = 0
+    keys: int = 0
+    size: int = 100
+    seconds: float = 0.01
+    failures: int = 0
+    is_foreign: bool = False
+    is_batch: bool = False
+
+
+@record
+class Downtime(Step):
+    """Stop all members of the groups for a while. The publishers stay."""
+
+    seconds: float = 3
+
+
+def generate(seed: int) -> Script:
+    occasional = [Deploy, Downtime, Downtime, Drain, Kill, Outage]
+    return random_script(seed, _release, _step, usual=[Publish, Publish, Publish, Deploy], occasional=occasional)
+
+
+def _release(rng: Random, previous: Release | None) -> Release:
+    pick = rng.choice
+    shards = pick([1, 2, 2, 3, 4])
+    by_count = Limits(keep_messages=pick([3, 8]))
+    by_time = Limits(keep_seconds=pick([4, 8]), keep_messages=pick([None, None, 8]))
+    limits = pick([None, None, by_count, by_time, Limits(keep_bytes=800), Limits(keep_seconds=7 * 86400)])
+    if previous is None:
+        groups = pick([("billing",)] * 5 + [("billing", "audit")])
+        return Release(shards, limits, groups, pick([1, 1, 3]), pick([0.1, 1, 3]))
+    return replace(previous, shards=pick([shards, shards, previous.shards]), limits=pick([limits, previous.limits]))
+
+
+def _step(rng: Random, kind: type[Step], at: float) -> Step:
+    pick = rng.choice
+    if kind is Downtime:
+        return Downtime(at, pick([1, 3, 10]))
+    if rng.random() < 0.1:
+        return Publish(at, size=1_000_000, is_foreign=True)
+    return Publish(
+        at,
+        count=pick([1, 3, 6, 12]),
+        every=pick([0, 0, 0.1, 0.4]),
+        keys=pick([0, 1, 2, 5]),
+        size=pick([100, 100, 300]),
+        seconds=pick([0.01, 0.01, 0.01, 0.3, 0.3, 1.5]),
+        failures=pick([0, 0, 0, 1, 2, MAX_TRIES]),
+        is_foreign=rng.random() < 0.2,
+        is_batch=rng.random() < 0.1,
+    )
