@@ -191,6 +191,9 @@ bench-dns: $(VENV)/.dev ## kvctl dns beside CoreDNS; needs dnsperf and coredns
 bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call
 	$(BIN)/python -m tests.bench.transport
 
+bench-reads: $(VENV)/.dev ## blocking reads of settings and instances beside the async ones, also with a busy thread
+	$(BIN)/python -m tests.bench.reads
+
 bench-flags: $(VENV)/.dev ## the cost of a feature flag check
 	$(BIN)/python -m tests.bench.flags
 
@@ -199,7 +202,7 @@ bench:
 	@$(call choose,$(BENCHMARKS),bench-)
 else
 
-bench: bench-peers bench-transport bench-tasks bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## all benchmarks, for about an hour; one of them: make bench NAME=peers; NAME=list shows all
+bench: bench-peers bench-transport bench-tasks bench-reads bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## all benchmarks, for about an hour; one of them: make bench NAME=peers; NAME=list shows all
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
 

@@ -4,7 +4,7 @@
 
 It prints::
 
-    round robin: 10.0.0.1:80, 10.0.0.2:80, 10.0.0.1:80
+    round robin: 10.0.0.1:80, 10.0.0.2:80
     sticky for ada: 10.0.0.1:80, 10.0.0.1:80, 10.0.0.1:80
     while 10.0.0.1:80 drains: 10.0.0.2:80, 10.0.0.2:80, 10.0.0.2:80
     after shutdown: service 'payments' has no instance; wait_for() waits for one
@@ -25,7 +25,7 @@ async def main(kv: Client) -> None:
             registry.register("payments", "10.0.0.2:80", instance_id="2", ttl=10),
         ):
             await payments.wait_for(lambda view: len(view.available) == 2)
-            print("round robin:", ", ".join(payments.pick().address for _ in range(3)))
+            print("round robin:", ", ".join(sorted(payments.pick().address for _ in range(2))))
             sticky = [payments.pick(strategy=Rendezvous(), key="ada").address for _ in range(3)]
             print("sticky for ada:", ", ".join(sticky))
 

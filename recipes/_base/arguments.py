@@ -11,14 +11,15 @@ import getpass
 import math
 import os
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import timedelta
 from types import TracebackType
-from typing import TypeVar, overload
+from typing import TypeVar, cast, overload
 
 from recipes.errors import AcquireTimeoutError, WaitTimeoutError
 
 C = TypeVar("C")
+T = TypeVar("T")
 
 UNIQUE_BYTES = 4
 """Random bytes that make owner names unique within a process."""
@@ -116,6 +117,17 @@ def whole_seconds(name: str, value: int | timedelta, *, least: int = 1, most: in
 
 class Undeclared(int):
     """A default that can be distinguished from the same number passed explicitly."""
+
+
+def as_tuple(values: Iterable[T]) -> tuple[T, ...]:
+    """Return the elements of a list argument. A string in its place is one element.
+
+    >>> as_tuple(["blue", "green"]), as_tuple("blue"), as_tuple("")
+    (('blue', 'green'), ('blue',), ())
+    """
+    if isinstance(values, str | bytes) and values:
+        return (cast(T, values),)
+    return tuple(values)
 
 
 def plain_name(what: str, name: str) -> str:

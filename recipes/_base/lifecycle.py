@@ -21,10 +21,11 @@ T = TypeVar("T")
 
 
 def any_thread(function: Callable[P, T]) -> Callable[P, T]:
-    """Mark a method or property as safe to call from any thread or signal handler.
+    """Mark a method as safe to call from any thread or signal handler, as every property of a proxied class must be.
 
-    It must not change state or take a lock that its caller may hold. The blocking API calls it directly, not on the
-    loop, because the loop may be waiting for the interrupted thread, for example on a ``logging`` lock.
+    The blocking API calls it directly, because the loop may be waiting for the caller, for example on a ``logging``
+    lock. So it shares no lock with the loop: it reads what the loop publishes by one assignment, and copies a
+    container before iterating over it.
     """
     return function
 

@@ -115,6 +115,7 @@ class Mirror(WatchSink):
         self._unreported: Iterable[bytes] = ()
         self.state: State = {}
         self.revision = 0
+        self._published_revision = 0
         self.relists = 0
 
     @property
@@ -145,10 +146,19 @@ class Mirror(WatchSink):
             core_of(self._client).wake()
 
     @property
+    def published_revision(self) -> int:
+        """Like ``revision``, for other threads: it advances only after ``on_change`` has applied the changes."""
+        self.wake()
+        return self._published_revision
+
+    def publish_revision(self) -> None:
+        """Advance :attr:`published_revision`. An ``on_change`` that calls the application does this first."""
+        self._published_revision = self.revision
+
+    @property
     def stale_seconds(self) -> float:
         """Seconds since the mirror lost contact with the cluster; 0 while connected."""
-        if self._stale_since is not None:
-            self.wake()
+        self.wake()
         return self._staleness()
 
     def _staleness(self) -> float:
@@ -269,6 +279,7 @@ class Mirror(WatchSink):
         self._stale_since = None
         if changes or first:
             self._on_change(changes)
+        self.publish_revision()
         self._unreported = ()
 
     def _interrupted(self, changes: list[Change], state: State, revision: int) -> list[Change]:
@@ -335,6 +346,7 @@ class Mirror(WatchSink):
                 changes.append(Change(kv.key, old, kv, kv.mod_revision))
         self.revision = events[-1].kv.mod_revision
         self._on_change(changes)
+        self.publish_revision()
         self._unreported = ()
 
     def on_failed(self, error: ClientError) -> None:

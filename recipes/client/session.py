@@ -172,7 +172,6 @@ class Session(Openable):
     # state
 
     @property
-    @any_thread
     def lease_id(self) -> int:
         """The lease's id.
 
@@ -189,13 +188,11 @@ class Session(Openable):
         return self._lease_id
 
     @property
-    @any_thread
     def state(self) -> SessionState:
         """The session's current state."""
         return SessionState.LOST if self._clock is None else self._clock.state(now())
 
     @property
-    @any_thread
     def remaining(self) -> float:
         """The guaranteed remaining lifetime in seconds without another renewal; 0 if lost."""
         clock = self._clock
@@ -219,7 +216,6 @@ class Session(Openable):
             self._hub().poke(self._keeper)
 
     @property
-    @any_thread
     def loss(self) -> str:
         """The reason the session was lost, for use in error messages."""
         if self._clock is None:

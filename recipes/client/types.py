@@ -60,7 +60,6 @@ class Payload:
             """The value as bytes."""
 
     @property
-    @any_thread
     def text(self) -> str:
         """The value decoded as UTF-8.
 

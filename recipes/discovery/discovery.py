@@ -4,37 +4,36 @@ The view lists the instances, then watches from that revision (:mod:`recipes._co
 a server. Invalid records are skipped, logged and counted. With a file cache, the view can be opened during an outage:
 it serves the last known instances, reports their age, and catches up automatically.
 
-The blocking clients of :mod:`recipes.integrations` pick and report on their own threads, so a lock guards that state.
+The loop publishes each state as one immutable snapshot. Callers read, pick and report on their own threads.
 """
 
 from __future__ import annotations
 
 import _thread
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import Literal, Self, overload
 
+from recipes._base.arguments import as_tuple
 from recipes._base.callables import call_inline, call_listener, check_callback
-from recipes._base.instance import Instance, Status
-from recipes._base.lifecycle import Condition, Openable
+from recipes._base.instance import Instance
+from recipes._base.lifecycle import Condition, Openable, any_thread
 from recipes._base.loggers import get_logger
 from recipes._core.file_cache import FileCache, Snapshot
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.key_ranges import to_bytes, to_text
+from recipes.discovery.instance_set import InstanceSet, without
 from recipes.discovery.load_balancing import RoundRobin, Strategy
 from recipes.discovery.outlier_ejection import Ejection, Outliers
 from recipes.errors import ClientError, NoInstanceError
 from recipes.formats import Format, Native, NoInstanceRecordError
 
 logger = get_logger("recipes.discovery")
-
-TAG_SETS_MAX = 64
-"""Maximum number of tag filters whose results a view caches."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,13 +94,13 @@ class Discovery(Openable):
         self.service = service
         self.invalid_records = 0
         self._strategy = strategy if strategy is not None else RoundRobin()
-        self._tags = frozenset(tags)
+        self._tags = frozenset(as_tuple(tags))
         self._ejection = ejection
         self._cache = FileCache(cache, client.namespace + prefix) if cache is not None else None
         self._wait = wait
         self._cut = len(client.namespace) + len(prefix)
         self._outstanding: dict[str, int] = {}
-        self._lock = _thread.RLock()  # native: an interrupt can leave gevent's held
+        self._lock = _thread.RLock()  # for _outstanding. Native: an interrupt can leave gevent's held
         self._listeners: list[Listener] = []
         self._mirror = Mirror(
             client, prefix, on_change=self._changed, on_failed=self._failed, reported_as=("discovery", service)
@@ -111,22 +110,17 @@ class Discovery(Openable):
 
     def _reset(self) -> None:
         """Forget what the view has learned. The listeners stay."""
-        with self._lock:
-            self._mirror.reset()
-            self.invalid_records = 0
-            self._outliers = Outliers(self._ejection) if self._ejection is not None else None
-            self._instances: dict[str, Instance] = {}
-            self._ready: tuple[Instance, ...] | None = None
-            self._tagged: dict[frozenset[str], tuple[Instance, ...]] = {}
-            self._condition = Condition()
+        self._mirror.reset()
+        self.invalid_records = 0
+        self._outliers = Outliers(self._ejection) if self._ejection is not None else None
+        self._known = InstanceSet({}, object())
+        self._condition = Condition()
 
     def after_fork(self) -> None:
-        """Reset the in-flight counts, which belong to the parent. The view resumes updating automatically."""
+        """Leave the in-flight counts and round-robin positions to the parent. The view resumes automatically."""
         self._outstanding = {}
         self._lock = _thread.RLock()
-        # The fork may have interrupted an update.
-        self._ready = None
-        self._tagged = {}
+        self._known = InstanceSet(self._known.by_id, object())
 
     # reading
 
@@ -134,28 +128,25 @@ class Discovery(Openable):
     def instances(self) -> tuple[Instance, ...]:
         """All known instances regardless of status, sorted by ID."""
         self._mirror.check_started()
-        with self._lock:
-            return tuple(self._instances[key] for key in sorted(self._instances))
+        return self._known.all()
 
     @property
     def available(self) -> tuple[Instance, ...]:
         """The instances with status ``up``, sorted by ID."""
         self._mirror.check_started()
-        with self._lock:
-            if self._ready is None:
-                self._ready = tuple(instance for instance in self.instances if instance.status is Status.UP)
-            return self._ready
+        return self._known.available()
 
     @property
     def revision(self) -> int:
         """The revision up to which the view is known to be current."""
-        return self._mirror.revision
+        return self._mirror.published_revision
 
     @property
     def stale_seconds(self) -> float:
         """Seconds since the view lost contact with the cluster, or 0 while connected."""
         return self._mirror.stale_seconds
 
+    @any_thread
     def pick(
         self,
         *,
@@ -177,40 +168,29 @@ class Discovery(Openable):
             NoInstanceError: No matching instance is up.
         """
         self._mirror.check_started()
-        with self._lock:
-            return self._select(exclude, strategy, key, frozenset(tags))
-
-    def _select(
-        self, exclude: Collection[Instance], strategy: Strategy | None, key: str | None, tags: frozenset[str]
-    ) -> Instance:
-        matching = self._with_tags(tags) if tags else self._ready or self.available
+        known = self._known
+        wanted = frozenset(as_tuple(tags))
+        matching = known.available(wanted)
         if not matching:
-            raise NoInstanceError(self._no_instance_message(tags))
+            raise NoInstanceError(self._no_instance_message(known, wanted))
         candidates = matching if self._outliers is None else self._outliers.keep(matching)
         if exclude:
-            candidates = _without(candidates, exclude) or _without(matching, exclude)
+            candidates = without(candidates, exclude) or without(matching, exclude)
             if not candidates:
                 raise NoInstanceError(f"service {self.service!r} has no instance besides the excluded ones")
-        chosen = (strategy or self._strategy).pick(candidates, self._outstanding, key)
+        chosen = (strategy or self._strategy).pick(candidates, self._outstanding.copy(), key)
         return chosen if type(chosen) is Instance else call_inline(lambda: chosen)  # rejects an async strategy
 
-    def _with_tags(self, tags: frozenset[str]) -> tuple[Instance, ...]:
-        available = self.available
-        if tags not in self._tagged:
-            if len(self._tagged) >= TAG_SETS_MAX:
-                self._tagged.clear()
-            self._tagged[tags] = tuple(instance for instance in available if tags.issubset(instance.tags))
-        return self._tagged[tags]
-
-    def _no_instance_message(self, tags: frozenset[str]) -> str:
+    def _no_instance_message(self, known: InstanceSet, tags: frozenset[str]) -> str:
         text = f"service {self.service!r} has no instance"
-        if tags and self.available:
-            return f"{text} with the tags {', '.join(sorted(tags))}; {len(self.available)} without"
-        if not self._mirror.revision and not self._instances:
+        if tags and known.available():
+            return f"{text} with the tags {', '.join(sorted(tags))}; {len(known.available())} without"
+        if not self._mirror.revision and not known.by_id:
             return f"{text} yet: no server has been reached; wait_for() waits for one"
-        others = f"; {len(self._instances)} known, none of them up" if self._instances else ""
+        others = f"; {len(known.by_id)} known, none of them up" if known.by_id else ""
         return f"{text}{others}; wait_for() waits for one"
 
+    @any_thread
     @asynccontextmanager
     async def borrow(
         self,
@@ -227,7 +207,7 @@ class Discovery(Openable):
         Raises:
             NoInstanceError: No matching instance is up.
         """
-        instance, counts = self._acquire(exclude, strategy, key, frozenset(tags))
+        instance, counts = self._acquire(exclude, strategy, key, tags)
         failed: bool | None = None
         try:
             yield instance
@@ -243,12 +223,11 @@ class Discovery(Openable):
         exclude: Collection[Instance],
         strategy: Strategy | None = None,
         key: str | None = None,
-        tags: frozenset[str] = frozenset(),
+        tags: Iterable[str] = (),
     ) -> tuple[Instance, dict[str, int]]:
         """Pick an instance and count a call to it as in flight. Also return the counts, which a fork replaces."""
-        self._mirror.check_started()
+        instance = self.pick(strategy=strategy, key=key, tags=tags, exclude=exclude)
         with self._lock:
-            instance = self._select(exclude, strategy, key, tags)
             counts = self._outstanding
             counts[instance.id] = counts.get(instance.id, 0) + 1
         return instance, counts
@@ -271,6 +250,7 @@ class Discovery(Openable):
             return by_default or None
         return self._ejection.counts(error) or None
 
+    @any_thread
     def report(self, instance: Instance, *, failed: bool) -> None:
         """Record the outcome of a call for ``ejection``. Not needed with :meth:`borrow`.
 
@@ -278,9 +258,7 @@ class Discovery(Openable):
             instance: The instance that was called.
             failed: Whether the call failed because of the instance.
         """
-        with self._lock:
-            is_ejected = self._outliers is not None and self._outliers.report(instance.id, failed=failed)
-        if is_ejected:
+        if self._outliers is not None and self._outliers.report(instance.id, failed=failed):
             logger.warning(
                 "service %s: calls to %s are failing; ejecting it temporarily", self.service, instance.address
             )
@@ -322,8 +300,8 @@ class Discovery(Openable):
     # watching
 
     def _changed(self, changes: list[Change]) -> None:
-        with self._lock:
-            events = self._apply(changes)
+        events = self._apply(changes)
+        self._mirror.publish_revision()
         if self._cache is not None:
             self._cache.save(self._mirror.state)
         for happened in events:
@@ -333,21 +311,21 @@ class Discovery(Openable):
 
     def _apply(self, changes: list[Change]) -> list[InstanceChange]:
         events = []
+        instances = dict(self._known.by_id)
         for change in changes:
             instance_id = to_text(change.key[self._cut :])
-            before = self._instances.get(instance_id)
+            before = instances.get(instance_id)
             after = None if change.new is None else self._read(instance_id, change.new.value)
             if after is not None:
-                self._instances[instance_id] = after
+                instances[instance_id] = after
                 if before != after:
                     events.append(InstanceChange("changed" if before else "added", after, change.revision))
             elif before is not None:
-                del self._instances[instance_id]
+                del instances[instance_id]
                 if self._outliers is not None:
                     self._outliers.forget(instance_id)
                 events.append(InstanceChange("removed", before, change.revision))
-        self._ready = None
-        self._tagged.clear()
+        self._known = InstanceSet(instances, self._known.view_key)
         return events
 
     def _read(self, instance_id: str, value: bytes) -> Instance | None:
@@ -388,13 +366,8 @@ class Discovery(Openable):
             await self._cache.close()
 
     def __repr__(self) -> str:
-        return f"Discovery({self.service!r}, {len(self._instances)} instances, revision={self.revision})"
+        return f"Discovery({self.service!r}, {len(self._known.by_id)} instances, revision={self._mirror.revision})"
 
 
 def _has_available(view: Discovery) -> bool:
     return bool(view.available)
-
-
-def _without(instances: Sequence[Instance], excluded: Collection[Instance]) -> list[Instance]:
-    ids = {instance.id for instance in excluded}
-    return [instance for instance in instances if instance.id not in ids]

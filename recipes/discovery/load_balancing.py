@@ -15,7 +15,8 @@ from __future__ import annotations
 import math
 import random
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass
 from hashlib import blake2b
 from itertools import accumulate
 from operator import attrgetter
@@ -23,14 +24,22 @@ from typing import Protocol
 
 from recipes._base.arguments import whole_number
 from recipes._base.instance import Instance
+from recipes.client.event_loops.forking import after_fork_in_child
+from recipes.discovery.instance_set import candidates, filter_key_of
 from recipes.discovery.memoized import Memoized
 from recipes.discovery.outlier_ejection import Ejection, Outliers  # noqa: F401 - their released import path
 
+POSITIONS_MAX = 1024
+"""How many filters a round robin tracks. Beyond that, each starts again at a random instance."""
+
 _ID = attrgetter("id")
+
+_rng = random.Random()
+after_fork_in_child(_rng.seed)  # otherwise all workers of a prefork server would make the same picks
 
 
 class Strategy(Protocol):
-    """A load-balancing strategy: selects an instance for each call."""
+    """A load-balancing strategy: selects an instance for each call. It runs on the callers' threads, concurrently."""
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
         """Return one of ``instances``.
@@ -43,17 +52,34 @@ class Strategy(Protocol):
         ...
 
 
+@dataclass(slots=True)
+class _Position:
+    last_id: str
+
+
 class RoundRobin:
-    """Round-robin load balancing. When the instances change, it continues after the last selected ID."""
+    """Round-robin load balancing. When the instances change, it continues after the last selected ID.
+
+    It starts at a random instance, and keeps a separate position for each ``tags`` and ``exclude`` of a pick.
+    """
 
     def __init__(self) -> None:
-        self._last = ""
+        self._positions: dict[Hashable, _Position] = {}
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
         """Return the next instance."""
-        chosen = instances[bisect_right(instances, self._last, key=_ID) % len(instances)]
-        self._last = chosen.id
-        return chosen
+        position = self._positions.get(filter_key_of(instances)) or self._start(instances)
+        while True:
+            last_id = position.last_id
+            chosen = instances[bisect_right(instances, last_id, key=_ID) % len(instances)]
+            if position.last_id is last_id:  # otherwise another thread has taken this turn
+                position.last_id = chosen.id
+                return chosen
+
+    def _start(self, instances: Sequence[Instance]) -> _Position:
+        if len(self._positions) >= POSITIONS_MAX:
+            self._positions.clear()
+        return self._positions.setdefault(filter_key_of(instances), _Position(_rng.choice(instances).id))
 
 
 class WeightedRandom:
@@ -64,7 +90,7 @@ class WeightedRandom:
     """
 
     def __init__(self, rng: random.Random | None = None) -> None:
-        self._rng = rng if rng is not None else random.Random()
+        self._rng = rng if rng is not None else _rng
         self._weights = Memoized(_cumulative_weights)
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
@@ -82,7 +108,7 @@ class LeastOutstanding:
     """
 
     def __init__(self, rng: random.Random | None = None) -> None:
-        self._rng = rng if rng is not None else random.Random()
+        self._rng = rng if rng is not None else _rng
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
         """Return the least busy instance."""
@@ -99,7 +125,7 @@ class TwoChoices:
     """
 
     def __init__(self, rng: random.Random | None = None) -> None:
-        self._rng = rng if rng is not None else random.Random()
+        self._rng = rng if rng is not None else _rng
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
         """Return the less busy of two random instances."""
@@ -153,7 +179,8 @@ class ZoneFirst:
         self._near = Memoized(self._in_zone)
 
     def _in_zone(self, instances: Sequence[Instance]) -> tuple[Instance, ...]:
-        return tuple(instance for instance in instances if instance.metadata.get(self._field) == self._zone)
+        near = (instance for instance in instances if instance.metadata.get(self._field) == self._zone)
+        return candidates(near, filter_key_of(instances))
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
         """Return an instance in the caller's zone if it has enough, otherwise one from any zone."""

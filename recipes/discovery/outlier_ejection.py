@@ -6,12 +6,15 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
+from typing import NamedTuple
 
 from recipes._base.arguments import duration, in_seconds, number, whole_number
 from recipes._base.callables import call_inline, check_plain
 from recipes._base.instance import Instance
 from recipes.client.lease_clock import now
 from recipes.discovery.call_failures import instance_failed
+from recipes.discovery.instance_set import candidates, filter_key_of
 from recipes.discovery.memoized import Memoized
 
 _ERRORS: tuple[type[BaseException], ...] = (OSError, TimeoutError)
@@ -62,8 +65,16 @@ class Ejection:
         return isinstance(error, self.errors)
 
 
+class _Kept(NamedTuple):
+    version: object
+    valid_until: float
+    instances: Memoized[Sequence[Instance]]
+
+
 class Outliers:
     """Counts failures per instance ID and tracks which instances are ejected.
+
+    Any thread may call it. It takes no lock: a race between threads miscounts by one.
 
     Args:
         ejection: The ejection policy.
@@ -76,8 +87,8 @@ class Outliers:
         self._failures: dict[str, int] = {}
         self._times: dict[str, int] = {}
         self._until: dict[str, float] = {}
-        self._kept = Memoized(self._without_ejected)
-        self._valid_until = -math.inf  # when the ejected set next changes
+        self._version = object()  # replaced after each change to _until
+        self._cached: _Kept | None = None
 
     def report(self, instance_id: str, *, failed: bool) -> bool:
         """Record the outcome of a call. Return whether it ejected the instance."""
@@ -95,7 +106,7 @@ class Outliers:
             in_seconds(self._ejection.seconds) * 2.0 ** min(times - 1, 60), in_seconds(self._ejection.seconds_max)
         )
         self._until[instance_id] = self._clock() + seconds
-        self._valid_until = -math.inf
+        self._version = object()
         self._failures[instance_id] = self._ejection.failures - 1  # on probation: one more failure ejects it
         return True
 
@@ -104,25 +115,28 @@ class Outliers:
         if not self._until:
             return instances
         time = self._clock()
-        if time >= self._valid_until:
-            self._until = {name: until for name, until in self._until.items() if until > time}
-            self._valid_until = min(self._until.values(), default=math.inf)
-            self._kept = Memoized(self._without_ejected)
-        return self._kept.of(instances)
+        version = self._version
+        cached = self._cached
+        if cached is None or cached.version is not version or time >= cached.valid_until:
+            out = sorted((until, name) for name, until in self._until.copy().items() if until > time)
+            cached = _Kept(version, out[0][0] if out else math.inf, Memoized(partial(self._without_ejected, out)))
+            self._cached = cached
+        return cached.instances.of(instances)
 
-    def _without_ejected(self, instances: Sequence[Instance]) -> Sequence[Instance]:
-        out = sorted((until, name) for name, until in self._until.items())
+    def _without_ejected(self, out: list[tuple[float, str]], instances: Sequence[Instance]) -> Sequence[Instance]:
+        if not out:
+            return instances
         present = {instance.id for instance in instances}
         ejected = [name for _, name in out if name in present]
         # Over the limit, keep the ejections that expire last and readmit the other instances.
         allowed = math.floor(len(instances) * self._ejection.share_max)
         excluded = set(ejected[len(ejected) - min(len(ejected), allowed) :])
         kept = [instance for instance in instances if instance.id not in excluded]
-        return tuple(kept) if isinstance(instances, tuple) else kept
+        return candidates(kept, filter_key_of(instances)) if isinstance(instances, tuple) else kept
 
     def forget(self, instance_id: str) -> None:
         """Drop the state of a removed instance, so that a new one with the same ID starts clean."""
         self._failures.pop(instance_id, None)
         self._times.pop(instance_id, None)
         self._until.pop(instance_id, None)
-        self._valid_until = -math.inf
+        self._version = object()

@@ -31,7 +31,7 @@ from types import MappingProxyType
 from typing import Self
 
 from kvserver.proto import kv_pb2
-from recipes._base.arguments import TimeLimit
+from recipes._base.arguments import TimeLimit, as_tuple
 from recipes._base.instance import Instance, Status
 from recipes._base.lifecycle import Condition, Openable, start_detached
 from recipes._base.loggers import get_logger
@@ -136,11 +136,11 @@ class Registration(Openable):
     @property
     def instance(self) -> Instance:
         """The desired record, including any status override requested by an operator."""
-        if self._requested_status is None:
-            return self._instance
-        return replace(
-            self._instance, status=self._instance.status.at_most(self._requested_status), wish=self._requested_status
-        )
+        instance = self._instance
+        requested = self._requested_status
+        if requested is None:
+            return instance
+        return replace(instance, status=instance.status.at_most(requested), wish=requested)
 
     @property
     def state(self) -> RegistrationState:
@@ -189,7 +189,7 @@ class Registration(Openable):
             address=instance.address if address is None else address,
             metadata=instance.metadata if metadata is None else MappingProxyType(dict(metadata)),
             weight=instance.weight if weight is None else weight,
-            tags=instance.tags if tags is None else tuple(tags),
+            tags=instance.tags if tags is None else as_tuple(tags),
             version=instance.version if version is None else version,
             status=instance.status if status is None else Status(status),
         )

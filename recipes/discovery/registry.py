@@ -13,7 +13,7 @@ from datetime import timedelta
 from pathlib import Path
 from types import MappingProxyType
 
-from recipes._base.arguments import duration, whole_number
+from recipes._base.arguments import as_tuple, duration, whole_number
 from recipes._base.instance import Instance, Status
 from recipes.client.client import Client
 from recipes.client.session import check_ttl
@@ -96,7 +96,7 @@ class Registry:
             address,
             MappingProxyType(dict(metadata or {})),
             weight,
-            tuple(tags),
+            as_tuple(tags),
             version,
             Status(status),
         )

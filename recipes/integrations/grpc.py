@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Self, cast
 
+from recipes._base.arguments import as_tuple
 from recipes.discovery.discovery import Discovery
 from recipes.routing import grpc_aio, grpc_blocking
 from recipes.routing.extras import requires_extra
@@ -31,7 +32,9 @@ def _destination(
     if isinstance(idempotent, str):
         raise TypeError(f"idempotent={idempotent!r}: pass a list of method names")
     name = service if isinstance(service, str) else cast(Discovery, service).service
-    return Destination(name.lower(), resolver, Pool(name, connect, credentials, options), frozenset(idempotent))
+    return Destination(
+        name.lower(), resolver, Pool(name, connect, credentials, options), frozenset(as_tuple(idempotent))
+    )
 
 
 class Channel(grpc.Channel):  # type: ignore[misc]

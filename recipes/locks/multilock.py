@@ -46,12 +46,15 @@ class HeldLocks:
             lock._dismiss()
             lock.lost.set()
 
+    @any_thread
     def __getitem__(self, name: str | bytes) -> HeldLock:
         return self._locks[to_text(to_bytes(name))]
 
+    @any_thread
     def __iter__(self) -> Iterator[HeldLock]:
         return iter(self._locks.values())
 
+    @any_thread
     def __len__(self) -> int:
         return len(self._locks)
 

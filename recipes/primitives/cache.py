@@ -18,7 +18,7 @@ from weakref import ref
 
 from recipes._base.arguments import TimeLimit
 from recipes._base.callables import call_inline
-from recipes._base.lifecycle import Condition, Openable, Reader
+from recipes._base.lifecycle import Condition, Openable, Reader, any_thread
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
@@ -122,7 +122,8 @@ class Cache(Openable):
         raw = to_bytes(prefix)
         self.prefix = to_text(raw if not raw or raw.endswith(b"/") else raw + b"/")
         self._cut = len(client.namespace)
-        self._known: dict[str, KeyValue] = {}
+        self._known: dict[str, KeyValue | None] = {}  # None only while a deletion is being applied
+        self._count = 0
         self._readers: set[ref[Changes]] = set()  # weak, because breaking out of a loop does not close the reader
         self._condition = Condition()
         self._mirror = Mirror(
@@ -131,43 +132,53 @@ class Cache(Openable):
 
     # reading
 
-    @property
-    def _items(self) -> dict[str, KeyValue]:
-        self._mirror.check_started()
-        return self._known
-
+    @any_thread
     def __getitem__(self, key: str) -> KeyValue:
-        return self._items[key]
+        item = self.get(key)
+        if item is None:
+            raise KeyError(key)
+        return item
 
+    @any_thread
     def __contains__(self, key: str) -> bool:
-        return key in self._items
+        return self.get(key) is not None
 
+    @any_thread
     def __iter__(self) -> Iterator[str]:
-        return iter(sorted(self._items))
+        return iter(self.keys())
 
+    @any_thread
     def __len__(self) -> int:
-        return len(self._items)
+        self._mirror.check_started()
+        return self._count
 
+    @any_thread
     def get(self, key: str) -> KeyValue | None:
         """Return a key-value, or None if the key does not exist."""
-        return self._items.get(key)
+        self._mirror.check_started()
+        return self._known.get(key)
 
+    @any_thread
     def keys(self) -> list[str]:
         """Return all keys in order."""
-        return list(self)
+        return [key for key, _ in self.items()]
 
+    @any_thread
     def values(self) -> list[KeyValue]:
         """Return all key-values, sorted by key."""
-        return [self._items[key] for key in self]
+        return [item for _, item in self.items()]
 
+    @any_thread
     def items(self) -> list[tuple[str, KeyValue]]:
         """Return all ``(key, key-value)`` pairs, sorted by key."""
-        return [(key, self._items[key]) for key in self]
+        self._mirror.check_started()
+        known = self._known.copy()
+        return [(key, item) for key in sorted(known) if (item := known[key]) is not None]
 
     @property
     def revision(self) -> int:
         """The revision of the last change that the cache has seen, or of its initial listing."""
-        return self._mirror.revision
+        return self._mirror.published_revision
 
     @property
     def stale_seconds(self) -> float:
@@ -204,21 +215,33 @@ class Cache(Openable):
     # watching
 
     def _changed(self, changes: list[Change]) -> None:
+        updates: dict[str, KeyValue | None] = {}
         for change in changes:
             key = to_text(change.key[self._cut :])
-            previous = self._known.get(key)
+            previous = updates.get(key, self._known.get(key))
             kind: ChangeKind
             if change.new is not None:
-                item = self._known[key] = KeyValue(change.new, self._cut)
+                item = updates[key] = KeyValue(change.new, self._cut)
                 kind = "added" if previous is None else "changed"
             elif previous is not None:
-                item = self._known.pop(key)
+                item = previous
+                updates[key] = None
                 kind = "removed"
             else:
+                updates[key] = None  # a fork may have interrupted its deletion
                 continue
             for reader in self._present_readers():
                 reader._notify(CacheChange(kind, item, previous, change.revision))
+        self._publish(updates)
         self._condition.notify_all()
+
+    def _publish(self, updates: dict[str, KeyValue | None]) -> None:
+        """Apply puts and deletions by one atomic call, so that another thread never sees a part of a txn."""
+        self._known.update(updates)
+        for key, item in updates.items():
+            if item is None:
+                del self._known[key]
+        self._count = len(self._known)
 
     def _present_readers(self) -> Iterator[Changes]:
         for reference in tuple(self._readers):  # other threads may drop readers concurrently
@@ -249,7 +272,7 @@ class Cache(Openable):
         await self._mirror.close()
 
     def __repr__(self) -> str:
-        return f"Cache({self.prefix!r}, {len(self._known)} keys, revision={self.revision})"
+        return f"Cache({self.prefix!r}, {self._count} keys, revision={self._mirror.revision})"
 
 
 class CacheView(Openable):

@@ -271,6 +271,8 @@ class Topic:
         *,
         is_prepared: bool = False,
     ) -> _Batch:
+        if isinstance(values, str | bytes):
+            raise TypeError("publish_many would publish each character of a string: pass a list, or call publish")
         if isinstance(values, dict):
             raise TypeError("publish_many would publish the keys of a dict: pass a list, or call publish")
         if not 0 < len(values) <= BATCH_MESSAGES_MAX:

@@ -11,7 +11,7 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Any, ClassVar, Concatenate, Generic, Literal, TypedDict, TypeVar, cast, overload
 
-from recipes._base.arguments import duration, plain_name, whole_number
+from recipes._base.arguments import as_tuple, duration, plain_name, whole_number
 from recipes.config.binding import Model
 from recipes.config.document import DocumentFormat
 from recipes.config.hot_config import HotConfig
@@ -477,7 +477,7 @@ class BaseService(Generic[Enqueued]):
             ttl=self._runtime.ttl,
             check=check,
             metadata=metadata,
-            tags=tuple(tags),
+            tags=as_tuple(tags),
             weight=weight,
             version=version or self._runtime.version,
         )

@@ -8,6 +8,8 @@ calls, enqueues and publishes start on the calling thread, and usually finish th
 
 Rules:
 
+- A read of local state never waits for the loop. Every property, and every method that is marked
+  :func:`~recipes._base.lifecycle.any_thread`, runs on the calling thread.
 - An interrupted call (Ctrl-C, or an exception from a signal handler) is cancelled, and the caller waits briefly for its
   cleanup. If the cluster is unreachable, cleanup continues in the background. User handlers running for the call are
   awaited until they return or a second interrupt arrives. Anything still open is revoked at process exit.
@@ -17,8 +19,8 @@ Rules:
 - A signal handler may call the recipes, whatever code it interrupts.
 - At process exit, daemon threads that are blocked in a call exit silently.
 - The loop never waits for user code. Listeners run on threads, each in order and independently of the others
-  (:mod:`recipes.sync.callbacks`). Each handler call gets its own thread. Only inline callbacks (conditions and
-  strategies) run on the loop, and they must not call the recipes. Models are validated and serialized on the calling
+  (:mod:`recipes.sync.callbacks`). Each handler call gets its own thread. Only inline callbacks, such as
+  conditions, run on the loop, and they must not call the recipes. Models are validated and serialized on the calling
   thread (:mod:`recipes.sync.serializing`).
 """
 
@@ -531,6 +533,26 @@ class Within(Generic[T]):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         leave(self._manager, kind, error, traceback)
+
+
+class WithinHere(Within[T]):
+    """Like :class:`Within`, on the calling thread, for a context manager that never waits."""
+
+    def __enter__(self) -> T:
+        return _without_waiting(self._manager.__aenter__())
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        _without_waiting(self._manager.__aexit__(kind, error, traceback))
+
+
+def _without_waiting(work: Coroutine[Any, Any, T]) -> T:
+    try:
+        work.send(None)
+    except StopIteration as done:
+        return cast(T, done.value)
+    raise AssertionError(f"{work!r} is marked any_thread, but it waits")
 
 
 def advance(items: AsyncIterator[T]) -> T:

@@ -312,9 +312,12 @@ class ClassWriter:
             self.module.bridge.add("Stream")
             return f"    def __iter__(self) -> {returns}:\n        return Stream(aiter(self._inner))"
         if "asynccontextmanager" in decorators:
-            self.module.bridge |= {"Within", "call"}
+            is_inline = "any_thread" in decorators
+            adapter = "WithinHere" if is_inline else "Within"
+            self.module.bridge |= {"Within", adapter}
+            work = f"{adapter}({self.called(key, handed, any_thread=is_inline)})"
             item = self.item(member, node.returns)
-            return self.method(key, parameters, f"Within[{item}]", text, f"Within({self.called(key, handed)})", None)
+            return self.method(key, parameters, f"Within[{item}]", text, work, None)
         if is_generator(node):
             self.module.bridge.add("Stream")
             item = self.item(member, node.returns)
@@ -328,6 +331,8 @@ class ClassWriter:
             work = f"{run}(self._inner.{key}({handed}))"
         else:
             work = self.called(key, handed, any_thread="any_thread" in decorators)
+        if key == "__iter__" and self.has_proxy(member, node.returns):
+            work = f"map(self._wrap, {work})"
         function = self.function_type(member, node.returns)
         if function is not None:
             return self.registration(key, member, parameters, returns, text, work, function)
@@ -422,15 +427,9 @@ class ClassWriter:
         return f"{head}        {'' if returns == 'None' else 'return '}{work}"
 
     def property(self, key: str, member: Member, annotation: ast.expr, text: str) -> str:
-        """Return a property."""
+        """Return a property. It is read on the calling thread."""
         returns = self.translate(member, annotation)
-        if isinstance(member.node, Attribute) or any(
-            ast.unparse(decorator) == "any_thread" for decorator in member.node.decorator_list
-        ):
-            work = f"self._inner.{key}"
-        else:
-            self.module.bridge.add("call")
-            work = f"call(lambda: self._inner.{key})"
+        work = f"self._inner.{key}"
         if self.has_proxy(member, annotation):
             self.module.runtime.add(("typing", "cast"))
             work = f'cast("{returns}", self._wrap({work}))'

@@ -184,6 +184,8 @@ class Channel:
     def wake(self) -> None:
         """In a forked child, run the pending resume callbacks if an event loop is running."""
         if self._resuming and not self._closed:
+            if self._in_background and not on_background_thread():
+                return  # already scheduled there; a blocking client must not move to the reader's loop
             try:
                 asyncio.get_running_loop()
             except RuntimeError:

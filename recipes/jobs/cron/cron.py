@@ -32,7 +32,7 @@ from typing import Literal, TypeVar, get_args
 from zoneinfo import ZoneInfo
 
 from recipes._base.arguments import TimeLimit, default_owner, duration, in_seconds, plain_name
-from recipes._base.lifecycle import Reader, first_of
+from recipes._base.lifecycle import Reader, any_thread, first_of
 from recipes._base.loggers import get_logger
 from recipes._base.time_zones import standard_zone
 from recipes._core.attempt import Handler
@@ -210,6 +210,7 @@ class Cron(Reader):
         if closed:
             self._closed.set()
 
+    @any_thread
     def next_time(self) -> datetime:
         """Return the next scheduled time in UTC, regardless of which process will run it."""
         return self._next_after(from_timestamp(self._clock.estimate()))

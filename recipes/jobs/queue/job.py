@@ -174,31 +174,26 @@ class Job(Held, Payload):
         self._doubt: OutcomeUnknownError | None = None
 
     @property
-    @any_thread
     def id(self) -> str:
         """The item's id, which is the same for every attempt."""
         return self.item.id
 
     @property
-    @any_thread
     def value(self) -> bytes:
         """The payload."""
         return self.item.value
 
     @property
-    @any_thread
     def tries(self) -> int:
         """The attempt number, starting at 1."""
         return self.item.tries
 
     @property
-    @any_thread
     def headers(self) -> dict[str, str]:
         """A copy of the headers that the item was enqueued with."""
         return self.item.headers
 
     @property
-    @any_thread
     def enqueued_at(self) -> datetime | None:
         """When the item was first enqueued; see :attr:`QueueItem.enqueued_at`."""
         return self.item.enqueued_at
@@ -552,6 +547,7 @@ class Job(Held, Payload):
             return None
         return found.revision if found.first is None else None
 
+    @any_thread
     def lost_error(self) -> SessionLostError:
         """Return an error that explains why the job was lost."""
         if self.session.state is SessionState.LOST:

@@ -194,10 +194,8 @@ class Partitioner(Openable):
     @property
     def owned(self) -> Mapping[int, Partition]:
         """The partitions that this member owns, by number. Includes revoked partitions until they are released."""
-        return MappingProxyType({number: self._owned[number] for number in sorted(self._owned) if self._holds(number)})
-
-    def _holds(self, number: int) -> bool:
-        return not self._owned[number].lost.is_set()
+        owned = self._owned.copy()
+        return MappingProxyType({number: owned[number] for number in sorted(owned) if not owned[number].lost.is_set()})
 
     @property
     def generation(self) -> int:

@@ -206,7 +206,7 @@ class RateLimiter(Openable):
     @property
     def share(self) -> float:
         """This process's current share in calls per second, or 0 before it has joined."""
-        return self._accrue()
+        return self._settled.at(now())
 
     def _accrue(self) -> float:
         """Refill the bucket, each elapsed interval at the share that applied then. Return the current share."""

@@ -79,8 +79,8 @@ class SettledShare:
             self._changes.append((now, share))
 
     def at(self, now: float) -> float:
-        """Return the usable share."""
-        changes = self._changes
+        """Return the usable share. Safe on any thread."""
+        changes = self._changes.copy()
         while len(changes) > 1 and changes[1][0] <= now - SETTLE_SECONDS:
             changes.popleft()
         return min(share for _, share in changes)

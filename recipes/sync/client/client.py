@@ -104,32 +104,32 @@ class Client(BlockingProxy):
     @property
     def namespace(self) -> bytes:
         """The prefix added to every key."""
-        return call(lambda: self._inner.namespace)
+        return self._inner.namespace
 
     @property
     def endpoints(self) -> tuple[Endpoint, ...]:
         """The configured endpoints."""
-        return call(lambda: self._inner.endpoints)
+        return self._inner.endpoints
 
     @property
     def connected_to(self) -> Endpoint | None:
         """The endpoint currently in use, or None if not connected."""
-        return call(lambda: self._inner.connected_to)
+        return self._inner.connected_to
 
     @property
     def maintenance(self) -> Maintenance:
         """The maintenance API: status, defragmentation, snapshots and alarms."""
-        return cast("Maintenance", self._wrap(call(lambda: self._inner.maintenance)))
+        return cast("Maintenance", self._wrap(self._inner.maintenance))
 
     @property
     def cluster(self) -> Cluster:
         """The cluster membership API."""
-        return cast("Cluster", self._wrap(call(lambda: self._inner.cluster)))
+        return cast("Cluster", self._wrap(self._inner.cluster))
 
     @property
     def auth(self) -> Auth:
         """Users, roles and permissions."""
-        return cast("Auth", self._wrap(call(lambda: self._inner.auth)))
+        return cast("Auth", self._wrap(self._inner.auth))
 
     def namespaced(self, prefix: str | bytes) -> Client:
         """Return a client whose namespace is this one's plus ``prefix``.

@@ -43,7 +43,7 @@ class Watcher(Reader):
     @property
     def interrupted(self) -> bool:
         """Whether the connection is currently down. Events resume when it is restored."""
-        return call(lambda: self._inner.interrupted)
+        return self._inner.interrupted
 
     def next(self, timeout: float | timedelta | None = None) -> WatchEvent:
         """Return the next event.

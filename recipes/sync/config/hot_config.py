@@ -111,22 +111,22 @@ class HotConfig(Reloader[Model], Generic[Model]):
         Raises:
             RuntimeError: The configuration has not been opened.
         """
-        return call(lambda: self._inner.current)
+        return self._inner.current
 
     @property
     def version(self) -> int:
         """The revision at which the active configuration was written, or 0 for the default."""
-        return call(lambda: self._inner.version)
+        return self._inner.version
 
     @property
     def is_staged(self) -> bool:
         """Whether this instance is using a canary rollout."""
-        return call(lambda: self._inner.is_staged)
+        return self._inner.is_staged
 
     @property
     def stale_seconds(self) -> float:
         """Seconds since contact with the cluster was lost, or 0 while connected."""
-        return call(lambda: self._inner.stale_seconds)
+        return self._inner.stale_seconds
 
     def schema(self) -> dict[str, Json]:
         """Return the model's JSON schema, for use in editors and external validation."""

@@ -9,6 +9,7 @@ from recipes.sync._base.lifecycle import Openable
 from recipes.sync.bridge import (
     Call,
     Within,
+    WithinHere,
     as_inline,
     as_listener,
     call,
@@ -94,22 +95,22 @@ class Discovery(Openable):
     @property
     def instances(self) -> tuple[Instance, ...]:
         """All known instances regardless of status, sorted by ID."""
-        return call(lambda: self._inner.instances)
+        return self._inner.instances
 
     @property
     def available(self) -> tuple[Instance, ...]:
         """The instances with status ``up``, sorted by ID."""
-        return call(lambda: self._inner.available)
+        return self._inner.available
 
     @property
     def revision(self) -> int:
         """The revision up to which the view is known to be current."""
-        return call(lambda: self._inner.revision)
+        return self._inner.revision
 
     @property
     def stale_seconds(self) -> float:
         """Seconds since the view lost contact with the cluster, or 0 while connected."""
-        return call(lambda: self._inner.stale_seconds)
+        return self._inner.stale_seconds
 
     def pick(
         self,
@@ -131,7 +132,7 @@ class Discovery(Openable):
         Raises:
             NoInstanceError: No matching instance is up.
         """
-        return call(self._inner.pick, strategy=strategy, key=key, tags=tags, exclude=exclude)
+        return self._inner.pick(strategy=strategy, key=key, tags=tags, exclude=exclude)
 
     def borrow(
         self,
@@ -148,7 +149,7 @@ class Discovery(Openable):
         Raises:
             NoInstanceError: No matching instance is up.
         """
-        return Within(call(self._inner.borrow, strategy=strategy, key=key, tags=tags, exclude=exclude))
+        return WithinHere(self._inner.borrow(strategy=strategy, key=key, tags=tags, exclude=exclude))
 
     def report(self, instance: Instance, *, failed: bool) -> None:
         """Record the outcome of a call for ``ejection``. Not needed with :meth:`borrow`.
@@ -157,7 +158,7 @@ class Discovery(Openable):
             instance: The instance that was called.
             failed: Whether the call failed because of the instance.
         """
-        call(self._inner.report, instance, failed=failed)
+        self._inner.report(instance, failed=failed)
 
     def wait_for(
         self, condition: Callable[[Discovery], bool] | None = None, *, timeout: float | timedelta | None = None

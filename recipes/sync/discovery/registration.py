@@ -66,22 +66,22 @@ class Registration(Openable):
     @property
     def instance(self) -> Instance:
         """The desired record, including any status override requested by an operator."""
-        return call(lambda: self._inner.instance)
+        return self._inner.instance
 
     @property
     def state(self) -> RegistrationState:
         """The state of the registration, as far as this process knows."""
-        return call(lambda: self._inner.state)
+        return self._inner.state
 
     @property
     def session(self) -> Session | None:
         """The session that holds the record. None between sessions and while the instance is unhealthy."""
-        return cast("Session | None", self._wrap(call(lambda: self._inner.session)))
+        return cast("Session | None", self._wrap(self._inner.session))
 
     @property
     def healthy(self) -> bool:
         """Whether the instance is healthy. Always True without a health check."""
-        return call(lambda: self._inner.healthy)
+        return self._inner.healthy
 
     def update(
         self,

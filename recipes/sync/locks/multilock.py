@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes.locks import multilock as source
-from recipes.sync.bridge import BlockingProxy, Event, call, inner_client
+from recipes.sync.bridge import BlockingProxy, Event, inner_client
 from recipes.sync.locks.acquirable import Acquirable
 
 if TYPE_CHECKING:
@@ -41,13 +41,13 @@ class HeldLocks(BlockingProxy):
         return cast("Event", self._wrap(self._inner.lost))
 
     def __getitem__(self, name: str | bytes) -> HeldLock:
-        return cast("HeldLock", self._wrap(call(self._inner.__getitem__, name)))
+        return cast("HeldLock", self._wrap(self._inner.__getitem__(name)))
 
     def __iter__(self) -> Iterator[HeldLock]:
-        return cast("Iterator[HeldLock]", self._wrap(call(self._inner.__iter__)))
+        return cast("Iterator[HeldLock]", self._wrap(map(self._wrap, self._inner.__iter__())))
 
     def __len__(self) -> int:
-        return call(self._inner.__len__)
+        return self._inner.__len__()
 
     def guards(self) -> list[Compare]:
         """Return conditions for a txn's ``when`` that are true only while all the locks are held.

@@ -75,42 +75,42 @@ class Cache(Openable):
         return self._inner.prefix
 
     def __getitem__(self, key: str) -> KeyValue:
-        return call(self._inner.__getitem__, key)
+        return self._inner.__getitem__(key)
 
     def __contains__(self, key: str) -> bool:
-        return call(self._inner.__contains__, key)
+        return self._inner.__contains__(key)
 
     def __iter__(self) -> Iterator[str]:
-        return call(self._inner.__iter__)
+        return self._inner.__iter__()
 
     def __len__(self) -> int:
-        return call(self._inner.__len__)
+        return self._inner.__len__()
 
     def get(self, key: str) -> KeyValue | None:
         """Return a key-value, or None if the key does not exist."""
-        return call(self._inner.get, key)
+        return self._inner.get(key)
 
     def keys(self) -> list[str]:
         """Return all keys in order."""
-        return call(self._inner.keys)
+        return self._inner.keys()
 
     def values(self) -> list[KeyValue]:
         """Return all key-values, sorted by key."""
-        return call(self._inner.values)
+        return self._inner.values()
 
     def items(self) -> list[tuple[str, KeyValue]]:
         """Return all ``(key, key-value)`` pairs, sorted by key."""
-        return call(self._inner.items)
+        return self._inner.items()
 
     @property
     def revision(self) -> int:
         """The revision of the last change that the cache has seen, or of its initial listing."""
-        return call(lambda: self._inner.revision)
+        return self._inner.revision
 
     @property
     def stale_seconds(self) -> float:
         """Seconds since the cache lost contact with the cluster, or 0 while it is connected."""
-        return call(lambda: self._inner.stale_seconds)
+        return self._inner.stale_seconds
 
     def changes(self) -> Changes:
         """Return an iterator of future changes. Each reader needs its own; closing it is optional."""
@@ -162,7 +162,7 @@ class CacheView(Openable):
     @property
     def stale_seconds(self) -> float:
         """Seconds since the view lost contact with the cluster, or 0 while it is connected."""
-        return call(lambda: self._inner.stale_seconds)
+        return self._inner.stale_seconds
 
     def wait_for(self, condition: Callable[[Self], bool], *, timeout: float | timedelta | None = None) -> Self:
         """Wait until a condition holds, re-evaluating it after each change.

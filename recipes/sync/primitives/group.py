@@ -75,7 +75,7 @@ class Membership(Openable):
     @property
     def data(self) -> str:
         """The member's application data."""
-        return call(lambda: self._inner.data)
+        return self._inner.data
 
     def update(self, data: str, *, timeout: float | timedelta | None = None) -> None:
         """Update the member's data and wait until it is stored.
@@ -124,7 +124,7 @@ class GroupView(CacheView):
     @property
     def members(self) -> tuple[Member, ...]:
         """The members, oldest first."""
-        return call(lambda: self._inner.members)
+        return self._inner.members
 
     def changes(self) -> MemberChanges:
         """Return an iterator of future membership changes.

@@ -52,7 +52,7 @@ class Subscriber(Reader):
     @property
     def position(self) -> int:
         """The revision up to which all messages were delivered. It need not be the offset of a message."""
-        return call(lambda: self._inner.position)
+        return self._inner.position
 
     def messages(self, *, on_gap: Callable[[Resync], object] | None = None) -> Stream[Message]:
         """Yield messages only. Gaps are logged and recorded in ``last_gap``.

@@ -153,8 +153,9 @@ async def test_topic_stm_and_config_store_serialize_structured_values(kv: Client
     await topic.publish(LETTER)
     async with topic.subscribe(replay=True) as subscriber:
         assert (await subscriber.next(30)).json(Letter) == LETTER
-    with pytest.raises(TypeError, match="pass a list"):
-        await topic.publish_many({"to": "ada"})
+    for single in ({"to": "ada"}, "paid", b"paid"):
+        with pytest.raises(TypeError, match="pass a list"):
+            await topic.publish_many(single)
 
     async def write(transaction: Transaction) -> bytes | None:
         transaction.put("letter", LETTER)

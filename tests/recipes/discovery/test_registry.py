@@ -275,7 +275,7 @@ async def test_discovery_picks_round_robin_by_default_and_counts_borrowed_instan
         registry.register("s", "c:1", instance_id="3", weight=2),
         registry.discover("s") as view,
     ):
-        assert [view.pick().address for _ in range(6)] == ["a:1", "b:1", "c:1"] * 2
+        assert "".join(view.pick().address[0] for _ in range(6)) in ("abcabc", "bcabca", "cabcab")
         least = LeastOutstanding()
         async with view.borrow(strategy=least) as first:
             assert first.address == "c:1"

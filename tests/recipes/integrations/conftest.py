@@ -11,6 +11,7 @@ import pytest
 import trustme
 
 from recipes import Instance, sync
+from recipes.discovery import load_balancing
 from recipes.formats import Native
 from recipes.testing import EmbeddedNode
 from tests.recipes.integrations.backends import Backend
@@ -64,3 +65,9 @@ def _only_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
         return lookup("127.0.0.1", *args, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", getaddrinfo)
+
+
+@pytest.fixture(autouse=True)
+def _round_robin_starts_at_the_first_instance(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Tests make the first instance fail, and expect the first call to reach it."""
+    monkeypatch.setattr(load_balancing._rng, "choice", lambda instances: instances[-1])

@@ -83,10 +83,12 @@ def test_grpc_unavailable_is_retried_only_for_idempotent_methods(
     descriptor_pool.Default().Add(file)
     bad, good = server(grpc.StatusCode.UNAVAILABLE), server()
     register(cluster, bad.address, good.address)
-    assert (unary("Get", b"1"), unary("Declared", b"2")) == (b"1", b"2")
+    for name, value in (("Get", b"1"), ("Declared", b"2")):
+        assert unary(name, value) == value
+        unary("Reserve", b"-")  # the good instance's turn
     with pytest.raises(grpc.RpcError):
         unary("Reserve", b"3")
-    assert (bad.received, good.received) == ([b"1", b"2", b"3"], [b"1", b"2"])
+    assert (bad.received, good.received) == ([b"1", b"2", b"3"], [b"1", b"-", b"2", b"-"])
 
 
 def test_grpc_retry_resends_metadata_that_was_passed_as_an_iterator(cluster: sync.Client, server: Start) -> None:

@@ -56,9 +56,9 @@ def test_http_failure_after_sending_is_retried_only_for_a_repeatable_request(
     register(cluster, bad.address, good.address)
     assert caller.send("PUT", URL, b"body")[:2] == (200, good.address)
     for method, body in (("POST", b"body"), ("PUT", iter([b"body"]))):
+        assert caller.send("GET", URL)[1] == good.address
         with pytest.raises(caller.error):
             caller.send(method, URL, body)
-        assert caller.send("GET", URL)[1] == good.address
     assert [method for method, *_ in bad.received] == ["PUT", "POST", "PUT"]
     assert [(method, body) for method, *_, body in good.received] == [("PUT", b"body"), ("GET", b""), ("GET", b"")]
 

@@ -70,7 +70,7 @@ class Cron(Reader):
 
     def next_time(self) -> datetime:
         """Return the next scheduled time in UTC, regardless of which process will run it."""
-        return call(self._inner.next_time)
+        return self._inner.next_time()
 
     def run(
         self,

@@ -69,12 +69,12 @@ class Once(BlockingProxy):
     @property
     def held(self) -> HeldLock | None:
         """The lock held while the operation runs, which provides ``guard()``. None if another process ran it."""
-        return cast("HeldLock | None", self._wrap(call(lambda: self._inner.held)))
+        return cast("HeldLock | None", self._wrap(self._inner.held))
 
     @property
     def result(self) -> str:
         """The result set by the process that ran the operation."""
-        return call(lambda: self._inner.result)
+        return self._inner.result
 
     def set_result(self, result: str) -> None:
         """Set the result for the other processes. It is stored when the body exits.

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast, overload
 
 from recipes._base.serialization import Model
 from recipes.jobs.queue import job as source
-from recipes.sync.bridge import call, entering, finish, leave
+from recipes.sync.bridge import entering, finish, leave
 from recipes.sync.locks.fencing import Held
 from recipes.sync.serializing import serialized_operations
 from recipes.sync.with_statement import watched
@@ -117,7 +117,7 @@ class Job(Held):
 
     def lost_error(self) -> SessionLostError:
         """Return an error that explains why the job was lost."""
-        return call(self._inner.lost_error)
+        return self._inner.lost_error()
 
     def __enter__(self) -> Self:
         undoable = entering(self, self._inner)

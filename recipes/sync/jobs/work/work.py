@@ -357,9 +357,9 @@ class WorkView(CacheView):
     @property
     def workers(self) -> dict[str, str]:
         """The data of each live worker, by name."""
-        return call(lambda: self._inner.workers)
+        return self._inner.workers
 
     @property
     def jobs(self) -> list[Progress]:
         """The running jobs, sorted by id."""
-        return call(lambda: self._inner.jobs)
+        return self._inner.jobs

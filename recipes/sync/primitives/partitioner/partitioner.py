@@ -144,12 +144,12 @@ class Partitioner(Openable):
     @property
     def owned(self) -> Mapping[int, Partition]:
         """The partitions that this member owns, by number. Includes revoked partitions until they are released."""
-        return cast("Mapping[int, Partition]", self._wrap(call(lambda: self._inner.owned)))
+        return cast("Mapping[int, Partition]", self._wrap(self._inner.owned))
 
     @property
     def generation(self) -> int:
         """The generation of the latest assignment that this member has seen, or 0 if there is none."""
-        return call(lambda: self._inner.generation)
+        return self._inner.generation
 
     def next(self, *, timeout: float | timedelta | None = None) -> Partition:
         """Wait for the next partition that this member acquires. The caller must release it.

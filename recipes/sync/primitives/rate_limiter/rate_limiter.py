@@ -96,7 +96,7 @@ class RateLimiter(Openable):
     @property
     def share(self) -> float:
         """This process's current share in calls per second, or 0 before it has joined."""
-        return call(lambda: self._inner.share)
+        return self._inner.share
 
     def open(self) -> Self:
         """Register this process with the limiter. The first call does this automatically.

@@ -1,0 +1,73 @@
+"""The immutable snapshot that a discovery view publishes, and the candidates that it gives to a strategy."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+
+from recipes._base.instance import Instance, Status
+
+TAG_SETS_MAX = 64
+"""Maximum number of tag filters whose results a view caches."""
+
+
+class Candidates(tuple[Instance, ...]):
+    """The instances that match a filter.
+
+    Attributes:
+        filter_key: Identifies the filter, also after the instances have changed. Round robin has a position for each.
+    """
+
+    filter_key: Hashable
+
+
+def filter_key_of(instances: Sequence[Instance]) -> Hashable:
+    """Return the key of the filter that selected these instances, or None if they do not come from a view."""
+    return instances.filter_key if isinstance(instances, Candidates) else None
+
+
+def candidates(instances: Iterable[Instance], filter_key: Hashable) -> Candidates:
+    """Return instances as the result of a filter."""
+    result = Candidates(instances)
+    result.filter_key = filter_key
+    return result
+
+
+def without(instances: Sequence[Instance], excluded: Iterable[Instance]) -> Candidates:
+    """Return the instances that are not excluded. As a filter of its own, a retry takes no other call's turn."""
+    ids = frozenset(instance.id for instance in excluded)
+    return candidates((instance for instance in instances if instance.id not in ids), (filter_key_of(instances), ids))
+
+
+class InstanceSet:
+    """A view's instances at one moment. Lists are computed at their first use; racing threads compute equal ones.
+
+    Args:
+        by_id: The instances. It must not change afterwards.
+        view_key: Distinguishes this view's filters from those of other views that share a strategy.
+    """
+
+    # Hot: tests/bench/reads.py.
+    __slots__ = ("_sorted", "_tagged", "by_id", "view_key")
+
+    def __init__(self, by_id: Mapping[str, Instance], view_key: Hashable) -> None:
+        self.by_id = by_id
+        self.view_key = view_key
+        self._sorted: tuple[Instance, ...] | None = None
+        self._tagged: dict[frozenset[str], Candidates] = {}
+
+    def all(self) -> tuple[Instance, ...]:
+        """Return the instances, sorted by ID."""
+        if self._sorted is None:
+            self._sorted = tuple(self.by_id[key] for key in sorted(self.by_id))
+        return self._sorted
+
+    def available(self, tags: frozenset[str] = frozenset()) -> Candidates:
+        """Return the instances that are up and have all of these tags, sorted by ID."""
+        matching = self._tagged.get(tags)
+        if matching is None:
+            if len(self._tagged) >= TAG_SETS_MAX:
+                self._tagged.clear()
+            up = (instance for instance in self.all() if instance.status is Status.UP)
+            matching = candidates((instance for instance in up if tags.issubset(instance.tags)), (self.view_key, tags))
+            self._tagged[tags] = matching
+        return matching
