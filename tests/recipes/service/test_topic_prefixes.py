@@ -84,9 +84,10 @@ def test_harness_waits_for_prefix_broadcasts(kv_service):
     svc = sync.Service("chat")
     log = listen(svc)
     harness = kv_service(svc)
-    sync.Topic(svc.client, "room.1").publish_many(["hi"] * 60)
-    harness.run_until_idle()
-    assert len(log) == 60
+    with svc:
+        sync.Topic(svc.client, "room.1").publish_many(["hi"] * 60)
+        harness.run_until_idle()
+        assert len(log) == 60
 
 
 def test_prefix_subscription_requires_broadcast():
