@@ -62,8 +62,9 @@ class Partition(Step):
 
 
 def generate(seed: int) -> Script:
-    occasional = [Partition, Partition, Partition, Revoke, Drain, Kill, Outage]
-    return random_script(seed, _release, _step, usual=[FailCheck, Deploy], occasional=occasional)
+    first = Partition if seed % 3 == 0 else FailCheck
+    occasional = [FailCheck, Partition, Partition, Revoke, Drain, Kill, Outage]
+    return random_script(seed, _release, _step, usual=[first, Deploy], occasional=occasional)
 
 
 def _release(rng: Random, previous: Release | None) -> Release:

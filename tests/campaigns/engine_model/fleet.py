@@ -57,6 +57,9 @@ class Worker(Process):
 
     async def run(self, work: Coroutine[Any, Any, Any]) -> Any:
         """Run a coroutine in this process for another one. Return None if this process ends first."""
+        if not self.is_alive:
+            work.close()
+            return None
         done = asyncio.Event()
         self.at_exit.append(done.set)
         task = self.spawn(work)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from random import Random
 
 from tests.campaigns.engine_model.script import Deploy, Drain, Kill, Outage, Record, Script, Step, random_script, record
@@ -15,6 +15,10 @@ class Limits(Record):
     keep_messages: int | None = None
     keep_bytes: int | None = None
     keep_seconds: float | None = None
+
+    @property
+    def arguments(self) -> dict[str, float]:
+        return {name: limit for name, limit in asdict(self).items() if limit is not None}
 
 
 @record

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import asdict
 from functools import partial
 from typing import Any
 
@@ -57,7 +57,7 @@ class PubSub(Simulation):
     def declare(self, worker: Worker) -> Any:
         release = worker.release
         service = new_service(is_blocking=self.script.blocking, workers=worker.slot != WEB)
-        service.topic(TOPIC, shards=release.shards, **(asdict(release.limits) if release.limits else {}))
+        service.topic(TOPIC, shards=release.shards, **(release.limits.arguments if release.limits else {}))
         options = {"max_tries": MAX_TRIES, "retry_delay": release.retry_delay, "concurrency": release.concurrency}
         for group in self._groups:
             service.subscribe(TOPIC, group=group.name, **options)(self._handler(worker, group))
@@ -173,7 +173,11 @@ class PubSub(Simulation):
         limits = self.fleet.release.limits
         if limits is None:
             return
+        await self._publish(Publish(0, is_foreign=True))
         await self._publish(Publish(0))
+        record = await self._client.get(KEYS.policy)
+        if record is None or not limits.arguments.items() <= json.loads(record.value).items():
+            self.report("convergence/policy", f"the store has {record and record.text} instead of {limits}")
         retained = self._topic.retained
         newer = [message for message in retained if message.offset > retained[0].offset]
         if limits.keep_messages is not None and len(newer) > limits.keep_messages:
