@@ -93,9 +93,13 @@ WIRE_CONTINUATIONS_MAX = 64
 
 WIRE_RESET_BURST = 2000
 WIRE_RESETS_PER_SECOND = 1000
-"""Rate limit on stream resets that a peer sends or provokes (rapid reset, CVE-2023-44487, CVE-2025-8671). The burst
-lets two rounds of a connection's deadlines expire together. The rate costs less than ordinary calls; attacks send tens
-of thousands per second."""
+"""Rate limit on stream resets that a peer sends or provokes (rapid reset, CVE-2023-44487, CVE-2025-8671). The rate
+costs less than ordinary calls; attacks send tens of thousands per second."""
+
+WIRE_CANCEL_FULL_COST_STREAMS = 100
+WIRE_CANCEL_COST_MIN = 1 / 32
+"""A client's timeouts grow with its concurrency, whereas a rapid reset keeps few streams open. So with more open
+streams than this, a cancellation counts proportionally less. Cancelling all possible calls fits in the burst."""
 
 WIRE_SETTINGS_BURST = 100
 WIRE_SETTINGS_PER_SECOND = 10
@@ -410,6 +414,9 @@ TXN_BYTES_COUNTED_MAX = 65_536
 
 PENDING_READS_MAX = 100_000
 """Maximum reads waiting for leadership confirmation, as for writes. Further reads get "too many requests"."""
+
+RENEWALS_WAITING_MAX = 2 * PENDING_READS_MAX
+"""Maximum lease renewals that a follower holds for its leader: as many as the leader itself lets wait."""
 
 READS_AT_ONCE = 500
 """Confirmed reads served per turn: 5 to 50 ms. The rest wait for the next turn, and lease renewals overtake them."""

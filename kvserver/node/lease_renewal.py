@@ -10,6 +10,10 @@ A renewal must also reflect every entry that was committed before it arrived: a 
 and given the lock to another client, before the leader does. But it does not wait behind a backlog of other writes.
 Only a grant, a revocation or a checkpoint of its own lease can change its result, so it waits only if one of these may
 be unapplied.
+
+A follower has at most one call to the leader in flight for each lease. Renewals that arrive meanwhile share the next
+call, so a client that repeats its unanswered renewals adds no load. They cannot share the current one, which the leader
+may have served before they were sent.
 """
 
 from __future__ import annotations
@@ -17,13 +21,16 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from functools import partial
 
-from kvserver import errors
+from kvserver import errors, limits
 from kvserver.errors import KvError
 from kvserver.node.core import leader_calls, log_records
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.read_index import Reader
 from kvserver.node.core.transport import Done, Result, whole
 from kvserver.proto.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
+
+Renewed = Callable[[int | KvError], None]
+"""Gets a lease's TTL in seconds, 0 if it does not exist, or an error."""
 
 
 class Leases:
@@ -42,12 +49,15 @@ class Leases:
         self._revocations: dict[int, int] = {}
         """The index of each lease's last revocation among the entries that were unapplied at the last scan."""
         self._scanned_index = 0
+        self._next_batches: dict[int, list[Renewed]] = {}
+        """For each lease with a call to the leader in flight, the renewals that wait for the next call."""
+        self._forwarded_count = 0
         engine.register_call(leader_calls.LEASE_KEEP_ALIVE, self._answer_renewal)
         engine.register_call(leader_calls.LEASE_TIME_TO_LIVE, self._answer_time_to_live)
 
     # -- for clients ----------------------------------------------------------------------------------------------
 
-    def renew(self, lease_id: int, done: Callable[[int | KvError], None]) -> None:
+    def renew(self, lease_id: int, done: Renewed) -> None:
         """Renew a lease through the leader. ``done`` gets its TTL in seconds, or 0 if it does not exist.
 
         Hot: called once per renewal on the leader of a multi-member cluster.
@@ -57,7 +67,7 @@ class Leases:
         else:
             self._ask_leader(lease_id, done)
 
-    def _confirmed(self, lease_id: int, done: Callable[[int | KvError], None], error: KvError | None) -> None:
+    def _confirmed(self, lease_id: int, done: Renewed, error: KvError | None) -> None:
         """Continue a renewal after the read index has completed or failed."""
         if error is not None:
             done(error)
@@ -71,10 +81,26 @@ class Leases:
         else:
             done(ttl)
 
-    def _ask_leader(self, lease_id: int, done: Callable[[int | KvError], None]) -> None:
-        def answered(result: Result) -> None:
-            done(result if isinstance(result, KvError) else int.from_bytes(whole(result), "big"))
+    def _ask_leader(self, lease_id: int, done: Renewed) -> None:
+        if self._forwarded_count >= limits.RENEWALS_WAITING_MAX:
+            done(errors.TooManyRequestsError())
+            return
+        self._forwarded_count += 1
+        if lease_id in self._next_batches:
+            self._next_batches[lease_id].append(done)
+        else:
+            self._forward(lease_id, [done])
 
+    def _forward(self, lease_id: int, batch: list[Renewed]) -> None:
+        def answered(result: Result) -> None:
+            self._forwarded_count -= len(batch)
+            ttl = result if isinstance(result, KvError) else int.from_bytes(whole(result), "big")
+            for done in batch:
+                done(ttl)
+            if next_batch := self._next_batches.pop(lease_id):
+                self._forward(lease_id, next_batch)
+
+        self._next_batches[lease_id] = []
         self._engine.ask_leader(leader_calls.LEASE_KEEP_ALIVE, lease_id.to_bytes(8, "big", signed=True), answered)
 
     def time_to_live(

@@ -446,9 +446,11 @@ class NodeService:
     def lease_keepalive(self, request: LeaseKeepAliveRequest, done: Done) -> None:
         """Renew a lease. The response has TTL 0 if the lease does not exist."""
         lease_id = request.ID
+        # Taken first, as in etcd: a later revision could be one at which the lease is already revoked.
+        revision = self._store.revision
 
         def renewed(ttl: int | KvError) -> None:
-            done(ttl if isinstance(ttl, KvError) else self.header_bytes() + renewal_fields(lease_id, ttl))
+            done(ttl if isinstance(ttl, KvError) else self.header_bytes(revision) + renewal_fields(lease_id, ttl))
 
         self._leases.renew(lease_id, renewed)
 

@@ -278,3 +278,53 @@ def test_leader_keeps_its_term_when_one_follower_reports_it_gone() -> None:
     assert leader.engine.is_leader
     assert {shell.raft.leader_id for shell in cluster.members.values()} == {leader.member_id}
     assert leader.raft.term == term
+
+
+def cluster_with_lease(lease_id: int) -> tuple[Cluster, Shell, Shell]:
+    """Return a cluster, its leader and a follower."""
+    cluster = Cluster()
+    leader = cluster.elect()
+    request = pb.LeaseGrantRequest(ID=lease_id, TTL=60)
+    ticket = Ticket(leader)
+    leader.service.lease_grant(request.SerializeToString(), request, ticket)
+    cluster.see_through(ticket)
+    return cluster, leader, cluster.followers()[0]
+
+
+def start_renewals(member: Shell, lease_ids: list[int]) -> list[Ticket]:
+    tickets = [Ticket(member) for _ in lease_ids]
+    for lease_id, ticket in zip(lease_ids, tickets, strict=True):
+        member.service.lease_keepalive(pb.LeaseKeepAliveRequest(ID=lease_id), ticket)
+    return tickets
+
+
+def test_follower_forwards_a_burst_of_renewals_while_other_calls_are_at_their_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster, _, follower = cluster_with_lease(50)
+    monkeypatch.setattr(limits, "FORWARDED_MAX", 10)
+    rejected: list[object] = []
+    for _ in range(11):
+        follower.service.lease_time_to_live(pb.LeaseTimeToLiveRequest(ID=50), rejected.append)
+    assert len(rejected) == 1
+    tickets = start_renewals(follower, list(range(1, 51)))
+    cluster.see_through(*tickets)
+    assert [ticket.answer(pb.LeaseKeepAliveResponse).TTL for ticket in tickets] == [0] * 49 + [60]
+
+
+def test_repeated_renewals_share_the_next_call_to_the_leader() -> None:
+    cluster, leader, follower = cluster_with_lease(5)
+    tickets = start_renewals(follower, [5] * 100)
+    cluster.see_through(*tickets)
+    assert {ticket.answer(pb.LeaseKeepAliveResponse).TTL for ticket in tickets} == {60}
+    assert leader.engine.leases_renewed == 2
+
+
+def test_renewal_reports_the_revision_at_which_it_arrived() -> None:
+    cluster, leader, follower = cluster_with_lease(5)
+    revision = follower.machine.store.revision
+    leader.put(b"later")
+    tickets = start_renewals(follower, [5, 5])
+    cluster.see_through(*tickets)
+    assert follower.machine.store.revision > revision
+    assert {ticket.answer(pb.LeaseKeepAliveResponse).header.revision for ticket in tickets} == {revision}

@@ -59,10 +59,13 @@ class LeaderCalls:
     """Pending calls to the leader.
 
     Each call is retried after an election or a lost connection until it times out, so it must be idempotent.
+    Renewals do not count towards the limit, so that other calls cannot crowd them out. ``lease_renewal`` bounds them.
     """
 
     def __init__(self) -> None:
         self._open: dict[int, _Call] = {}
+        self._limited: set[int] = set()
+        """The numbers of the open calls that are not renewals."""
         self._next = 0
         self._rejected: list[int] = []
         self.waiting: list[int] = []
@@ -73,16 +76,23 @@ class LeaderCalls:
 
     def add(self, kind: int, payload: bytes, done: Done, now: int) -> None:
         """Queue a call."""
-        if len(self._open) >= limits.FORWARDED_MAX:
-            done(errors.TooManyRequestsError())
-            return
+        if kind != LEASE_KEEP_ALIVE:
+            if len(self._limited) >= limits.FORWARDED_MAX:
+                done(errors.TooManyRequestsError())
+                return
+            self._limited.add(self._next)
         self._open[self._next] = _Call(kind, payload, done, now)
         self.waiting.append(self._next)
         self._next += 1
 
     def withdraw(self, done: Done) -> None:
         """Cancel the call with this completion callback. It is neither retried nor completed."""
-        self._open = {number: call for number, call in self._open.items() if call.done is not done}
+        for number in [number for number, call in self._open.items() if call.done is done]:
+            self._close(number)
+
+    def _close(self, number: int) -> _Call:
+        self._limited.discard(number)
+        return self._open.pop(number)
 
     def make(self, send: Callable[[int, bytes, Done], None]) -> None:
         """Send the queued calls with ``send(kind, payload, done)``."""
@@ -101,9 +111,8 @@ class LeaderCalls:
         if isinstance(result, _REPEATED):
             self._rejected.append(number)
             return
-        call = self._open.pop(number, None)
-        if call is not None:
-            call.done(result)
+        if number in self._open:
+            self._close(number).done(result)
 
     def tick(self) -> None:
         """Requeue the rejected calls."""
@@ -118,11 +127,10 @@ class LeaderCalls:
             if call.since > oldest:
                 break
             late.append(number)
-        for call in [self._open.pop(number) for number in late]:
+        for call in [self._close(number) for number in late]:
             call.done(error)
 
     def fail(self, error: KvError) -> None:
         """Fail all calls."""
-        calls, self._open = self._open, {}
-        for call in calls.values():
+        for call in [self._close(number) for number in list(self._open)]:
             call.done(error)

@@ -239,7 +239,10 @@ class KeepaliveHub:
         self._start_task(self._hedge(keeper, stream), self._hedges)
 
     async def _hedge(self, keeper: LeaseKeeper, slow: ClientStream) -> None:
-        """Renew a lease on the channel's new connection, and then move the slow stream there."""
+        """Renew a lease on the channel's new connection, and then move the slow stream there.
+
+        If that fails, the slow stream stays: it may have recovered, and be the only way to reach a server.
+        """
         sent_at = now()
         request = rpc_pb2.LeaseKeepAliveRequest(ID=keeper.lease_id).SerializeToString()
         try:
@@ -247,13 +250,12 @@ class KeepaliveHub:
                 message = await self._channel.request_on_stream(_KEEPALIVE, request)
         except (ClientError, TimeoutError) as error:
             logger.info("keepalive: the hedged renewal of lease %x failed: %r", keeper.lease_id, error)
-        else:
-            ttl = rpc_pb2.LeaseKeepAliveResponse.FromString(message or b"").TTL
-            if ttl > 0:  # otherwise the reopened stream finds out whether the lease is gone
-                keeper.clock.acknowledge(sent_at, ttl, now())
-                self._tick(keeper)
-        finally:
-            slow.cancel()
+            return
+        ttl = rpc_pb2.LeaseKeepAliveResponse.FromString(message or b"").TTL
+        if ttl > 0:  # otherwise the reopened stream finds out whether the lease is gone
+            keeper.clock.acknowledge(sent_at, ttl, now())
+            self._tick(keeper)
+        slow.cancel()
 
     async def _detect_proxy(self) -> None:
         """Find out whether the server is ``etcd grpc-proxy``, which lists itself as the only member, with no header."""
@@ -273,6 +275,8 @@ class KeepaliveHub:
                 self._remove(keeper)
                 if not gone:  # the server may still hold it; spare other clients the wait
                     self._begin_revoke(keeper.lease_id, keeper.clock.ttl)
+                    if self._stream is not None and keeper.unanswered and not self._keepers:
+                        self._stream.cancel()  # the next lease must not start on a silent stream
             keeper.notify(state)
         return state
 

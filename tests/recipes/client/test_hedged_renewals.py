@@ -12,6 +12,7 @@ from recipes import Client, SessionState
 from recipes.client.internals import core_of
 from recipes.client.lease_clock import LeaseClock
 from recipes.client.transport import keepalive
+from recipes.errors import UnavailableError
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import not_through_proxy
 from tests.support.waiting import eventually
@@ -87,3 +88,21 @@ async def test_slow_response_counts_although_the_renewal_was_hedged(holder: Hold
     assert holder.member_in_use is None
     slow.restore()
     await holder.wait_until_renewed(200)
+
+
+async def test_failed_hedge_leaves_the_stream_open(holder: Holder, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def unreachable(*arguments: object) -> None:
+        raise UnavailableError("no server reached")
+
+    monkeypatch.setattr(type(holder.hub._channel), "request_on_stream", unreachable)
+    slow = holder.member_in_use
+    stream = holder.hub._stream
+    slow.hold_answers()
+    holder.advance_to(200)
+    holder.advance_to(300)
+    await asyncio.wait(holder.hub._hedges)
+    slow.restore()
+    await holder.wait_until_renewed(200)
+    holder.advance_to(499)
+    await holder.wait_until_renewed(499)
+    assert holder.hub._stream is stream
