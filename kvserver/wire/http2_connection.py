@@ -386,13 +386,13 @@ class Http2Connection:
         self._out.append(frames.ping(payload))
         self._wake()
 
-    def _reset_counted(self) -> None:
+    def _reset_counted(self, cost: float = 1.0) -> None:
         """Count a stream reset that the peer sent or caused.
 
         Raises:
             PeerFaultError: the reset rate limit is exceeded.
         """
-        if not self._resets.take(self._clock()):
+        if not self._resets.take(self._clock(), cost):
             raise PeerFaultError(ErrorCode.ENHANCE_YOUR_CALM, "too many stream resets")
 
     def _frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> None:

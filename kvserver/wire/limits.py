@@ -52,12 +52,12 @@ class TokenBucket:
         self._tokens = burst
         self._updated: float | None = None
 
-    def take(self, now: float) -> bool:
-        """Take one token at time ``now``; return whether one was available."""
+    def take(self, now: float, cost: float = 1.0) -> bool:
+        """Take ``cost`` tokens at time ``now``; return whether they were available."""
         if self._updated is not None:
             self._tokens = min(self._burst, self._tokens + (now - self._updated) * self._rate)
         self._updated = now
-        if self._tokens < 1:
+        if self._tokens < cost:
             return False
-        self._tokens -= 1
+        self._tokens -= cost
         return True

@@ -22,7 +22,8 @@ does nothing. The fast path runs only while ``_fast_bytes`` is 14, which :meth:`
 maintains: handshake complete, not draining, no header block open.
 
 Frames are always parsed as they arrive. Only the calls of handlers are deferred when the time is up
-(:mod:`~kvserver.wire.scheduler`). They keep their order, and are dropped if their stream ends first.
+(:mod:`~kvserver.wire.scheduler`). They keep their order, and are dropped if their stream ends or their timeout
+passes first.
 
 Not here: sockets, clocks and request semantics.
 """
@@ -36,6 +37,8 @@ from struct import Struct
 
 from kvserver.errors import Code, StoppedError
 from kvserver.limits import (
+    WIRE_CANCEL_COST_MIN,
+    WIRE_CANCEL_FULL_COST_STREAMS,
     WIRE_DEFERRED_OVERHEAD_BYTES,
     WIRE_DEFERRED_PEAK_BYTES_MAX,
     WIRE_SLICE_CHECK_BYTES,
@@ -64,8 +67,9 @@ _NEVER = 1 << 62
 _DRAIN_PING = b"drain-ok"
 _KEEPALIVE_PING = b"alive?\x00\x00"
 
-_Request = tuple[int, RoutedHead | None, bytes | None, int]
-"""A stream id, the head if the call is unary, a message or None for the end of a stream's messages, and their size."""
+_Request = tuple[int, RoutedHead | None, bytes | None, int, float]
+"""A stream id, the head if the call is unary, a message or None for the end of a stream's messages, their size, and the
+call's deadline."""
 
 
 class ServerConnection(RespondingConnection):
@@ -279,11 +283,14 @@ class ServerConnection(RespondingConnection):
         if not self.deferred_bytes and self._clock() < self._until:
             return False
         size = WIRE_DEFERRED_OVERHEAD_BYTES + len(message or b"")
+        deadline = inf
         if head is not None:
+            if head.timeout_seconds is not None:
+                deadline = self._clock() + head.timeout_seconds
             previous = self._deferred[-1][1] if self._deferred else None
             if previous is None or previous.metadata is not head.metadata:  # calls with equal headers share them
                 size += head.list_bytes
-        self._deferred.append((stream_id, head, message, size))
+        self._deferred.append((stream_id, head, message, size, deadline))
         self.deferred_bytes += size
         return True
 
@@ -292,9 +299,17 @@ class ServerConnection(RespondingConnection):
         deferred = self._deferred
         while deferred and count:
             count -= 1
-            stream_id, head, message, size = deferred.popleft()
+            stream_id, head, message, size, deadline = deferred.popleft()
             self.deferred_bytes -= size
-            self._handle(stream_id, head, message)
+            if not self._fail_if_expired(stream_id, deadline):
+                self._handle(stream_id, head, message)
+
+    def _fail_if_expired(self, stream_id: int, deadline: float) -> bool:
+        """Fail a unary call whose ``grpc-timeout`` passed while it waited, and return whether it did."""
+        if deadline == inf or self._clock() < deadline:
+            return False
+        self.fail(stream_id, Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+        return True
 
     def _handle(self, stream_id: int, head: RoutedHead | None, message: bytes | None) -> None:
         """Pass a request to its handler, unless its stream has ended. The fast path has a copy of these calls."""
@@ -335,7 +350,8 @@ class ServerConnection(RespondingConnection):
         if len(self._streams) >= self.limits.streams_max:
             self._mark_closed_locally(stream_id)
             self._out.append(frames.rst_stream(stream_id, ErrorCode.REFUSED_STREAM))
-            self._reset_counted()
+            if self.limits.streams_max != WIRE_STREAMS_MAX:  # the default is not advertised, so no client knows it
+                self._reset_counted()
             return
         self._open(stream_id, head, end_stream)
 
@@ -533,7 +549,8 @@ class ServerConnection(RespondingConnection):
             self._idle_frame()
             return
         self._lose(stream, Code.CANCELLED)
-        self._reset_counted()
+        cost = WIRE_CANCEL_FULL_COST_STREAMS / max(len(self._streams), WIRE_CANCEL_FULL_COST_STREAMS)
+        self._reset_counted(max(cost, WIRE_CANCEL_COST_MIN))
 
     def _lose(self, stream: object, code: int) -> None:
         if isinstance(stream, HttpCall):

@@ -385,3 +385,43 @@ def test_acknowledgements_of_server_keepalive_pings_never_count_as_a_flood() -> 
     assert server.machine._expected_acks <= 1
     assert server.machine._idle_frames == 0
     assert not server.machine.closing
+
+
+def _open_and_cancel(server: Server, stream_ids: range) -> None:
+    server.machine.receive(server.request(stream_ids[0], "/test.Echo/Hold"))
+    block = server.block("/test.Echo/Hold")
+    calls = [frame(HEADERS, 4, each, block) + frame(DATA, 1, each, message(b"")) for each in stream_ids[1:]]
+    resets = [frame(RST, 0, each, ErrorCode.CANCEL.to_bytes(4, "big")) for each in stream_ids]
+    server.machine.receive(b"".join(calls + resets))
+
+
+def test_client_may_exceed_the_unadvertised_stream_limit_and_cancel_all_its_calls() -> None:
+    server = Server()
+    _open_and_cancel(server, range(1, 2 * 36_000, 2))
+    assert len(server.calls) == WireLimits().streams_max
+    assert server.machine.fault is None
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "rounds", "seconds", "is_abuse"),
+    [(4000, 8, 1, False), (4000, 8, 0, True), (100, 21, 0, True), (1, 2001, 0, True)],
+)
+def test_repeated_timeouts_are_distinguished_from_rapid_resets(
+    concurrency: int, rounds: int, seconds: int, is_abuse: bool
+) -> None:
+    server = Server()
+    for first in range(1, 2 * concurrency * rounds, 2 * concurrency):
+        _open_and_cancel(server, range(first, first + 2 * concurrency, 2))
+        server.clock.now += seconds
+    assert ("too many stream resets" in str(server.machine.fault)) == is_abuse
+
+
+def test_deferred_call_is_not_run_after_its_timeout() -> None:
+    server = Server()
+    late = server.request(1, "/test.Echo/Hold", b"late", grpc_timeout="100m")
+    patient = server.request(3, "/test.Echo/Hold", b"patient", grpc_timeout="5S")
+    server.machine.receive(late + patient, until=0)
+    server.clock.now += 3
+    server.machine.run_deferred(2)
+    assert [body for *_, body in server.calls] == [b"patient"]
+    assert answer(server.out(), 1)[1]["grpc-status"] == "4"

@@ -255,7 +255,7 @@ async def test_headers_of_deferred_calls_count_unless_they_are_shared(is_shared:
     server, count, size = Server(), 20, 200
     connection = cast(ServerConnection, await server.connect())
     for stream_id in range(FIRST_CALL, FIRST_CALL + 2 * count, 2):
-        metadata = {"baggage": str(0 if is_shared else stream_id).zfill(size), "grpc-timeout": f"{stream_id}u"}
+        metadata = {"baggage": str(0 if is_shared else stream_id).zfill(size), "grpc-timeout": f"{stream_id}S"}
         connection.receive(headers(stream_id, "/test/Call", metadata) + data(stream_id, b"read", last=True), 0.0)
     assert (server.deferred_bytes < count * (WIRE_DEFERRED_OVERHEAD_BYTES + size)) is is_shared
     connection.run_deferred(count)
