@@ -262,9 +262,14 @@ def raise_descriptor_limit() -> None:
         return
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
-        return
-    # macOS reports an unlimited hard limit, but rejects a soft one above a maximum that getrlimit does not reveal.
+        soft = sys.maxsize
     wanted = limits.DESCRIPTORS_IF_UNLIMITED if hard == resource.RLIM_INFINITY else hard
+    # macOS has a maximum that getrlimit does not reveal. Some versions reject a higher limit. Others report it but
+    # enforce the maximum, so that clients could take the descriptors that are reserved for the log.
+    if sys.platform == "darwin" and (enforced := _macos_descriptors_max()):
+        wanted = min(wanted, enforced)
+        if soft > wanted:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
     while wanted > soft:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
@@ -272,6 +277,17 @@ def raise_descriptor_limit() -> None:
             wanted //= 2
         else:
             return
+
+
+def _macos_descriptors_max() -> int:
+    """Return ``kern.maxfilesperproc``, or 0 if it cannot be read."""
+    import ctypes
+
+    value = ctypes.c_int()
+    size = ctypes.c_size_t(ctypes.sizeof(value))
+    if sysctl := getattr(ctypes.CDLL(None), "sysctlbyname", None):
+        sysctl(b"kern.maxfilesperproc", ctypes.pointer(value), ctypes.pointer(size), None, ctypes.c_size_t(0))
+    return value.value
 
 
 async def serve(config: Config) -> signal.Signals | None:

@@ -6,7 +6,8 @@ acknowledge writes to a log that no longer has a name, or append at its old offs
 :class:`FileGuard` is the server's file system, so it knows what each path must hold:
 
 - the same inode, for every file that the server has opened or locked;
-- the same size and modification time, for a file that is not open for writing (``touch`` is no change);
+- for a file that is not open for writing, the same size, and the same modification time or else the same first and
+  last data (``touch`` is no change);
 - for a file that is, the same size, the first bytes of the last write, and only zeros after that write. A WAL frame
   begins with a checksum of the whole log, so neither an older nor a newer copy passes.
 
@@ -19,43 +20,61 @@ from __future__ import annotations
 import os
 import threading
 import time
+import zlib
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import NamedTuple, NoReturn
 
 from kvserver import limits
-from kvserver.storage import File, FileSystem, Lock, Volume
+from kvserver.storage import File, FileSystem, Lock, OsFileSystem, Volume
 from kvserver.storage.fs import write_all
 
 _HEAD_BYTES = 32
 """How much of a write is remembered. It covers the header of a WAL frame."""
 
+_SAMPLE_BYTES = 65_536
+
+
+def _fingerprint(path: str) -> tuple[int, int]:
+    """Return where a file's last block of data is, and a checksum of that block and the first.
+
+    Files are only appended to, so an older or newer copy ends differently. Reading all of one would delay writes.
+    """
+    with closing(OsFileSystem().open(path)) as file:
+        end = max((end for _, end in file.written(0)), default=0)
+        for offset in reversed(range(0, end, _SAMPLE_BYTES)):
+            block = file.pread(_SAMPLE_BYTES, offset)
+            if block != bytes(len(block)):
+                return offset, zlib.crc32(file.pread(_SAMPLE_BYTES, 0) + block)
+    return 0, 0
+
 
 @dataclass(slots=True)
 class _Known:
-    """A file that belongs at a path. ``is_sealed`` means that its contents must not change either."""
+    """A file that belongs at a path. With a ``fingerprint``, its contents must not change either."""
 
     path: str
     status: os.stat_result
-    is_sealed: bool
+    fingerprint: tuple[int, int] | None
 
     def is_unchanged(self) -> bool:
         try:
-            found = os.stat(self.path)
+            return self._matches(os.stat(self.path))
         except (FileNotFoundError, NotADirectoryError):
             return False
+
+    def _matches(self, found: os.stat_result) -> bool:
         status = self.status
         if found.st_ino != status.st_ino or found.st_dev != status.st_dev:
             return False
-        if not self.is_sealed:
+        if self.fingerprint is None:
             return True
         if found.st_size != status.st_size:
             return False
         if found.st_mtime_ns == status.st_mtime_ns:
             return True
-        # `touch` sets all three times. A write leaves the access time, and a copy cannot set the change time.
-        is_touched = found.st_atime_ns == found.st_mtime_ns == found.st_ctime_ns
+        is_touched = _fingerprint(self.path) == self.fingerprint
         if is_touched:
             self.status = found
         return is_touched
@@ -88,7 +107,7 @@ class FileGuard:
 
     def watch(self, path: str, status: os.stat_result, *, is_sealed: bool = False) -> _Known:
         """Expect this file at the path from now on."""
-        known = _Known(path, status, is_sealed)
+        known = _Known(path, status, _fingerprint(path) if is_sealed else None)
         with self._mutex:
             self._known[path] = known
         return known
@@ -123,7 +142,7 @@ class FileGuard:
             status = os.stat(known.path)
             if os.path.samestat(status, known.status):
                 known.status = status
-                known.is_sealed = True
+                known.fingerprint = _fingerprint(known.path)
 
     # -- FileSystem -----------------------------------------------------------------------------------------------
 

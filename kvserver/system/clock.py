@@ -8,9 +8,9 @@ from functools import partial
 
 
 def _select() -> Callable[[], float]:
-    # time.monotonic() stops during sleep on Linux and macOS. Linux has CLOCK_BOOTTIME for that, and on macOS it is
-    # CLOCK_MONOTONIC, which time.monotonic() does not use there. Windows has neither, and its clock counts sleep.
-    for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC"):
+    # time.monotonic() stops during sleep on Linux and macOS. Linux has CLOCK_BOOTTIME for that. On macOS both other
+    # clocks count sleep, but CLOCK_MONOTONIC can step back. Windows has none of them, and its clock counts sleep.
+    for name in ("CLOCK_BOOTTIME", "CLOCK_MONOTONIC_RAW", "CLOCK_MONOTONIC"):
         if hasattr(time, name):
             return partial(time.clock_gettime, getattr(time, name))
     return partial(time.monotonic)

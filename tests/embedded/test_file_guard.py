@@ -160,6 +160,13 @@ def test_guard_accepts_touch(store: Store) -> None:
     assert records(store.path) == [b"first", b"second", b"third"]
 
 
+def test_guard_accepts_a_new_modification_time_alone(store: Store) -> None:
+    for path in store.path.rglob("*"):
+        os.utime(path, (path.stat().st_atime, path.stat().st_mtime + 60))
+    store.write(b"third")
+    assert records(store.path) == [b"first", b"second", b"third"]
+
+
 def test_start_waits_for_as_long_as_a_copy_is_in_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     now = time.time() + 3600  # also with a clock that is behind the file system's
     changes = iter([now, now + 1, now + 2, now + 2])

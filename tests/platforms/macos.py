@@ -30,7 +30,7 @@ def interpreter(folder: Path) -> str:
 
 
 def _simulate_clocks() -> None:
-    """There is no CLOCK_BOOTTIME. CLOCK_MONOTONIC counts sleep, and ``time.monotonic`` does not."""
+    """There is no CLOCK_BOOTTIME. CLOCK_MONOTONIC_RAW counts sleep, and ``time.monotonic`` does not."""
     wall_clock = time.time
     read_clock = time.clock_gettime
     mark = os.environ.get(SLEPT_VARIABLE, "")
@@ -40,7 +40,7 @@ def _simulate_clocks() -> None:
 
     del time.CLOCK_BOOTTIME
     time.time = lambda: wall_clock() + slept()
-    time.clock_gettime = lambda clock: read_clock(clock) + (slept() if clock == time.CLOCK_MONOTONIC else 0)
+    time.clock_gettime = lambda clock: read_clock(clock) + (slept() if clock == time.CLOCK_MONOTONIC_RAW else 0)
 
 
 def _simulate_descriptors() -> None:
