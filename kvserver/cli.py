@@ -64,6 +64,9 @@ _USAGE = """Usage:
   kvserver cert init|member|client|revoke|save|restore
     Manage the certificates of a secure cluster; see kvserver cert --help.
 
+  kvserver salvage --data-dir DIR FILE
+    Save what is left of a damaged data directory as a backup; see kvserver salvage --help.
+
   kvserver systemd-unit [flags]
     Print a systemd unit for this node; see kvserver systemd-unit --help.
 
@@ -382,6 +385,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         from kvserver.commands.cert import main as run_cert
 
         return run_cert(arguments[1:])
+    if arguments[:1] == ["salvage"]:
+        from kvserver.commands.salvage import main as run_salvage
+
+        return run_salvage(arguments[1:])
     if arguments[:1] == ["systemd-unit"]:
         from kvserver.commands.systemd_unit import main as print_unit
 

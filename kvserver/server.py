@@ -49,7 +49,7 @@ from kvserver.peer import Identity, Network, Pages, fetch_view
 from kvserver.response_budget import ResponseBudget, response_share
 from kvserver.security.credentials import Credentials
 from kvserver.security.expiry_watch import ExpiryWatch
-from kvserver.storage import FileSystem, OsFileSystem
+from kvserver.storage import FileSystem, IncompleteDataError, OsFileSystem
 from kvserver.system.background_tasks import start_background_task
 from kvserver.system.runtime import Clock, Rng, SystemClock, system_rng
 from kvserver.web import WebServer
@@ -133,14 +133,20 @@ class Server:
             raise
 
     async def _start(self, *, was_removed: bool) -> None:
-        """Start the member. With ``--join``, start over as a new member if it was removed or fenced."""
+        """Start the member. With ``--join``, start over as a new member if it was removed, fenced or lost data."""
         while True:
             try:
                 return await self._start_member(was_removed=was_removed)
             except (MemberRemovedError, MemberFencedError):
                 if not self._given.join:
                     raise
-                was_removed = True
+            except IncompleteDataError as error:
+                if not self._given.join:
+                    raise
+                from kvserver.cluster.manager import wait_until_replaceable
+
+                await wait_until_replaceable(self._given, error)
+            was_removed = True
 
     async def _start_member(self, *, was_removed: bool) -> None:
         try:

@@ -1559,10 +1559,8 @@
         The member falls back to its previous snapshot. Check the disk.
     - messages:
         - "…: corrupt at byte …"
-        - "…: the log begins at entry …"
         - "…: the log's metadata … is not a valid member identity"
         - "…: entry … follows entry …"
-        - "…: frame at byte …: …"
         - "…: not a WAL segment"
         - "…: no such snapshot"
         - "…: the log holds segments … to …"
@@ -1571,7 +1569,14 @@
         The member's files are corrupt. If the other members have a quorum,
         [replace the member](../how-to/cluster-membership.md#replace-a-member), which loses nothing. Otherwise
         [restore](../how-to/back-up-and-restore.md#restore-a-backup). Never edit or delete individual files.
+    - messages:
+        - "this member's data is incomplete, and it waits for a majority of the others"
+        - "this member's data is incomplete, so it rejoins as a new member"
+      fix: |
+        A file is missing or was cut short, so acknowledged writes may be lost on this member. Start the other members,
+        or see [Incomplete data directories](server.md#incomplete-data-directories).
   self_explanatory:
+    - "…: nothing to salvage without an intact snapshot"
     - "…: invalid WAL segment name"
 
 - heading: "## A member does not join"

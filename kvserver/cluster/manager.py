@@ -8,6 +8,7 @@ import socket
 from collections.abc import Callable
 from dataclasses import replace
 
+from kvserver import limits
 from kvserver.cluster.autopilot.clone_detection import watch_for_clones
 from kvserver.cluster.autopilot.healer import Healer
 from kvserver.cluster.bootstrap import addresses, initial_state
@@ -29,7 +30,7 @@ from kvserver.node.start.data_dir import has_empty_log, has_log
 from kvserver.node.start.force_new_cluster import FORCED, archive_advice
 from kvserver.node.start.wal_pairing import Pairing
 from kvserver.peer import Network
-from kvserver.storage import Lock, OsFileSystem
+from kvserver.storage import IncompleteDataError, Lock, OsFileSystem
 from kvserver.system.background_tasks import start_background_task
 from kvserver.system.runtime import Clock, Rng
 
@@ -122,20 +123,15 @@ class ClusterManager:
 
     async def _check_no_live_cluster(self) -> None:
         """Refuse to force a second cluster, as would happen if the flag were added on every machine."""
-        token = JoinToken.read(self._given.token_file)
-        for url in dict.fromkeys([*await addresses.join_urls(self._given), *self._home.others()]):
-            try:
-                answer = await call(url, token, {"ask": "standing"})
-            except UnknownTokenError as error:
-                raise ConfigError(
-                    f"--force-new-cluster could make a second cluster: {error}. Give this machine the token of that "
-                    "one, or stop that one"
-                ) from error
-            except KvError as error:
-                log.info("no majority found: %s", error)
-                continue
-            if answer.get("has_majority"):
-                raise ConfigError(f"--force-new-cluster would make a second cluster: the one at {url} has its majority")
+        try:
+            url = await _find_majority(self._given, self._home)
+        except UnknownTokenError as error:
+            raise ConfigError(
+                f"--force-new-cluster could make a second cluster: {error}. Give this machine the token of that "
+                "one, or stop that one"
+            ) from error
+        if url:
+            raise ConfigError(f"--force-new-cluster would make a second cluster: the one at {url} has its majority")
 
     def _first_start(self, config: Config) -> tuple[Config, Identity]:
         record = self._home.record
@@ -219,3 +215,43 @@ class ClusterManager:
         """Release the lock on the data directory."""
         if self._lock is not None:
             self._lock.release()
+
+
+async def _find_majority(config: Config, home: ClusterDir) -> str:
+    """Return the peer URL of a member that has a leader, or an empty string.
+
+    Raises:
+        UnknownTokenError: A machine does not accept this one's token.
+    """
+    token = JoinToken.read(config.token_file)
+    for url in dict.fromkeys([*await addresses.join_urls(config), *home.others()]):
+        try:
+            answer = await call(url, token, {"ask": "standing"})
+        except UnknownTokenError:
+            raise
+        except KvError as error:
+            log.info("no majority found: %s", error)
+            continue
+        if answer.get("has_majority"):
+            return url
+    return ""
+
+
+async def wait_until_replaceable(config: Config, loss: IncompleteDataError) -> None:
+    """Wait until the other members have a majority without this one, and therefore every acknowledged write.
+
+    Raises:
+        IncompleteDataError: ``loss``, if this member cannot rejoin them or there are none.
+    """
+    home = ClusterDir(config.data_path)
+    if config.force_new_cluster:
+        raise loss
+    try:
+        while not await _find_majority(config, home):
+            if not any(home.others()):
+                raise loss
+            log.warning("this member's data is incomplete, and it waits for a majority of the others: %s", loss)
+            await asyncio.sleep(limits.WAITING_LOG_SECONDS)
+    except UnknownTokenError as error:
+        raise loss from error
+    log.warning("this member's data is incomplete, so it rejoins as a new member: %s", loss)

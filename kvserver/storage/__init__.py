@@ -7,7 +7,14 @@ from __future__ import annotations
 
 import sys
 
-from kvserver.storage.errors import CorruptionError, DiskFullError, SnapshotError, StorageFailedError, WalError
+from kvserver.storage.errors import (
+    CorruptionError,
+    DiskFullError,
+    IncompleteDataError,
+    SnapshotError,
+    StorageFailedError,
+    WalError,
+)
 from kvserver.storage.fs import File, FileSystem, Lock, Volume
 from kvserver.storage.snapshot import SnapshotInfo, Snapshotter, SnapshotWriter
 from kvserver.storage.wal import Position, Record, Wal, WalOptions
@@ -22,6 +29,7 @@ __all__ = [
     "DiskFullError",
     "File",
     "FileSystem",
+    "IncompleteDataError",
     "Lock",
     "OsFileSystem",
     "Position",

@@ -2,7 +2,9 @@
 
 Prints the WAL segments and snapshots under DIR, each record's type, sizes and offset, and where each log ends. It is
 read-only and safe on a running node, whose last frame may appear torn. Exits with 0 if everything is intact (including
-a torn tail, which the next start truncates), 1 on corruption, and 2 if there is nothing to read.
+a torn tail, which the next start truncates), 1 if a file is corrupt or missing, and 2 if there is nothing to read.
+
+This is a command, and the only module of this package that uses the node: it runs the server's own startup checks.
 """
 
 from __future__ import annotations
@@ -10,21 +12,24 @@ from __future__ import annotations
 import argparse
 import sys
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TextIO
 
 import zstandard
 
 from kvserver.errors import DataDirError
+from kvserver.node.start.data_dir import check_data_dir
 from kvserver.storage import OsFileSystem
 from kvserver.storage.fs import FileSystem, join
 from kvserver.storage.snapshot import BROKEN_SUFFIX, Snapshotter
 from kvserver.storage.snapshot import SUFFIX as SNAPSHOT_SUFFIX
-from kvserver.storage.wal import SEGMENT_SUFFIX
-from kvserver.storage.wal_format import FLAG_LIST, FLAG_ZSTD, unpack_records
-from kvserver.storage.wal_verification import SegmentReader, raw_payload
+from kvserver.storage.wal import SEGMENT_SUFFIX, check_newest_segment
+from kvserver.storage.wal_format import FLAG_ZSTD
+from kvserver.storage.wal_tail import NO_TAIL, read_tail
+from kvserver.storage.wal_verification import SegmentReader, records_of
 
 
-def dump(fs: FileSystem, directory: str, out: TextIO, *, records: bool = True) -> int:
+def dump(fs: FileSystem, directory: str, out: TextIO, *, records: bool = True, wal_dir: str = "") -> int:
     """Print the logs and snapshots in a directory tree.
 
     Args:
@@ -32,15 +37,39 @@ def dump(fs: FileSystem, directory: str, out: TextIO, *, records: bool = True) -
         directory: The root of the tree.
         out: The output stream.
         records: Whether to list every record in addition to the segments.
+        wal_dir: The log directory, if ``directory`` is a data directory whose log is elsewhere.
 
     Returns:
         The exit code.
     """
     found, damaged = _dump_tree(fs, directory.rstrip("/") or "/", out, records=records)
-    if not found:
+    if wal_dir:
+        log_found, log_damaged = _dump_tree(fs, wal_dir, out, records=records)
+        found += log_found
+        damaged += log_damaged
+    damaged = damaged or _check_member(fs, Path(directory), wal_dir, out)
+    if not found and not damaged:
         print(f"{directory}: no WAL segments (*{SEGMENT_SUFFIX}) or snapshots (*{SNAPSHOT_SUFFIX}) found", file=out)
         return 2
     return 1 if damaged else 0
+
+
+def _check_member(fs: FileSystem, path: Path, wal_dir: str, out: TextIO) -> int:
+    """If the path is a member's directory, check that its files are complete and belong together."""
+    data_path = path.parent if path.name == "member" else path
+    member = str(data_path / "member")
+    names = fs.listdir(member) if fs.is_dir(member) else []
+    if not any(name == "lock" or name.startswith("pair-") for name in names):
+        return 0
+    if "wal" not in names and not wal_dir:
+        print(f"{member} has no log: pass the member's --wal-dir to check that nothing is missing", file=out)
+        return 0
+    try:
+        check_data_dir(fs, data_path, Path(wal_dir or join(member, "wal")))
+    except DataDirError as error:
+        print(f"DAMAGED: {error}", file=out)
+        return 1
+    return 0
 
 
 def _dump_tree(fs: FileSystem, directory: str, out: TextIO, *, records: bool) -> tuple[int, int]:
@@ -48,7 +77,7 @@ def _dump_tree(fs: FileSystem, directory: str, out: TextIO, *, records: bool) ->
     found = 0
     damaged = 0
     segments = [name for name in names if name.endswith(SEGMENT_SUFFIX)]
-    if segments:
+    if segments or read_tail(fs, directory) != NO_TAIL:
         found += len(segments)
         damaged += _dump_log(fs, directory, segments, out, records=records)
     if any(name.endswith((SNAPSHOT_SUFFIX, SNAPSHOT_SUFFIX + BROKEN_SUFFIX)) for name in names):
@@ -67,6 +96,11 @@ def _dump_log(fs: FileSystem, directory: str, names: list[str], out: TextIO, *, 
     damaged = 0
     previous: tuple[int, int] | None = None  # sequence and final chain CRC of the previous segment, if it was intact
     print(f"log {directory}: {len(names)} segments", file=out)
+    try:
+        check_newest_segment(fs, directory)
+    except DataDirError as error:
+        print(f"  DAMAGED: {error}", file=out)
+        damaged += 1
     for name in names:
         path = join(directory, name)
         try:
@@ -93,6 +127,8 @@ def _dump_log(fs: FileSystem, directory: str, names: list[str], out: TextIO, *, 
                 damaged += 1
             previous = None
             count = _dump_frames(reader, path, out, records=records)
+            if name == names[-1]:
+                read_tail(fs, directory).check_size(sequence, path, reader)
             if reader.torn is not None:
                 print(
                     f"    torn tail at byte {reader.end}: {reader.torn}; the next start will truncate it (or "
@@ -113,12 +149,7 @@ def _dump_frames(reader: SegmentReader, path: str, out: TextIO, *, records: bool
     decompressor = zstandard.ZstdDecompressor()
     count = 0
     for frame in reader.frames():
-        payload = raw_payload(frame, path, decompressor)
-        try:
-            items = list(unpack_records(payload)) if frame.flags & FLAG_LIST else [(frame.record_type, payload)]
-        except ValueError as error:
-            raise DataDirError(f"{path}: frame at byte {frame.offset}: {error}") from error
-        for number, (record_type, record) in enumerate(items):
+        for number, (record_type, record) in enumerate(records_of(frame, path, decompressor)):
             count += 1
             if records:
                 place = f"{frame.offset:>10} {frame.end - frame.offset:>9}" if number == 0 else " " * 20
@@ -156,9 +187,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     )
     parser.add_argument("directory", metavar="DIR", help="a data, WAL or snapshot directory")
     parser.add_argument("-q", "--quiet", action="store_true", help="list segments and snapshots, but not records")
+    parser.add_argument("--wal-dir", default="", metavar="DIR", help="the member's --wal-dir, if it has one")
     options = parser.parse_args(arguments)
     try:
-        return dump(OsFileSystem(), options.directory, sys.stdout, records=not options.quiet)
+        return dump(OsFileSystem(), options.directory, sys.stdout, records=not options.quiet, wal_dir=options.wal_dir)
     except OSError as error:
         print(f"{options.directory}: {error.strerror or error}", file=sys.stderr)
         return 2

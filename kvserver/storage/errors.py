@@ -12,7 +12,8 @@ from kvserver.errors import DataDirError
 
 RECOVERY_HINT = (
     "nothing was changed on disk. Restore this member from a snapshot or backup; in a cluster, remove it, "
-    "delete its data directory and add it again"
+    "delete its data directory and add it again. Without a backup or another member, 'kvserver salvage' saves what "
+    "is left"
 )
 """The recovery advice for a corrupt log."""
 
@@ -36,6 +37,15 @@ class CorruptionError(DataDirError):
         self.offset = offset
         self.expected = expected
         self.found = found
+
+
+class IncompleteDataError(DataDirError):
+    """A file that may hold acknowledged writes is missing or was cut short."""
+
+    def __init__(self, path: str, problem: str) -> None:
+        super().__init__(
+            f"{path} {problem}, so acknowledged writes may be lost. Put the whole file back if you can; {RECOVERY_HINT}"
+        )
 
 
 class StorageFailedError(DataDirError):

@@ -205,13 +205,16 @@ class Snapshotter:
         Args:
             fs: The file system.
             directory: The snapshot directory.
-            read_only: Skip both steps. For tools that inspect the files of a running node.
+            read_only: Skip both steps, and do not rename corrupt snapshots. For inspecting a directory.
 
         Raises:
             StorageFailedError: An I/O error occurred.
         """
         self._fs = fs
         self.directory = directory
+        self._is_read_only = read_only
+        self.corrupt: dict[SnapshotInfo, str] = {}
+        """The snapshots that :meth:`newest_valid` has skipped in read-only mode, with the reasons."""
         if read_only:
             return
         try:
@@ -304,7 +307,10 @@ class Snapshotter:
             try:
                 self.verify(info)
             except CorruptionError as error:
-                self.mark_broken(info, str(error))
+                if self._is_read_only:
+                    self.corrupt[info] = str(error)
+                else:
+                    self.mark_broken(info, str(error))
                 continue
             return info
         return None

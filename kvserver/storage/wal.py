@@ -20,8 +20,8 @@ batch first. Records are opaque, with caller-defined types in 1..255.
 
 Segments are preallocated files named ``<sequence, 16 hex digits>.wal``. The next one is prepared as ``next.tmp`` when
 the current one is half full. It is renamed only after its header and first batch are durable, so a named segment always
-has a valid start. Segments are smaller on a disk with little free space. See ``wal_format`` for the frame layout
-and ``wal_verification`` for checksums and torn tail detection.
+has a valid start. Segments are smaller on a disk with little free space. See ``wal_format`` for the frame layout,
+``wal_verification`` for checksums and torn tail detection, and ``wal_tail`` for a lost newest segment.
 
 This module must not interpret records, decide which are obsolete, manage threads or retry.
 """
@@ -40,7 +40,7 @@ from typing import NamedTuple
 import zstandard
 
 from kvserver import limits
-from kvserver.storage.errors import CorruptionError, DiskFullError, StorageFailedError, WalError
+from kvserver.storage.errors import CorruptionError, DiskFullError, IncompleteDataError, StorageFailedError, WalError
 from kvserver.storage.fs import File, FileSystem, Volume, join
 from kvserver.storage.wal_format import (
     FLAG_LIST,
@@ -53,16 +53,16 @@ from kvserver.storage.wal_format import (
     encode_segment_header,
     frame_bytes,
     pack_records,
-    unpack_records,
 )
-from kvserver.storage.wal_verification import SegmentHeader, SegmentReader, raw_payload
+from kvserver.storage.wal_tail import NO_TAIL, Tail, read_tail, record_tail
+from kvserver.storage.wal_verification import SegmentHeader, SegmentReader, records_of
 
 log = logging.getLogger(__name__)
 
 SEGMENT_SUFFIX = ".wal"
 NEXT_NAME = "next.tmp"
 FENCED_NAME = "fenced"
-_SEGMENT_NAME = re.compile(r"[0-9a-f]{16}\.wal")
+SEGMENT_NAME = re.compile(r"[0-9a-f]{16}\.wal")
 _NO_SPACE = (errno.ENOSPC, errno.EDQUOT)
 
 COMPRESSION_LEVEL = 1
@@ -128,6 +128,8 @@ class Wal:
         self._compress = zstandard.ZstdCompressor(level=COMPRESSION_LEVEL).compress
         # The write position; the file is open once replay has found the tail.
         self._file: File | None = None
+        self._tail_reader: SegmentReader | None = None
+        """What a replay found in the last segment."""
         self._next_file: File | None = None
         self._next_size = 0
         self._prepare_after = 0
@@ -183,6 +185,8 @@ class Wal:
             fs.mkdir(directory)
             if Wal.exists(fs, directory):
                 raise WalError(f"{directory}: a write-ahead log already exists; open it or choose another directory")
+            if read_tail(fs, directory) != NO_TAIL:  # left by a log that was deleted
+                record_tail(fs, directory, NO_TAIL)
             frame, chain = encode_segment_header(1, 0, metadata)
             header = SegmentHeader(1, 0, metadata, chain, len(frame))
             wal = Wal(fs, directory, metadata, [header], options)
@@ -200,13 +204,15 @@ class Wal:
         Raises:
             WalError: The log is missing, foreign or in an unsupported format.
             CorruptionError: A segment is missing, was renamed, or has a corrupt header.
+            IncompleteDataError: The newest segment is missing.
             StorageFailedError: An I/O error occurred.
         """
         try:
+            check_newest_segment(fs, directory)
             names = [name for name in fs.listdir(directory) if name.endswith(SEGMENT_SUFFIX)]
             sequences = []
             for name in names:
-                if not _SEGMENT_NAME.fullmatch(name):
+                if not SEGMENT_NAME.fullmatch(name):
                     raise WalError(
                         f"{join(directory, name)}: invalid WAL segment name; move the file out of the directory"
                     )
@@ -265,7 +271,7 @@ class Wal:
         """Measure the volume and the segments on it. Safe while another thread writes. Raises ``OSError``."""
         return self._fs.volume(self.directory, (SEGMENT_SUFFIX, NEXT_NAME))
 
-    def replay(self, from_position: Position | None = None) -> Iterator[Record]:
+    def replay(self, from_position: Position | None = None, *, read_only: bool = False) -> Iterator[Record]:
         """Yield the records in order, verifying each one first.
 
         At the end, a torn tail is truncated with a warning and the log becomes writable. If the iterator was not
@@ -273,10 +279,12 @@ class Wal:
 
         Args:
             from_position: The frame to start at. Defaults to the oldest record. Earlier segments are not read.
+            read_only: Change nothing on disk. :meth:`open_tail` then makes the log writable.
 
         Raises:
             WalError: The position is not in the log.
             CorruptionError: The log is corrupt.
+            IncompleteDataError: The newest segment was cut short.
             StorageFailedError: An I/O error occurred.
         """
         self._check()
@@ -321,29 +329,32 @@ class Wal:
                     if not found:
                         break
                     position = Position(header.sequence, frame.offset)
-                    payload = raw_payload(frame, path, decompressor)
-                    if frame.flags & FLAG_LIST:
-                        try:
-                            for record_type, record in unpack_records(payload):
-                                yield Record(record_type, record, position)
-                        except ValueError as error:
-                            raise CorruptionError(path, frame.offset, "a list of records", str(error)) from error
-                    else:
-                        yield Record(frame.record_type, payload, position)
+                    for record_type, payload in records_of(frame, path, decompressor):
+                        yield Record(record_type, payload, position)
                 if not found and reader.end != begin:
                     raise WalError(f"{path}: no frame begins at byte {begin}; restore this member from a backup")
                 begin = 0
                 chain = reader.chain
                 ending = (header.sequence, reader.end)
                 if last and self._file is None:
-                    self._adopt_tail(path, reader)
+                    read_tail(self._fs, self.directory).check_size(header.sequence, path, reader)
+                    self._tail_reader = reader
+                    if not read_only:
+                        self.open_tail()
             except OSError as error:
                 raise StorageFailedError(f"{path}: cannot read the write-ahead log: {error}") from error
             finally:
                 file.close()
 
-    def _adopt_tail(self, path: str, reader: SegmentReader) -> None:
-        """Truncate any torn tail, make the replayed frames durable, and open the log for writing."""
+    def open_tail(self) -> None:
+        """After a replay, truncate any torn tail, make the replayed frames durable, and open the log for writing.
+
+        Raises:
+            StorageFailedError: An I/O error occurred.
+        """
+        reader = self._tail_reader
+        assert reader is not None
+        path = segment_path(self.directory, self._sequence)
         try:
             file = self._fs.open(path, write=True)
             try:
@@ -357,7 +368,7 @@ class Wal:
                         reader.torn_end - reader.end,
                     )
                     # Truncation is a single metadata change, which a second power loss cannot tear.
-                    file.truncate(reader.end)
+                    self._truncate_tail(file, reader.end)
                     file.fdatasync()
                 self._remove_next()
                 self._resize_tail(file, reader.end)
@@ -365,6 +376,8 @@ class Wal:
                 self._write_rest(file, last_frame, reader.last_start, 0)
                 self._fs.fsync_dir(self.directory)
                 self._segment_size = file.size()
+                file.fdatasync()  # the previous process may have died before it synced this size
+                record_tail(self._fs, self.directory, Tail(self._sequence, self._segment_size))
             except BaseException:
                 file.close()
                 raise
@@ -374,6 +387,13 @@ class Wal:
         self._offset = reader.end
         self._chain = reader.chain
         self._zeroed_end = reader.end
+
+    def _truncate_tail(self, file: File, size: int) -> None:
+        """Shrink the last segment. The marker goes first, so that a crash in between does not look like a loss."""
+        shorter = Tail(self._sequence, size)
+        if shorter < read_tail(self._fs, self.directory):
+            record_tail(self._fs, self.directory, shorter)
+        file.truncate(size)
 
     def _resize_tail(self, file: File, end: int) -> None:
         """Give the last segment, whose frames stop at ``end``, as much unused space as suits the disk."""
@@ -385,14 +405,13 @@ class Wal:
         if wanted == size:
             return
         if wanted < size:
-            file.truncate(wanted)
+            self._truncate_tail(file, wanted)
         else:
             try:
                 file.preallocate(wanted)
             except OSError as error:
                 if error.errno not in _NO_SPACE:  # without space the segment stays short, and the next one starts early
                     raise
-        file.fdatasync()
 
     # -- writing --------------------------------------------------------------------------------------------------
 
@@ -530,6 +549,8 @@ class Wal:
             self._write_rest(file, frame, offset, written)
             zeroed_end = end
         self._zeroed_end = max(min(zeroed_end, offset + written), end)
+        if end > self._segment_size:  # a frame larger than the segment has extended the file
+            record_tail(self._fs, self.directory, Tail(self._sequence, end))
 
     @staticmethod
     def _write_rest(file: File, frame: bytes, offset: int, written: int) -> None:
@@ -657,6 +678,7 @@ class Wal:
         file.fdatasync()  # also syncs the file size
         self._fs.rename(join(self.directory, NEXT_NAME), segment_path(self.directory, sequence))
         self._fs.fsync_dir(self.directory)
+        record_tail(self._fs, self.directory, Tail(sequence, self._next_size))
         old = self._file
         self._file = file
         self._next_file = None
@@ -695,6 +717,19 @@ def segment_path(directory: str, sequence: int) -> str:
     'data/wal/00000000000000ff.wal'
     """
     return join(directory, f"{sequence:016x}{SEGMENT_SUFFIX}")
+
+
+def check_newest_segment(fs: FileSystem, directory: str) -> None:
+    """Check that a log reaches the segment that its tail marker names.
+
+    Raises:
+        IncompleteDataError: That segment is missing.
+        OSError: The directory cannot be read.
+    """
+    recorded = read_tail(fs, directory).sequence
+    sequences = [int(name[:16], 16) for name in fs.listdir(directory) if SEGMENT_NAME.fullmatch(name)]
+    if max(sequences, default=0) < recorded:
+        raise IncompleteDataError(segment_path(directory, recorded), "is missing")
 
 
 _zeros_cache = b""

@@ -19,8 +19,8 @@ sector or incompressible. Therefore:
   sector is all zeros. Otherwise every sector reached the disk, so it is corrupt even if nothing follows.
 - Invalid header: torn if nothing after the header was written, or its part of some sector is all zeros. Else corrupt.
 
-This cannot detect whole trailing frames being zeroed, removal of the last segment file, or corruption of the last frame
-that looks like an unwritten sector. Higher layers may: members compare hashes, and the commit index outlives the log.
+This cannot detect whole trailing frames being zeroed, or corruption of the last frame that looks like an unwritten
+sector; a cluster's other members may. ``wal_tail`` detects that the last segment was removed or cut short.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from kvserver.storage.errors import CorruptionError, WalError
 from kvserver.storage.fs import File
 from kvserver.storage.wal_format import (
     CRCS,
+    FLAG_LIST,
     FLAG_SEGMENT_HEADER,
     FLAG_ZSTD,
     FORMAT_VERSION,
@@ -50,6 +51,7 @@ from kvserver.storage.wal_format import (
     crc32c_extend,
     frame_bytes,
     place_seed,
+    unpack_records,
 )
 
 SECTOR_BYTES = 512
@@ -91,7 +93,7 @@ class SegmentReader:
         self._path = path
         self._sequence = sequence
         self._last = last
-        self._size = file.size()
+        self.size = file.size()
         self.end = 0
         self.chain = 0
         self.last_start = 0
@@ -99,6 +101,8 @@ class SegmentReader:
         self.torn: str | None = None
         self.torn_end = 0
         """The offset after the last non-zero byte of the torn tail."""
+        self.has_unused_space = False
+        """Whether the file continues after its last frame, valid or torn, so that no frame can have been cut off."""
 
     def header(self) -> SegmentHeader:
         """Read the header frame.
@@ -110,7 +114,7 @@ class SegmentReader:
         start = self._file.pread(HEADER_BYTES, 0)
         expected = f"the header of WAL segment {self._sequence}"
         if len(start) < HEADER_BYTES:
-            raise CorruptionError(self._path, 0, expected, f"a file of {self._size} bytes")
+            raise CorruptionError(self._path, 0, expected, f"a file of {self.size} bytes")
         magic, version, record_type, flags, reserved, stored_bytes, _ = HEAD.unpack_from(start)
         header_crc, chain = CRCS.unpack_from(start, HEAD_BYTES)
         intact = crc32c_extend(0, start[:HEAD_BYTES]) == header_crc
@@ -136,7 +140,7 @@ class SegmentReader:
         rest = self._file.pread(end - HEADER_BYTES, HEADER_BYTES)
         stored = rest[:stored_bytes]
         if len(stored) < SEGMENT_HEAD.size:
-            raise CorruptionError(self._path, 0, expected, f"a file of {self._size} bytes")
+            raise CorruptionError(self._path, 0, expected, f"a file of {self.size} bytes")
         sequence, previous_chain = SEGMENT_HEAD.unpack_from(stored)
         computed_chain = crc32c_extend(crc32c_extend(previous_chain, start[:HEAD_BYTES]), stored)
         if computed_chain != chain or rest[stored_bytes:] != _trailer(stored_bytes):
@@ -163,7 +167,7 @@ class SegmentReader:
         self.chain = chain
         window = b""
         base = offset
-        size = self._size
+        size = self.size
         sequence = self._sequence
         while True:
             start = offset - base
@@ -223,6 +227,7 @@ class SegmentReader:
         """Return None for a clean end at ``offset``, or a description of the torn tail. Raise on corruption."""
         nonzero_end = self._nonzero_end(offset)
         if nonzero_end == offset:
+            self.has_unused_space = offset < self.size
             return None
         header_end = offset + HEADER_BYTES
         header = self._file.pread(HEADER_BYTES, offset)
@@ -237,14 +242,15 @@ class SegmentReader:
         if valid is not None:
             raise CorruptionError(self._path, offset, what, f"{found}, followed by a valid frame at byte {valid}")
         self.torn_end = nonzero_end
+        self.has_unused_space = (end or header_end) < self.size
         if end is None:
-            if self._size < header_end or nonzero_end <= header_end:
+            if self.size < header_end or nonzero_end <= header_end:
                 return "a partially written frame header"
             if self._zero_sector(offset, header_end, whole=True):
                 return "a frame header with an unwritten sector"
             raise CorruptionError(self._path, offset, what, found)
-        if end > self._size:
-            return f"a frame that extends to byte {end} in a file of {self._size} bytes"
+        if end > self.size:
+            return f"a frame that extends to byte {end} in a file of {self.size} bytes"
         if nonzero_end > end:
             raise CorruptionError(self._path, end, "zeros to the end of the file", f"other bytes after {found}")
         if nonzero_end < end:
@@ -291,7 +297,7 @@ class SegmentReader:
 
     def _find_valid_frame(self, start: int) -> int | None:
         """Return the offset of the first frame header from ``start`` on that is valid for its position."""
-        while start < self._size:
+        while start < self.size:
             window = self._file.pread(limits.WAL_READ_BYTES, start)
             at = window.find(MAGIC_BYTES)
             while at >= 0:
@@ -322,6 +328,17 @@ def raw_payload(frame: Frame, path: str, decompressor: zstandard.ZstdDecompresso
     if len(stored) != frame.raw_bytes:
         raise CorruptionError(path, frame.offset, f"a payload of {frame.raw_bytes} bytes", f"{len(stored)} bytes")
     return stored
+
+
+def records_of(frame: Frame, path: str, decompressor: zstandard.ZstdDecompressor) -> list[tuple[int, bytes]]:
+    """Return the type and payload of each record in a frame. Raises the same error as :func:`raw_payload`."""
+    payload = raw_payload(frame, path, decompressor)
+    if not frame.flags & FLAG_LIST:
+        return [(frame.record_type, payload)]
+    try:
+        return list(unpack_records(payload))
+    except ValueError as error:
+        raise CorruptionError(path, frame.offset, "a list of records", str(error)) from error
 
 
 def _trailer(stored_bytes: int) -> bytes:

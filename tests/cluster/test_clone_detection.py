@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -15,6 +16,7 @@ from kvserver.cluster.bootstrap.cluster_dir import ClusterDir, MachineRecord
 from kvserver.config import Config
 from kvserver.errors import ConfigError, MemberFencedError
 from kvserver.server import Server
+from kvserver.storage import IncompleteDataError
 from kvserver.storage.wal import FENCED_NAME
 from tests.cluster.machines import Machines
 from tests.support.processes import free_port
@@ -121,3 +123,31 @@ async def test_archived_data_of_a_fenced_member_can_be_moved_back_and_started_wi
         for flags in (forced, config):
             async with Server(flags) as server:
                 assert server.service.member_id == member_id
+
+
+@pytest.mark.parametrize("is_missing", [True, False], ids=["missing", "cut short"])
+async def test_member_with_an_incomplete_log_rejoins_as_a_new_member(tmp_path: Path, is_missing: bool) -> None:
+    with Machines(tmp_path, start=False) as machines:
+        async with starting(*(machine.config() for machine in machines)) as ((victim, *_), started):
+            await started
+            config = machines["m1"].config()
+            await victim.stop()
+            segment = max(config.wal_path.glob("*.wal"))
+            os.truncate(segment, 600)
+            if is_missing:
+                segment.unlink()
+            async with Server(config) as healed:
+                assert healed.service.cluster_id == victim.service.cluster_id
+                assert healed.service.member_id != victim.service.member_id
+                assert any(config.data_path.glob("replaced-*"))
+
+
+async def test_only_member_with_an_incomplete_log_refuses_to_start(tmp_path: Path) -> None:
+    with Machines(tmp_path, 1, start=False) as machines:
+        config = machines["m1"].config()
+        async with Server(config):
+            pass
+        os.truncate(max(config.wal_path.glob("*.wal")), 600)
+        with pytest.raises(IncompleteDataError, match="was cut short"):
+            await Server(config).start()
+        assert not any(config.data_path.glob("replaced-*"))

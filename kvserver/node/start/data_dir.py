@@ -4,20 +4,17 @@ Layout of the data directory (mode 0700)::
 
     member/lock            held by the process that uses the directory
     member/wal/*.wal       the write-ahead log (``--wal-dir`` puts it elsewhere)
+    member/wal/0-tail-*    an empty file that names the newest segment (``storage.wal_tail``)
     member/wal/lock        also held: another node may be configured with this log and a different data directory
     member/snap/*.snap     the newest snapshots of the state
     member/pair-*          an empty file, also in the log directory, that pairs the two (``wal_pairing``)
 
-Recovery loads the newest snapshot that has a marker in the log and passes verification, then the log records in order.
-A later record of entries overwrites earlier ones from its first index on, as in Raft after a leader change. The log is
-read twice, so that it is never fully in memory: once to verify it and find the valid entries, and again to stream the
-entries after the snapshot.
+No data is changed before ``recovery`` has found the directory complete.
 """
 
 from __future__ import annotations
 
 import logging
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
@@ -30,9 +27,18 @@ from kvserver.errors import DataDirError
 from kvserver.node.core import log_records
 from kvserver.node.core.membership import Member
 from kvserver.node.start.bootstrap import Identity
+from kvserver.node.start.recovery import Recovery
 from kvserver.node.start.wal_pairing import Pairing
 from kvserver.raft import Entry, HardState
-from kvserver.storage import FileSystem, Lock, Position, Record, SnapshotInfo, Snapshotter, Wal, WalOptions
+from kvserver.storage import (
+    FileSystem,
+    IncompleteDataError,
+    Lock,
+    Position,
+    Snapshotter,
+    Wal,
+    WalOptions,
+)
 
 log = logging.getLogger(__name__)
 
@@ -135,8 +141,26 @@ def has_empty_log(fs: FileSystem, wal_path: Path) -> bool:
     """Return whether there is a log that has never received an entry or a snapshot."""
     if not has_log(fs, wal_path):
         return False
+    try:
+        with closing(Wal.open(fs, str(wal_path))) as wal:
+            is_from_start = wal.first_segment == 1
+            return is_from_start and all(record.type == log_records.HARD_STATE for record in wal.replay(read_only=True))
+    except IncompleteDataError:
+        return False
+
+
+def check_data_dir(fs: FileSystem, data_path: Path, wal_path: Path) -> None:
+    """Check the files as :func:`open_data_dir` does, without locking or changing them.
+
+    Raises:
+        DataDirError: a member would refuse to start from them.
+    """
+    pairing = Pairing(fs, data_path, wal_path)
+    if not has_log(fs, wal_path):
+        pairing.check_without_log()
+        return
     with closing(Wal.open(fs, str(wal_path))) as wal:
-        return all(record.type == log_records.HARD_STATE for record in wal.replay())
+        Recovery(fs, wal, str(data_path / "member" / "snap"), _paired_identity(wal, pairing))
 
 
 def open_data_dir(
@@ -233,145 +257,30 @@ def _reject_etcd_dir(fs: FileSystem, snap_path: Path) -> None:
         )
 
 
+def _paired_identity(wal: Wal, pairing: Pairing) -> Identity:
+    identity = decode_identity(wal.metadata, wal.directory)
+    pairing.check(wal.metadata, identity.cluster_id)
+    return identity
+
+
 def _read_back(
     fs: FileSystem, lock: Lock, wal_path: str, snap_path: str, pairing: Pairing, options: WalOptions
 ) -> DataDir:
     wal = Wal.open(fs, wal_path, options)
     try:
-        identity = decode_identity(wal.metadata, wal_path)
-        pairing.check(wal.metadata, identity.cluster_id)
-        return _replay(lock, wal, Snapshotter(fs, snap_path), identity, pairing)
-    except log_records.RecordError as error:
-        wal.close()
-        raise _foreign(wal_path, error) from error
+        identity = _paired_identity(wal, pairing)
+        found = Recovery(fs, wal, snap_path, identity)
+        snapshotter = Snapshotter(fs, snap_path)
+        for info, reason in found.corrupt_snapshots.items():
+            snapshotter.mark_broken(info, reason)
+        wal.open_tail()
     except BaseException:
         wal.close()
         raise
-
-
-def _foreign(wal_path: str, error: log_records.RecordError) -> DataDirError:
-    return DataDirError(f"{wal_path}: {error}: the log was written by another program or a newer version")
-
-
-def _replay(lock: Lock, wal: Wal, snapshotter: Snapshotter, identity: Identity, pairing: Pairing) -> DataDir:
-    wal_path = wal.directory
-    hard_state = HardState(0, 0, 0)
-    index = _EntryIndex(wal)
-    markers = set() if identity.snapshot is None else {identity.snapshot}
-    for record in wal.replay():
-        if record.type == log_records.ENTRIES:
-            index.add(record)
-        elif record.type == log_records.HARD_STATE:
-            hard_state = log_records.decode_hard_state(record.payload)
-        elif record.type == log_records.SNAPSHOT_MARKER:
-            markers.add(log_records.decode_marker(record.payload))
-        elif record.type == log_records.SNAPSHOT_INSTALLED:
-            installed = log_records.decode_marker(record.payload)
-            markers.add(installed)
-            index.restart_after(installed[0], record.position)
-        else:
-            raise DataDirError(
-                f"{wal_path}: record of type {record.type} at {record.position} is unknown: a newer version wrote it"
-            )
-
-    def counts(info: SnapshotInfo) -> bool:
-        return (info.index, info.term) in markers
-
-    newest = snapshotter.newest_valid(counts)
+    newest = found.snapshot
     snapshot = None if newest is None else SnapshotRef(newest.index, newest.term, snapshotter.open(newest))
-    begins = index.first_index
-    if begins > (snapshot.index if snapshot else 0) + 1:
-        reach = f"the newest usable snapshot ends at {snapshot.index}" if snapshot else "there is no usable snapshot"
-        raise DataDirError(
-            f"{wal_path}: the log begins at entry {begins}, but {reach}; restore a snapshot into a new directory"
-        )
-    last_index, last_term = floor, _ = (snapshot.index, snapshot.term) if snapshot else (0, 0)
-    if (last := index.last_entry()) is not None and last.index > floor:
-        last_index, last_term = last.index, last.term
-    # A torn final batch may have lost the hard state of its entries, or the entries of its hard state. None of it was
-    # acknowledged, so reconcile the hard state with the entries that remain.
-    hard_state = HardState(
-        max(hard_state.term, last_term),
-        hard_state.vote if hard_state.term >= last_term else 0,
-        max(floor, min(hard_state.commit, last_index)),
+    entries = found.index.entries_after(found.snapshot_index)
+    positions = found.index.positions
+    return DataDir(
+        lock, wal, snapshotter, identity, found.hard_state, entries, snapshot, positions, pairing, found.markers
     )
-    entries = index.entries_after(floor)
-    return DataDir(lock, wal, snapshotter, identity, hard_state, entries, snapshot, index.positions, pairing, markers)
-
-
-class _EntryIndex:
-    """Tracks which log entries are valid and where they are. Only the last record is kept in memory.
-
-    Attributes:
-        first_index: the first index in the log, or the index after a received snapshot; 0 if there is neither.
-        positions: the first entry index and the position of each segment.
-    """
-
-    def __init__(self, wal: Wal) -> None:
-        self._wal = wal
-        self._last_index = 0
-        self._last_payload = b""
-        self._overwrites: list[tuple[Position, int]] = []
-        """The position and first index of each record that overwrites earlier entries, both ascending."""
-        self._seek_points: dict[tuple[int, int], tuple[int, Position]] = {}
-        """The first entry index and the position of the first record in each block of each segment."""
-        self.first_index = 0
-        self.positions: list[tuple[int, Position]] = []
-
-    def restart_after(self, index: int, position: Position) -> None:
-        """Discard all entries, because a received snapshot replaced them."""
-        self._last_index, self._last_payload, self._overwrites = index, b"", []
-        self._seek_points.clear()
-        self.first_index = index + 1
-        self.positions = [(index + 1, position)]
-
-    def add(self, record: Record) -> None:
-        """Add the next record of entries, which overwrites earlier ones from its first index on.
-
-        Raises:
-            DataDirError: there is a gap before the record.
-        """
-        first, last = log_records.entries_span(record.payload)
-        if not self.first_index or first < self.first_index:
-            self.first_index = first
-        if first <= self._last_index:
-            self._overwrites = [*(each for each in self._overwrites if each[1] < first), (record.position, first)]
-        elif self._last_index and self._last_index + 1 < first:
-            raise DataDirError(
-                f"{self._wal.directory}: entry {first} follows entry {self._last_index}: entries between them are "
-                "missing; restore a snapshot into a new directory"
-            )
-        self._last_index, self._last_payload = last, record.payload
-        segment, offset = record.position
-        self._seek_points.setdefault((segment, offset // limits.WAL_SEEK_BYTES), (first, record.position))
-        if not self.positions or self.positions[-1][1].segment != segment:
-            self.positions.append((first, record.position))
-
-    def last_entry(self) -> Entry | None:
-        """Return the last entry, if there is one."""
-        return log_records.decode_entries(self._last_payload)[-1] if self._last_payload else None
-
-    def entries_after(self, index: int) -> Iterator[Entry]:
-        """Read the entries after ``index`` from disk, one record at a time.
-
-        Raises:
-            DataDirError: a record has an unsupported format.
-            StorageFailedError: a read failed.
-        """
-        if self._last_index <= index:
-            return
-        points = [*self.positions, *self._seek_points.values()]
-        start = max((at for first, at in points if first <= index + 1), default=self.positions[0][1])
-        overwrites = deque(self._overwrites)
-        for record_type, payload, position in self._wal.replay(start):
-            if record_type != log_records.ENTRIES:
-                continue
-            while overwrites and overwrites[0][0] <= position:
-                overwrites.popleft()
-            first, last = log_records.entries_span(payload)
-            end = min(last + 1, overwrites[0][1]) if overwrites else last + 1
-            if end > max(first, index + 1):
-                try:
-                    yield from log_records.decode_entries(payload)[max(0, index + 1 - first) : end - first]
-                except log_records.RecordError as error:
-                    raise _foreign(self._wal.directory, error) from error

@@ -20,6 +20,7 @@ from secrets import token_hex
 from kvserver.errors import DataDirError
 from kvserver.node.core.state_machine import StateHeader
 from kvserver.storage import CorruptionError, FileSystem, SnapshotInfo, Snapshotter, Wal
+from kvserver.storage.wal import check_newest_segment
 
 log = logging.getLogger("kvserver.node.start.pairing")
 
@@ -69,6 +70,8 @@ class Pairing:
         # Check the terms too: an earlier release may have served here without removing FOUNDING.
         has_data = any(FOUNDING not in names or info.term != FOUNDING_TERM for info in self._snapshots())
         if self._data_marks or has_data or ("snap" in names and not never_served):
+            if self._fs.is_dir(str(self._wal_path)):
+                check_newest_segment(self._fs, str(self._wal_path))
             raise DataDirError(
                 f"--data-dir={self._data_path} has been used, but {self._wal_path} holds no log: mount its "
                 "disk, or set --wal-dir to the log; if the log is lost, restore a backup or start over in an "

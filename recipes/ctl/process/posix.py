@@ -22,6 +22,8 @@ else:
 READ_BYTES = 65536
 DESCRIPTOR_BYTES = 4
 DESCRIPTORS_MAX = 48
+# The same choice as in kvserver.system.clock, which is too slow to import here.
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC_RAW", time.CLOCK_MONOTONIC))
 PR_SET_CHILD_SUBREAPER = 36
 
 # Stub out the top-level package, whose imports would double the startup time.
@@ -33,7 +35,7 @@ _BOOTSTRAP = (
 
 def shared_time() -> float:
     """Return a monotonic time in seconds that is shared by all processes and includes system sleep."""
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+    return time.clock_gettime(_CLOCK)
 
 
 def through_shell(line: str) -> list[str]:

@@ -1,0 +1,124 @@
+"""``kvserver salvage``: save what is left of a damaged data directory as a backup file.
+
+The directory is only read. Restoring the file starts a new cluster and bumps the revision, like any restore, so the
+lost writes can neither repeat a fencing token nor make replicas diverge.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+
+import zstandard
+
+from kvserver import limits
+from kvserver.errors import DataDirError
+from kvserver.mvcc.ranges import run
+from kvserver.node.core import log_records
+from kvserver.node.core.backup_stream import DatabaseStream
+from kvserver.node.core.response_headers import HeaderEncoder
+from kvserver.node.core.state_machine import StateHeader, StateMachine
+from kvserver.node.start.replay import replay
+from kvserver.raft import Entry
+from kvserver.storage import OsFileSystem, Snapshotter
+from kvserver.storage.fs import FILE_MODE
+from kvserver.storage.wal import SEGMENT_NAME
+from kvserver.storage.wal_verification import SegmentReader, records_of
+
+
+def parser() -> argparse.ArgumentParser:
+    """Return the command's argument parser."""
+    command = argparse.ArgumentParser(
+        prog="kvserver salvage",
+        description="Save what is left of a stopped member's damaged data directory as a backup file: the newest "
+        "intact snapshot, and the log after it up to the first damage. The directory is not changed.",
+        epilog="Acknowledged writes may be missing from the file. Prefer a healthy member, if there is one.",
+    )
+    command.add_argument("file", type=Path, metavar="FILE", help="the backup file to create")
+    command.add_argument("--data-dir", type=Path, metavar="DIR", required=True, help="the damaged data directory")
+    command.add_argument("--wal-dir", type=Path, metavar="DIR", help="the member's --wal-dir, if it has one")
+    return command
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run the command and return its exit code."""
+    options = parser().parse_args(arguments)
+    member_path = options.data_dir / "member"
+    try:
+        machine = _load_snapshot(member_path / "snap")
+        replay(machine, _entries_after(machine, options.wal_dir or member_path / "wal"))
+        if not machine.applied_index:
+            raise DataDirError(
+                f"{options.data_dir}: nothing to salvage without an intact snapshot or the start of the log; check "
+                "--data-dir and --wal-dir, or restore a backup"
+            )
+        _save(machine, options.file)
+    except (DataDirError, log_records.RecordError, OSError) as error:
+        print(f"kvserver salvage: {error}", file=sys.stderr)
+        return 1
+    print(f"Saved {len(machine.store)} keys at revision {machine.store.revision}. Any later writes are lost.")
+    print(f"To use them: kvctl snapshot restore {shlex.quote(str(options.file))} --data-dir NEW")
+    return 0
+
+
+def _load_snapshot(snap_path: Path) -> StateMachine:
+    """Return the state of the newest intact snapshot, whose marker may be in the lost part of the log."""
+    snapshotter = Snapshotter(OsFileSystem(), str(snap_path), read_only=True)
+    info = snapshotter.newest_valid() if snap_path.is_dir() else None
+    cluster_id = 0 if info is None else StateHeader.decode(next(snapshotter.open(info), b""), info.name).cluster_id
+    machine = StateMachine(HeaderEncoder(cluster_id, 0), lease_ttl_min_seconds=1, progress_interval_ticks=1)
+    if info is not None:
+        machine.restore(snapshotter.open(info), info.name)
+    return machine
+
+
+def _entries_after(machine: StateMachine, wal_path: Path) -> list[Entry]:
+    """Return the entries that continue the state without a gap. Acknowledged ones may not be marked as committed."""
+    segments = sorted(path for path in wal_path.glob("*") if SEGMENT_NAME.fullmatch(path.name))
+    if not segments:
+        print(f"{wal_path} holds no log; set --wal-dir if it is elsewhere", file=sys.stderr)
+    entries: list[Entry] = []
+    chain = 0
+    for path in segments:
+        with closing(OsFileSystem().open(str(path))) as file:
+            reader = SegmentReader(file, str(path), int(path.stem, 16), last=True)
+            try:
+                if entries and reader.header().previous_chain != chain:
+                    break
+                for entry in _read_entries(reader, path):
+                    place = entry.index - machine.applied_index - 1
+                    del entries[max(place, 0) :]  # a later leader has overwritten them
+                    if place == len(entries) and entry.term >= machine.applied_term:
+                        entries.append(entry)
+            except DataDirError:  # the snapshot may cover this damage; otherwise the next segment does not connect
+                print(f"{path} is unreadable from byte {reader.end}", file=sys.stderr)
+            chain = reader.chain
+    return entries
+
+
+def _read_entries(reader: SegmentReader, path: Path) -> Iterator[Entry]:
+    decompressor = zstandard.ZstdDecompressor()
+    for frame in reader.frames():
+        for record_type, payload in records_of(frame, str(path), decompressor):
+            if record_type == log_records.ENTRIES:
+                yield from log_records.decode_entries(payload)
+
+
+def _save(machine: StateMachine, path: Path) -> None:
+    stream = DatabaseStream(machine, limits.SNAPSHOT_PIECE_BYTES)
+    path.touch(FILE_MODE, exist_ok=False)
+    try:
+        with path.open("wb") as file:
+            while not stream.done:
+                file.write(run(stream.piece()))
+            file.flush()
+            os.fsync(file.fileno())
+    except BaseException:
+        path.unlink()
+        raise
+    OsFileSystem().fsync_dir(str(path.parent))
