@@ -1,35 +1,25 @@
-"""The thread pool for blocking handlers, such as a queue's.
+"""Calls of blocking handlers on pooled threads (:mod:`recipes.client.event_loops.thread_pool`).
 
-A handler never waits for a thread: it gets the most recently idle one, or a new one. Starting a thread per call would
-cost the loop as much as a request. ``ThreadPoolExecutor`` is unsuitable because its threads block process exit and
-never time out when idle.
-
-A handler inherits neither the context variables nor the locks of the previous one. ``threading.local`` state, such as a
-database connection, is kept. After a failure, which may have broken that state, the thread exits. A thread that exits
-closes its Django connections.
+A handler runs in its caller's trace, and does not own the locks of the previous handler on its thread.
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import queue
-from collections import deque
 from collections.abc import Callable
-from contextvars import Context, ContextVar
-from dataclasses import dataclass
+from contextvars import ContextVar
 from functools import partial
 from typing import Generic, TypeVar, cast
 
 from recipes._base.callables import ABANDONED, Adapter, called_by
 from recipes._base.loggers import get_logger
-from recipes._core.django_connections import close_connections
 from recipes._core.owner import with_own_locks
 from recipes._core.stop_signal import StopSignal, current_stop
 from recipes._core.telemetry import in_current_trace
-from recipes.client.event_loops.concurrency import forward_exit, new_pool_wakeups, start_thread
+from recipes.client.event_loops.concurrency import forward_exit
 from recipes.client.event_loops.cross_thread import post_unless_closed
-from recipes.client.event_loops.forking import after_fork_in_child
+from recipes.client.event_loops.thread_pool import ThreadPool, handler_threads
 from recipes.client.lease_clock import now
 
 logger = get_logger("recipes.sync.bridge")
@@ -39,13 +29,8 @@ T = TypeVar("T")
 REMIND_SECONDS = 5.0
 """How long a handler thread may keep running after cancellation before a warning is logged."""
 
-IDLE_SECONDS = 2.0
-"""A thread exits after this much idle time, which also frees its ``threading.local`` state."""
-
-_idle: dict[_Worker, bool] = {}
-"""The idle threads, oldest first. Removing one is atomic and gives the remover control of it."""
-
-after_fork_in_child(_idle.clear)
+TIMED_OUT = "the call timed out"
+"""Cancellation message: wait for the thread without a warning, because the caller reports the timeout."""
 
 
 class Activity:
@@ -85,10 +70,10 @@ class ThreadCall(Generic[T]):
         self._is_unwanted = False
         self._error: BaseException | None = None
 
-    def start(self, ended: Callable[[], None]) -> None:
+    def start(self, ended: Callable[[], None], pool: ThreadPool = handler_threads) -> None:
         """Call the function, and then ``ended``, on a thread. If none can be started, that is the call's failure."""
         try:
-            run_on_thread(self._run, ended)
+            run_on_thread(self._run, ended, pool)
         except RuntimeError as error:
             self._error = error
             self._has_failed = self._is_done = True
@@ -141,6 +126,7 @@ class OnThread(Adapter, Generic[T]):
         function: The function. If it returns a coroutine, that runs on the loop.
         deadline: Returns the end of a service's drain period.
         original: The application's function, if ``function`` wraps it.
+        pool: Provides the threads.
     """
 
     def __init__(
@@ -149,9 +135,11 @@ class OnThread(Adapter, Generic[T]):
         deadline: Callable[[], asyncio.Future[None] | None] = lambda: None,
         *,
         original: Callable[..., object] | None = None,
+        pool: ThreadPool = handler_threads,
     ) -> None:
         self.function = function
         self.deadline = deadline
+        self._pool = pool
         self.original = function if original is None else original
 
     async def __call__(self, *args: object) -> T:
@@ -166,7 +154,7 @@ class OnThread(Adapter, Generic[T]):
         activity = current_activity.get()
         activity.running += 1
         try:
-            call.start(partial(post_unless_closed, loop, set_done))
+            call.start(partial(post_unless_closed, loop, set_done), self._pool)
             await asyncio.wait([done])
         except asyncio.CancelledError as cancellation:
             call.discard()
@@ -180,6 +168,8 @@ class OnThread(Adapter, Generic[T]):
     async def _wait_out(self, done: asyncio.Future[None], cancellation: asyncio.CancelledError) -> None:
         ends = [done] if (deadline := self.deadline()) is None else [done, deadline]
         reminder = asyncio.get_running_loop().call_later(REMIND_SECONDS, self.remind)
+        if TIMED_OUT in cancellation.args:
+            reminder.cancel()
         while not any(end.done() for end in ends) and ABANDONED not in cancellation.args:
             try:
                 await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
@@ -203,61 +193,6 @@ class OnThread(Adapter, Generic[T]):
         return repr(self.function)
 
 
-def run_on_thread(function: Callable[[], bool], ended: Callable[[], None]) -> None:
-    """Call a function on a dedicated thread, in a context that has only the caller's trace.
-
-    Under gevent, either function may be interrupted and called again.
-
-    Args:
-        function: Returns whether it succeeded. Must not raise.
-        ended: Called afterwards, once the thread can accept the next function.
-    """
-    try:
-        worker, _ = _idle.popitem()
-    except KeyError:
-        worker = _Worker()
-        start_thread(worker.serve, "recipes-work")
-    worker.submit(_Job(in_current_trace(function), ended))
-
-
-@dataclass
-class _Job:
-    """A function for a worker, and how far it has come."""
-
-    function: Callable[[], bool]
-    ended: Callable[[], None]
-    succeeded: bool | None = None
-
-
-class _Worker:
-    """A pooled thread. A job stays queued until it has ended, so that :meth:`serve` can resume after an interrupt."""
-
-    def __init__(self) -> None:
-        self._jobs: deque[_Job] = deque()
-        self._wakeups = new_pool_wakeups()
-
-    def submit(self, job: _Job) -> None:
-        self._jobs.append(job)
-        self._wakeups.put(None)
-
-    def serve(self) -> None:
-        self._wakeups.put(None)  # an interrupt may have cost one
-        while True:
-            try:
-                self._wakeups.get(timeout=IDLE_SECONDS)
-            except queue.Empty:
-                if _idle.pop(self, False):
-                    break
-            if self._jobs and not self._run_next():
-                break
-        close_connections()
-
-    def _run_next(self) -> bool:
-        job = self._jobs[0]
-        if job.succeeded is None:
-            job.succeeded = Context().run(with_own_locks, job.function)
-            if job.succeeded:
-                _idle[self] = True
-        job.ended()
-        del self._jobs[0]
-        return job.succeeded
+def run_on_thread(function: Callable[[], bool], ended: Callable[[], None], pool: ThreadPool = handler_threads) -> None:
+    """Like ``pool.run``, with the caller's trace and a lock owner of its own."""
+    pool.run(partial(with_own_locks, in_current_trace(function)), ended)

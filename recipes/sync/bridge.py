@@ -51,6 +51,7 @@ from recipes.client.event_loops.background import background_loop, is_process_ex
 from recipes.client.event_loops.concurrency import Latch, new_latch
 from recipes.client.event_loops.forking import Origin, notice_fork
 from recipes.client.event_loops.loop_bypass import Repair, on_calling_thread
+from recipes.client.event_loops.thread_pool import ThreadPool, callback_threads, handler_threads
 from recipes.client.event_loops.write_order import BlockingCall, blocking_call
 from recipes.client.lease_clock import now
 from recipes.errors import RecipeError
@@ -691,7 +692,7 @@ def as_inline(function: Callable[..., T]) -> Callable[..., T]:
     return inline
 
 
-def as_handler(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
+def as_handler(function: Callable[..., T], pool: ThreadPool = handler_threads) -> Callable[..., Awaitable[T]]:
     """Adapt a blocking function for use as an async handler. Each call runs on its own thread."""
     check_plain("function", function, _NOT_ASYNC)
 
@@ -699,7 +700,12 @@ def as_handler(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
     def on_thread(*args: object) -> T:
         return perform_blocking(function, *map(wrap, args))
 
-    return OnThread(on_thread, original=function)
+    return OnThread(on_thread, original=function, pool=pool)
+
+
+def as_callback(function: Callable[..., T]) -> Callable[..., Awaitable[T]]:
+    """Like :func:`as_handler`, for a change callback that its recipe awaits."""
+    return as_handler(function, callback_threads)
 
 
 F = TypeVar("F", bound=Callable[..., object])

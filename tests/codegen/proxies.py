@@ -347,7 +347,7 @@ class ClassWriter:
             taken = [ast.unparse(argument.annotation) for argument in arguments if argument.annotation is not None]
             function = self.function_type(member, node.returns)
             if function is not None and taken == [ast.unparse(node.returns)]:
-                return kind_of(function)
+                return kind_of(function, awaited="as_callback")
         return None
 
     def undoable(self, member: Member, key: str, parameters: str, returns: str, text: str, call: str) -> str:
@@ -401,7 +401,7 @@ class ClassWriter:
         taken = self.function_type(member, inner) if inner is not None else None
         if taken is None:
             return f"{head}        {work}\n        return {member.node.args.args[1].arg}"
-        how = kind_of(taken)
+        how = kind_of(taken, awaited="as_callback")
         self.module.bridge |= {how, "registering"}
         return f"{head}        return registering({work}, {how})"
 
@@ -511,13 +511,13 @@ def is_function(annotation: ast.expr) -> bool:
     return isinstance(annotation, ast.Subscript) and ast.unparse(annotation.value) == "Callable"
 
 
-def kind_of(function: ast.Subscript) -> str:
+def kind_of(function: ast.Subscript, awaited: str = "as_handler") -> str:
     """Return the bridge adapter for a callback type: listener, inline callback or handler."""
     returns = ast.unparse(function.slice.elts[1])  # type: ignore[attr-defined]
     if returns == "object":  # a listener, plain or async
         return "as_listener"
     if "Awaitable" in returns or "Coroutine" in returns:
-        return "as_handler"
+        return awaited
     return "as_listener" if returns == "None" else "as_inline"
 
 

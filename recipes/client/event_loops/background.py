@@ -27,13 +27,13 @@ from recipes.client.event_loops.concurrency import (
     is_gevent_patched,
     prepare_for_late_patch,
     start_os_thread,
-    start_thread,
     uses_gevent,
 )
 from recipes.client.event_loops.cross_thread import run_blocking
 from recipes.client.event_loops.forking import Origin, after_fork_in_child, is_fork_unnoticed, keep, notice_fork
 from recipes.client.event_loops.loop_shutdown import CLEANUP_ROUNDS, close_bound
 from recipes.client.event_loops.resilient_loop import Resilient, ResilientLoop
+from recipes.client.event_loops.thread_pool import callback_threads
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -209,7 +209,7 @@ def on_background_thread() -> bool:
 async def call_user_code(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a function that runs application code, such as a model's validators.
 
-    Asyncio programs run it directly on their own loop. Blocking programs run it on a separate thread: their code may
+    Asyncio programs run it directly on their own loop. Blocking programs run it on a pooled thread: their code may
     block, or refuse to run beside an event loop as Django's ORM does.
     """
     if not on_background_thread():
@@ -219,16 +219,16 @@ async def call_user_code(function: Callable[P, T], /, *args: P.args, **kwargs: P
     results: list[T] = []
     errors: list[BaseException] = []
 
-    def work() -> None:
+    def work() -> bool:
         if not results and not errors:
             try:
                 results.append(context.run(function, *args, **kwargs))
             except BaseException as error:
                 errors.append(error)
                 forward_exit(error)
-        post(asyncio.Event.set, done)
+        return True
 
-    start_thread(work, "recipes-blocking")
+    callback_threads.run(work, lambda: post(asyncio.Event.set, done))
     await done.wait()
     if errors:
         raise errors[0]

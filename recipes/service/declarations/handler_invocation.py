@@ -11,7 +11,7 @@ from types import MappingProxyType
 from typing import Any
 
 from recipes._base.callables import call_checked
-from recipes._core.django_connections import close_old_connections, own_connections
+from recipes._base.django_connections import close_old_connections, own_connections
 from recipes._core.stop_signal import current_stop
 from recipes._core.threads import OnThread
 from recipes.service.handlers.around_hooks import CallKind, HandlerCall

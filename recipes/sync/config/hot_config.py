@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Generic
 from recipes.config import hot_config as source
 from recipes.config.binding import Model
 from recipes.config.hot_config import RESYNC_SECONDS
-from recipes.sync.bridge import as_handler, as_inline, as_listener, call, inner_client, registering, run
+from recipes.sync.bridge import as_callback, as_inline, as_listener, call, inner_client, registering, run
 from recipes.sync.config.reloader import Reloader
 
 if TYPE_CHECKING:
@@ -159,7 +159,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         Raises:
             ValueError: The model has no such field.
         """
-        return registering(call(self._inner.on_change, field), as_handler)
+        return registering(call(self._inner.on_change, field), as_callback)
 
     def on_invalid(self, callback: Callable[[ConfigInvalidError], object]) -> Callable[[ConfigInvalidError], object]:
         """Register ``callback(error)`` for rejected configurations. Usable as a decorator; must not block."""

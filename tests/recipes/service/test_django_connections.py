@@ -15,12 +15,12 @@ from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.db import connection
 from recipes import Service
-from recipes._core import threads
+from recipes.client.event_loops import thread_pool
 
 settings.configure(DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db", "CONN_MAX_AGE": 600}})
 django.setup()
 gc.disable()
-threads.IDLE_SECONDS = 0.05
+thread_pool.IDLE_SECONDS = 0.05
 svc, used = Service("shop", endpoints=sys.argv[1], namespace=sys.argv[2]), []
 
 def query() -> None:

@@ -166,7 +166,12 @@ def alarms() -> None:
         held.check()
 
 
-POOL_MODULES = ("recipes._core.threads", "recipes._core.owner", "recipes.sync.callbacks")
+POOL_MODULES = (
+    "recipes.client.event_loops.thread_pool",
+    "recipes._core.threads",
+    "recipes._core.owner",
+    "recipes.sync.callbacks",
+)
 
 
 def interrupted_pools() -> None:
@@ -189,7 +194,7 @@ def interrupted_pools() -> None:
         SerialExecutor(done.add).submit(("heard",))
 
     interrupts = 0
-    for step in range(1, 25):
+    for step in range(1, 40):
         done: set[str] = set()
         countdown = step
         sys.setprofile(profile)

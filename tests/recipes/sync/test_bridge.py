@@ -15,7 +15,7 @@ from subprocess import PIPE
 import pytest
 
 import recipes
-from recipes._core import threads
+from recipes.client.event_loops import thread_pool
 from recipes.sync import Client, Lock, Registry, Session, SessionState
 from recipes.sync.bridge import as_handler, as_listener, run
 from recipes.sync.callbacks import THREADS_MAX
@@ -57,7 +57,7 @@ def test_listener_calls_are_ordered_and_never_concurrent() -> None:
 
 
 def test_blocking_handlers_reuse_a_thread_but_not_its_context_variables(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(threads, "IDLE_SECONDS", SECONDS)
+    monkeypatch.setattr(thread_pool, "IDLE_SECONDS", SECONDS)
     tenant = contextvars.ContextVar("tenant", default="")
 
     def handle() -> tuple[threading.Thread, str]:
@@ -66,7 +66,7 @@ def test_blocking_handlers_reuse_a_thread_but_not_its_context_variables(monkeypa
         return threading.current_thread(), before
 
     assert len({run(as_handler(handle)()) for _ in range(20)}) == 1
-    monkeypatch.setattr(threads, "IDLE_SECONDS", 0.001)
+    monkeypatch.setattr(thread_pool, "IDLE_SECONDS", 0.001)
     thread, _ = run(as_handler(handle)())
     thread.join(SECONDS)
     assert not thread.is_alive()
@@ -118,7 +118,7 @@ def test_blocking_handler_inherits_no_thread_locals_from_a_failed_handler() -> N
 def test_handler_thread_pool_starts_every_handler_even_while_idle_threads_are_exiting(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(threads, "IDLE_SECONDS", 0.0005)
+    monkeypatch.setattr(thread_pool, "IDLE_SECONDS", 0.0005)
     meet = as_handler(threading.Barrier(20, timeout=SECONDS).wait)
 
     async def together() -> list[int]:
