@@ -931,6 +931,8 @@
         [upgrade its library](../how-to/upgrade-a-cluster.md).
   self_explanatory:
     - … was dropped without being opened
+    - "service …: this HTTP client calls all instances"
+    - "registration of …: other machines cannot call the wildcard address"
 
 - heading: "## A new Service does not work"
   fixes:

@@ -10,6 +10,7 @@ MOVED: dict[str, str] = {
     "recipes._base.log_fields": "recipes._base.loggers",
     "recipes._base.models": "recipes._base.serialization",
     "recipes._base.remedies": "recipes._base.error_classification",
+    "recipes._core.django_connections": "recipes._base.django_connections",
     "recipes._parts": "recipes._core",
     "recipes._parts.acquisition": "recipes.locks.acquisition",
     "recipes._parts.body": "recipes.locks.lock_loss",

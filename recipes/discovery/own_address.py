@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import logging
+import re
 import socket
 from collections.abc import Sequence
 
@@ -18,19 +19,35 @@ from recipes.errors import ClientError
 logger = get_logger(__name__)
 
 LOOPBACK = "127.0.0.1"
+ANY_IPV4 = "0.0.0.0"
 PORT_MAX = 65535
 """The highest TCP port."""
 
 
 def join_host_port(host: str, port: int | str) -> str:
     """Return ``HOST:PORT``, with an IPv6 address in brackets."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    return f"{url_host(host)}:{port}"
+
+
+def url_host(host: str) -> str:
+    """Return a host as it is written in a URL: an IPv6 address in brackets."""
+    return f"[{host}]" if ":" in host else host
 
 
 def is_bare_host(address: str) -> bool:
     """Return whether an address has no port, scheme or path. A bare IPv6 address has several colons."""
     has_port = address.count(":") == 1 or "]:" in address
     return not has_port and "/" not in address
+
+
+def wildcard_host(address: str) -> str | None:
+    """Return an address's host if it means "all interfaces", which a server can bind but no other machine can call.
+
+    >>> wildcard_host("http://0.0.0.0:80/api"), wildcard_host("[::]:80"), wildcard_host("10.0.0.0:80")
+    ('0.0.0.0', '[::]', None)
+    """
+    found = re.match(r"(?:\w+://)?(0\.0\.0\.0|\[[0:]+\])(?:[:/]|$)", address)
+    return found[1] if found else None
 
 
 async def wait_for_own_host(endpoints: Sequence[Endpoint]) -> str:

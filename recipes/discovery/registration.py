@@ -46,6 +46,7 @@ from recipes.client.session import Session
 from recipes.client.transport.watch import Subscription, WatchSink, WatchSpec
 from recipes.client.txn import Delete, Lease, Operation, Put
 from recipes.discovery.health_check import CHECK_FAILURES, Check, HealthCheck
+from recipes.discovery.own_address import wildcard_host
 from recipes.errors import ClientError, LeaseNotFoundError
 from recipes.formats import Format, Native, SkyDns
 
@@ -194,6 +195,8 @@ class Registration(Openable):
             status=instance.status if status is None else Status(status),
         )
         self._format.encode(changed, self._ttl)
+        if changed.address != instance.address:
+            _warn_if_wildcard(changed)
         self._instance = changed
         self._mark_dirty()
         await self.registered(timeout=timeout)
@@ -388,6 +391,7 @@ class Registration(Openable):
             raise RuntimeError("a registration can only be opened once: create a new one")
         self._state = RegistrationState.PENDING
         self._origin = Origin()
+        _warn_if_wildcard(self._instance)
         async with TimeLimit(timeout, lambda time: f"{self!r} was not stored in {time}"):
             await opening(self._client, self._begin(), lambda _: self._end())
         return self
@@ -475,6 +479,15 @@ class Registration(Openable):
         state = self.state
         detail = self._instance.status.value if state is RegistrationState.REGISTERED else state.value
         return f"Registration({self._instance}, {detail})"
+
+
+def _warn_if_wildcard(instance: Instance) -> None:
+    if wildcard_host(instance.address):
+        logger.warning(
+            "registration of %s: other machines cannot call the wildcard address %s: register this machine's address",
+            instance,
+            instance.address,
+        )
 
 
 class _Sink(WatchSink):

@@ -7,7 +7,9 @@ host opens a view on the client's event loop. Later calls only read that view, o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Mapping
+from pathlib import Path
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 
 from recipes._base.lifecycle import start_detached
@@ -50,15 +52,24 @@ class Resolver:
         client: An async or a blocking client.
         services: Hosts that always count as services.
         blocking: Whether :meth:`resolve_blocking` will be used.
+        caches: The cache files of the views that it opens, by service.
     """
 
-    def __init__(self, client: AnyClient, services: Iterable[Listed] = (), *, blocking: bool = False) -> None:
+    def __init__(
+        self,
+        client: AnyClient,
+        services: Iterable[Listed] = (),
+        *,
+        blocking: bool = False,
+        caches: Mapping[str, str | Path] = MappingProxyType({}),
+    ) -> None:
         self._is_blocking = isinstance(client, Wrapper)
         self._client = cast(Client, Wrapper.unwrap(client))
         if not isinstance(self._client, Client):
             raise TypeError(f"client={client!r}: pass a Client, such as svc.client")
         if blocking and not self._is_blocking:
             raise TypeError("a blocking integration needs a blocking client: import Client from recipes.sync")
+        self._caches = caches
         self._core: Core | None = None  # on which the views were opened
         self._names: dict[str, str] = {}  # by host, which is lowercase in URLs
         self._given: dict[str, Upstream] = {}  # the application opens and closes these views
@@ -81,11 +92,14 @@ class Resolver:
                 self._given[service.service.lower()] = Upstream(service, is_listed=True)
             elif isinstance(service, str):
                 Native().prefix(service)  # validates the name now
-                self._names[service.lower()] = service
-                if (upstream := self._opened.get(service)) is not None:
-                    upstream.is_listed = True
+                self._list_name(service)
             else:
                 raise TypeError(f"services has {service!r}: each must be a name or a Discovery")
+
+    def _list_name(self, service: str) -> None:
+        self._names[service.lower()] = service
+        if (upstream := self._opened.get(service)) is not None:
+            upstream.is_listed = True
 
     @property
     def listed_names(self) -> list[str]:
@@ -136,7 +150,8 @@ class Resolver:
         return await asyncio.shield(self._opening[host])
 
     async def _open(self, host: str) -> Upstream:
-        view = Discovery(self._client, self._names.get(host, host), ejection=Ejection(), wait=False)
+        service = self._names.get(host, host)
+        view = Discovery(self._client, service, ejection=Ejection(), cache=self._caches.get(service), wait=False)
         error = None
         try:
             await view.open()

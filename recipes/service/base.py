@@ -125,6 +125,7 @@ class BaseService(Generic[Enqueued]):
         self._topics = TopicRegistry(self._connection)
         self._limits: dict[tuple[object, ...], Limit] = {}
         self._http_clients: HttpClients | None = None
+        self._discovery_caches: dict[str, str | Path] = {}
         if self._is_blocking:
             self._runtime.resources.append(ReloaderGuard(self._runtime))
 
@@ -449,7 +450,8 @@ class BaseService(Generic[Enqueued]):
 
         Args:
             port: The port to register, with the address from which this machine reaches the cluster.
-            address: ``HOST:PORT`` to register instead; or only the host, together with ``port``.
+            address: ``HOST:PORT`` to register instead; or only the host, together with ``port``. The host ``0.0.0.0``
+                stands for this machine's address.
             check: The instance is listed only while this passes: ``"tcp"`` (its port accepts connections), a URL that
                 responds with 2xx, a function that returns a bool, or None for no check.
             drain: Seconds that callers get to stop choosing the instance before its port closes.
@@ -562,13 +564,15 @@ class BaseService(Generic[Enqueued]):
         view = Discovery(self._runtime.client, service, wait=False, **options)
         self._runtime.resources.append(view)
         self._runtime.uses.add(RecipeUse("discovery", service))
+        if options["cache"] is not None:  # the file has all instances, whatever the view's tags
+            self._discovery_caches.setdefault(service, options["cache"])
         return view
 
     def _http_client(self, library: str, client: AnyClient, services: Iterable[Listed], options: dict[str, Any]) -> Any:
         if library == "httpx" and find_spec("httpx") is None and find_spec("httpx2") is not None:
             library = "httpx2"
         if self._http_clients is None:
-            self._http_clients = HttpClients(self._runtime, client)
+            self._http_clients = HttpClients(self._runtime, client, self._discovery_caches)
         created = self._http_clients.create(library, services, options)
         self._runtime.uses.update(RecipeUse("discovery", name) for name in self._http_clients.listed_names)
         return created

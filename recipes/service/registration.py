@@ -17,7 +17,7 @@ from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.discovery.network_check import NetworkCheck
-from recipes.discovery.own_address import join_host_port, routable_host
+from recipes.discovery.own_address import ANY_IPV4, join_host_port, routable_host, url_host, wildcard_host
 from recipes.discovery.shared_registration import SharedRegistration
 from recipes.service.process.gunicorn_master import GunicornMaster
 
@@ -84,7 +84,9 @@ class Announcer:
         self._opening = start_detached(self._open(client), name="recipes-announce")
 
     async def _open(self, client: Client) -> None:
-        address = self._address or join_host_port(await routable_host(client), self._port)
+        address = self._address or join_host_port(ANY_IPV4, self._port)
+        if wildcard_host(address) == ANY_IPV4:  # not [::], whose server may refuse this machine's IPv4 address
+            address = address.replace(ANY_IPV4, url_host(await routable_host(client)), 1)
         self.registration = self._create(client, address)
         await self.registration.open()
 

@@ -134,8 +134,9 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         after a restart or a fork. If only httpx2 is installed, that is used.
 
         Args:
-            services: Names, or views from :meth:`discover`, that always count as services, for all clients of this
-                service. Other hosts count if they are a single label with registered instances.
+            services: Names, or views from :meth:`discover`, that always count as services. Other hosts count if they
+                are a single label with registered instances. A view applies only to this client. A name means all
+                instances, with the ``cache`` of that service's :meth:`discover`, if any.
             options: Arguments of ``httpx.AsyncClient``, such as ``timeout``, ``base_url`` and ``verify``.
         """
         return cast("httpx.AsyncClient", self._http_client("httpx", self.client, services, options))
