@@ -15,11 +15,7 @@ from itertools import groupby
 from recipes._base.loggers import get_logger
 from recipes._core.store_quota import store_quota
 from recipes.client.client import Client
-from recipes.client.txn import Get
 from recipes.client.types import KeyValue
-from recipes.errors import ClientError
-from recipes.pubsub.keys import TopicKeys
-from recipes.pubsub.subscriber import Resync
 
 logger = get_logger("recipes.topic.retention")
 
@@ -79,15 +75,3 @@ def unrestricted_floor(floor: KeyValue | None, marker: KeyValue | None) -> int:
     if floor is None:
         return 0
     return int(marker.value if marker is not None and marker.mod_revision == floor.mod_revision else floor.value)
-
-
-async def had_handled(client: Client, keys: TopicKeys, gap: Resync) -> bool:
-    """Return whether every consumer group is known to have handled the messages of a gap."""
-    try:
-        found = await client.txn(then=[Get(keys.floor), Get(keys.handled)])
-    except ClientError as error:
-        logger.debug("topic %s: could not check a gap: %s", keys.name, error)
-        return False
-    floor = found.range(0).first
-    is_trimmed = 0 < gap.trimmed <= keys.gone(floor, ())  # otherwise messages expired, or the store was reset
-    return is_trimmed and unrestricted_floor(floor, found.range(1).first) <= gap.after

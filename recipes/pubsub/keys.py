@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from kvserver.proto.conventions import prefix_end
 from recipes.client.key_ranges import to_bytes
-from recipes.primitives.keys import partitioner_base
+from recipes.primitives.keys import COUNT, partitioner_base
 
 if TYPE_CHECKING:
     from recipes.client.types import KeyValue
@@ -21,6 +21,7 @@ DEAD_LETTERS = "topics.dead/"
 DEAD_VALUES = "topics.dead.values/"
 REVIVED = "topics.revived/"
 RECEIPTS = "topics.receipts/"
+HOOK_QUEUES = "queues/on_dead_letter."
 
 PUBLISHER_ROOTS = (TOPICS, FLOORS, BUCKETS, RECEIPTS, CONSUMER_GROUPS)
 """Where a publisher writes."""
@@ -123,6 +124,14 @@ class TopicKeys:
     def partitions(self, group: str) -> str:
         """Return the prefix of a group's partitioner."""
         return partitioner_base(self.partitioner(group))
+
+    def shard_count(self, group: str) -> str:
+        """Return the key that stores a group's number of shards."""
+        return self.partitions(group) + COUNT
+
+    def hook_queue(self, group: str) -> str:
+        """Return the prefix of the queue of a group's ``on_dead_letter`` calls."""
+        return f"{HOOK_QUEUES}{self.partitioner(group)}/"
 
     def dead_letters(self, group: str = "") -> tuple[str, str, str]:
         """Return the prefixes of dead letters, their large values and revived messages, for one group or for all."""

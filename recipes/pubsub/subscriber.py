@@ -26,7 +26,7 @@ from recipes.client.event_loops.forking import Origin
 from recipes.client.retry import Retry
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, Payload, RangeResult
-from recipes.client.watcher import Watcher
+from recipes.client.watcher import Watcher, unread_bytes
 from recipes.errors import ClientError, CompactedError, StoreReplacedError
 from recipes.pubsub.keys import TOPICS, Span, TopicKeys
 
@@ -37,6 +37,9 @@ PAGE_MESSAGES = 10_000
 
 PAGE_MESSAGES_FIRST = 16
 """Messages in the first page, before their size is known."""
+
+PAGE_MESSAGES_PROBE = 4
+"""The same for a shard of a consumer group: a member reads many of them concurrently."""
 
 PAGE_BYTES = 4 * 1024 * 1024
 """Target page size, estimated from the messages of the previous page."""
@@ -164,6 +167,7 @@ class Subscriber(Reader):
         replay: bool = False,
         last: int | None = None,
         span: Span | None = None,
+        page_bytes: int | None = None,
     ) -> None:
         self._client = client
         self._keys = keys
@@ -175,7 +179,8 @@ class Subscriber(Reader):
         self._pending: deque[Message | Resync] = deque()
         self._read_offset = after or 0
         self._watcher: Watcher | None = None
-        self._page_messages = min(PAGE_MESSAGES_FIRST, PAGE_MESSAGES)
+        self._page_messages = PAGE_MESSAGES_PROBE if page_bytes else min(PAGE_MESSAGES_FIRST, PAGE_MESSAGES)
+        self._page_bytes = page_bytes or PAGE_BYTES
         self._closed = False
         self._retry = Retry(logger, f"topic {keys.name}", extra={"topic": self._keys.name})
         self._origin: Origin | None = None
@@ -227,33 +232,37 @@ class Subscriber(Reader):
         while not self._pending:
             if self._closed:
                 raise StopAsyncIteration
-            if self._watcher is None:
-                try:
-                    await self._begin()
-                    self._retry.reset()
-                except ClientError as error:
-                    if not self._closed:
-                        await self._retry.after(error)
-                continue
-            try:
-                event = await self._watcher.next()
-            except CompactedError as error:
-                # Compacted while disconnected: replay what is left, then watch again.
-                self._stop_watching()
-                if isinstance(error, StoreReplacedError):
-                    self._restart()
-                self._mode = "read"
-                self._known = self._read_offset > 0
-                continue
-            self._read_offset = event.revision
-            items = [one.item for one in (event, *self._watcher.rest(event.revision))]
-            self._pending.extend(to_messages(self._keys, items))
+            await self._receive()
         found = self._pending.popleft()
         if isinstance(found, Resync):
             self.last_gap = found
         elif not (self._pending and _offset(self._pending[0]) == found.offset):
             self.offset = found.offset
         return found
+
+    async def _receive(self) -> None:
+        """Read one page, or one revision from the watch. That may yield nothing."""
+        if self._watcher is None:
+            try:
+                await self._begin()
+                self._retry.reset()
+            except ClientError as error:
+                if not self._closed:
+                    await self._retry.after(error)
+            return
+        try:
+            event = await self._watcher.next()
+        except CompactedError as error:
+            # Compacted while disconnected: replay what is left, then watch again.
+            self._stop_watching()
+            if isinstance(error, StoreReplacedError):
+                self._restart()
+            self._mode = "read"
+            self._known = self._read_offset > 0
+            return
+        self._read_offset = event.revision
+        items = [one.item for one in (event, *self._watcher.rest(event.revision))]
+        self._pending.extend(to_messages(self._keys, items))
 
     def _check_process(self) -> None:
         """Raise in a forked child, because parent and child would both continue from the same offset."""
@@ -310,7 +319,7 @@ class Subscriber(Reader):
         self._known = True
         items = list(page)
         if size := sum(len(item.value) for item in items):
-            self._page_messages = min(PAGE_MESSAGES, max(1, PAGE_BYTES * len(items) // size))
+            self._page_messages = min(PAGE_MESSAGES, max(1, self._page_bytes * len(items) // size))
         if page.more:
             whole = [item for item in items if item.mod_revision < items[-1].mod_revision]
             if not whole:
@@ -339,14 +348,24 @@ class Subscriber(Reader):
         self._read_offset = 0
         self.offset = 0
 
-    def _rest(self, offset: int) -> list[Message]:
-        """Return the remaining messages of a batch without waiting, since a batch arrives together."""
-        found = []
-        while self._pending and isinstance(one := self._pending[0], Message) and one.offset == offset:
-            found.append(one)
-            self._pending.popleft()
-        self.offset = max(self.offset, offset)
-        return found
+    async def _next_batch(self) -> list[Message | Resync]:
+        """Return a page, or what the watch has received. It has whole revisions, or is empty."""
+        await self._receive()
+        unread = self._unread_bytes()
+        while self._unread_bytes() > max(0, unread - self._page_bytes):
+            await self._receive()
+        batch = list(self._pending)
+        self._pending.clear()
+        return batch
+
+    def _unread_bytes(self) -> int:
+        return 0 if self._watcher is None else unread_bytes(self._watcher)
+
+    def _suspend(self) -> None:
+        """Drop the watch, so that nothing accumulates. Reading continues by pages, whose messages may be larger."""
+        if self._watcher is not None:
+            self._stop_watching()
+            self._page_messages = PAGE_MESSAGES_PROBE
 
     def _stop_watching(self) -> None:
         watcher = self._watcher

@@ -44,7 +44,6 @@ from recipes.client.internals import default_timeout
 from recipes.client.lease_clock import now
 from recipes.client.txn import CreateRevision, Delete, Operation, Put
 from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError
-from recipes.jobs.queue.keys import hook_base
 from recipes.primitives.keys import MEMBERS
 from recipes.pubsub.arguments import Publishable, ordering_key, to_payload, topic_name
 from recipes.pubsub.consumer_group.group_subscriber import DEFAULT_TRIES, GroupSubscriber
@@ -407,7 +406,7 @@ class Topic:
             if step is steps[-1]:
                 prefixes = keys.messages, keys.buckets, keys.groups, *keys.dead_letters()
                 deletes += [Delete(keys.floor), *(Delete(prefix, prefix=True) for prefix in prefixes)]
-            removed += await remove(step, deletes, [hook_base(keys.partitioner(group)) for group in step])
+            removed += await remove(step, deletes, [keys.hook_queue(group) for group in step])
         for lease_id in {item.lease_id for item in buckets} - {0}:  # running publishers then open a new bucket
             with suppress(LeaseNotFoundError):
                 await client.revoke_lease(lease_id, timeout=timeout)

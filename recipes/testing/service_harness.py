@@ -27,7 +27,7 @@ from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.schedules.store import ScheduleStore
 from recipes.locks.lock import Lock
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
-from recipes.pubsub.consumer_group.group_subscriber import shard_count
+from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic
@@ -236,11 +236,10 @@ class ServiceHarness:
 
     async def _lags(self, topic: str, group: str) -> bool:
         keys = TopicKeys(topic)
-        shards = shard_count(Topic(self._client, topic).consume(group))
-        for shard in range(shards):
-            record = await self._client.get(keys.shard(group, shard))
-            progress = ShardProgress.decode(record.value) if record else ShardProgress(0)
-            first, end = keys.span(shard, shards)
+        layout = await read_layout(self._client, keys, group)
+        shards = [ShardProgress(0)] if layout is None else layout.shards
+        for number, progress in enumerate(shards):
+            first, end = keys.span(number, len(shards))
             later = await self._client.range(first, range_end=end, min_mod_revision=progress.offset + 1, keys_only=True)
             if not all(progress.has_handled(message.mod_revision) for message in later):
                 return True

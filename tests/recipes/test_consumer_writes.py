@@ -33,7 +33,7 @@ from recipes._core.redelivery import is_store_full
 from recipes.jobs.queue.cancel import cancel_job
 from recipes.jobs.queue.internals import store_of
 from recipes.jobs.queue.status import read_status
-from recipes.pubsub.consumer_group import group_subscriber, offsets
+from recipes.pubsub.consumer_group import backlog, group_subscriber, offsets
 from tests.released.checkout import FOURTH, checkout, server
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
@@ -229,8 +229,8 @@ async def test_dead_letter_hook_blocked_by_a_full_store_runs_once_space_is_freed
 async def test_consumer_group_commits_and_postpones_dead_letters_on_a_full_store(
     kv: Client, fill: Fill, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(offsets, "LEFT_MAX", 10)  # fewer than the letters
-    monkeypatch.setattr("recipes.pubsub.consumer_group.shard.POSTPONED_SECONDS", 0.05)
+    monkeypatch.setattr(backlog, "LEFT_MAX", 10)  # fewer than the letters
+    monkeypatch.setattr("recipes.pubsub.consumer_group.committer.POSTPONED_SECONDS", 0.05)
     topic, handled, letters = Topic(kv, "orders"), [], set()
     await topic.publish("first")
     async with topic.consume("billing", shards=1) as group:

@@ -8,11 +8,9 @@ is deleted after the candidacy: a write whose response was lost cannot be applie
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 
 from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
-from recipes._core.first_write import create_key
 from recipes._core.leased_key import LeasedKey
 from recipes._core.session_share import lease_of
 from recipes.client.client import Client
@@ -24,9 +22,9 @@ from recipes.client.retry import is_transient
 from recipes.client.session import Attempts, Session
 from recipes.client.txn import Compare, Get, Put
 from recipes.errors import ClientError, SessionLostError
-from recipes.locks.wait_rules import agree_on_size
-from recipes.primitives.keys import COUNT, LEADER, MEMBERS, partitioner_base
+from recipes.primitives.keys import LEADER, MEMBERS, partitioner_base
 from recipes.primitives.partitioner.candidate import Candidate
+from recipes.primitives.partitioner.partition_count import PartitionCount
 from recipes.primitives.partitioner.rebalancing import Assignor
 
 logger = get_logger("recipes.partitioner")
@@ -39,11 +37,13 @@ class _MemberKey(LeasedKey):
         super().__init__(client, to_bytes(prefix), session, "")
         self.key = to_bytes(prefix + member)
 
-    async def write(self, guard: Compare) -> None:
-        """Write the key if ``guard`` holds, and watch for its deletion."""
-        result = await self._client.txn(when=[guard], then=[Put(self.key, "", lease=self._session), Get(self.key)])
+    async def write(self, value: str, guards: list[Compare]) -> None:
+        """Write the key if the guards hold, and watch for its deletion."""
+        result = await self._client.txn(when=guards, then=[Put(self.key, value, lease=self._session), Get(self.key)])
         if not result:
-            raise SessionLostError(f"{self.key.decode()} was not written: the member's candidacy was deleted")
+            raise SessionLostError(
+                f"{self.key.decode()} was not written: the member's candidacy or the group has changed"
+            )
         self.token = result.range(1)[0].create_revision
         self._follow(result.revision)
 
@@ -70,17 +70,16 @@ class Membership:
 
     Args:
         client: The client.
-        name: The group's name.
         member: The member's name.
-        partitions: The number of partitions.
+        count: The group's number of partitions.
     """
 
-    def __init__(self, client: Client, name: str, member: str, partitions: int) -> None:
+    def __init__(self, client: Client, member: str, count: PartitionCount) -> None:
         self._client = client
-        self._name = name
-        self._base = partitioner_base(name)
+        self._name = count.name
+        self._base = partitioner_base(count.name)
         self._member = member
-        self._partitions = partitions
+        self._count = count
         self._candidate: Candidate | None = None
         self._key: _MemberKey | None = None
         self._session: Session | None = None
@@ -96,29 +95,25 @@ class Membership:
         """
         was_deleted = self._deleted.is_set() and session is self._session
         await self._resign()
-        await self._agree_on_count()
+        same_count = await self._count.agree()
         self._deleted.clear()
         self._candidate = Candidate(self._client, self._base + LEADER, session, self._member)
         self._candidate.on_deleted(self._deleted.set)
         await self._candidate.enter(default_timeout(self._client))
         self._key = _MemberKey(self._client, self._base + MEMBERS, self._member, session)
         self._key.on_deleted(self._deleted.set)
-        await self._key.write(self._candidate.guard())
+        await self._key.write(self._count.declaration, [self._candidate.guard(), same_count])
         self._session = session
         if was_deleted:  # only now is it certain that the keys did not end with the lease
             logger.warning("group %r: another client deleted this member's key", self._name)
-
-    async def _agree_on_count(self) -> None:
-        key = self._base + COUNT
-        what = f"group {self._name!r} of partitions"
-        agree = partial(agree_on_size, self._client, to_bytes(key), self._partitions, what)
-        await create_key(self._client, key, len(str(self._partitions)), agree)
 
     async def serve(self, assignor: Assignor) -> None:
         """Take this member's turn as an assignor. Return when the session is lost or one of the keys is deleted."""
         assert self._candidate is not None, "the member is registered"
         assert self._session is not None, "the member is registered"
-        await first_of(assignor.run(self._candidate), self._session.lost.wait(), self._deleted.wait())
+        await first_of(
+            assignor.run(self._candidate), self._count.monitor(), self._session.lost.wait(), self._deleted.wait()
+        )
 
     async def deregister(self) -> None:
         """Delete the member's keys. Idempotent, and shielded from cancellation."""

@@ -56,6 +56,7 @@ from recipes.locks.fencing import Held
 from recipes.locks.lock_loss import LossScope
 from recipes.primitives.keys import ASSIGNMENT, PARTITION_CLAIMS, partitioner_base
 from recipes.primitives.partitioner.membership import Membership
+from recipes.primitives.partitioner.partition_count import PartitionCount
 from recipes.primitives.partitioner.rebalancing import Assignment, Assignor
 from recipes.primitives.partitioner.tasks import work_on_all
 
@@ -163,8 +164,9 @@ class Partitioner(Openable):
         self._client = client
         self._base = partitioner_base(name)
         settle = duration("settle", settle, zero=True)
-        self._assignor = Assignor(client, name, self._base, partitions, settle, self._fail)
-        self._membership = Membership(client, name, self.member, partitions)
+        count = self._new_count()
+        self._assignor = Assignor(client, count, settle, self._fail)
+        self._membership = Membership(client, self.member, count)
         self._ttl = ttl
         self._sessions = self._new_sessions()
         self._session = Session(client, ttl=ttl)  # counts as lost until the member has joined
@@ -455,6 +457,9 @@ class Partitioner(Openable):
         await closing(self._client, self._leave())
         self._sessions = self._new_sessions()  # open() may be called again
 
+    def _new_count(self) -> PartitionCount:
+        return PartitionCount(self._client, self.name, self.partitions)
+
     def _new_sessions(self) -> SessionSource:
         return PrivateSession(self._client, self._ttl)
 
@@ -486,10 +491,14 @@ class Partitioner(Openable):
 class HostedPartitioner(Partitioner):
     """A member whose session comes from a host, and that can withdraw before it is closed. For consumer groups."""
 
-    def __init__(self, host: Host, client: Client, name: str, partitions: int, *, ttl: int | timedelta) -> None:
+    def __init__(self, host: Host, client: Client, count: PartitionCount, *, ttl: int | timedelta) -> None:
+        self.count = count
         self._host = host
         self._is_withdrawn = False
-        super().__init__(client, name, partitions, ttl=ttl)
+        super().__init__(client, count.name, count.partitions, ttl=ttl)
+
+    def _new_count(self) -> PartitionCount:
+        return self.count
 
     def _new_sessions(self) -> SessionSource:
         return self._host.session(self._client, self._ttl, self._base)

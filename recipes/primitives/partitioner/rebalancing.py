@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from types import MappingProxyType
 
@@ -33,8 +34,9 @@ from recipes.client.retry import Retry
 from recipes.client.txn import Compare, ModRevision, Put
 from recipes.client.types import TxnResult
 from recipes.errors import ClientError
-from recipes.primitives.keys import ASSIGNMENT, MEMBERS
+from recipes.primitives.keys import ASSIGNMENT, MEMBERS, partitioner_base
 from recipes.primitives.partitioner.candidate import Candidate
+from recipes.primitives.partitioner.partition_count import PartitionCount
 
 logger = get_logger("recipes.partitioner.dealer")
 
@@ -105,7 +107,7 @@ def rebalance(before: Assignment, members: Iterable[str], partitions: int) -> As
         return before
     names_departed = not before.members.keys() <= set(names)
     names = names[:partitions]
-    share, larger = divmod(partitions, len(names))
+    share, larger = divmod(partitions, len(names) or 1)
     taken: set[int] = set()
     kept: dict[str, list[int]] = {}
     for place, member in enumerate(names):
@@ -130,9 +132,7 @@ class Assignor:
 
     Args:
         client: The client.
-        name: The group's name.
-        base: The group's key prefix.
-        partitions: The number of partitions.
+        count: The group's number of partitions.
         settle: Seconds to wait for further membership changes before rebalancing.
         on_failed: Called if the server rejects the membership watch.
     """
@@ -140,16 +140,14 @@ class Assignor:
     def __init__(
         self,
         client: Client,
-        name: str,
-        base: str,
-        partitions: int,
+        count: PartitionCount,
         settle: float,
         on_failed: Callable[[ClientError], None],
     ) -> None:
         self._client = client
-        self._name = name
-        self._base = base
-        self._partitions = partitions
+        self._name = count.name
+        self._base = partitioner_base(count.name)
+        self._count = count
         self._settle = settle
         self._on_failed = on_failed
         self._changed = asyncio.Event()
@@ -190,13 +188,18 @@ class Assignor:
                 if not is_leader:
                     guards.append(ModRevision(self._base + MEMBERS, prefix=True) < members.revision + 1)
                 try:
-                    if await self._rebalance(self._newest_first(members), guards):
+                    plan = await self._count.plan(members)
+                    guards += plan.guards
+                    is_stored = await self._rebalance(self._newest_first(members), plan.partitions, guards)
+                    if is_stored and plan.partitions:
                         break
                 except ClientError as error:
                     await retry.after(error)
                 else:
                     await retry.backoff()
-            await self._changed.wait()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(plan.seconds):
+                    await self._changed.wait()
 
     def _newest_first(self, members: Mirror) -> list[str]:
         """Return the members' names. A rolling deploy that hands partitions to the newest moves each only once."""
@@ -204,7 +207,7 @@ class Assignor:
         keys = sorted(members.state.values(), key=lambda item: item.create_revision, reverse=True)
         return [item.key[cut:].decode() for item in keys]
 
-    async def _rebalance(self, members: list[str], guards: Sequence[Compare]) -> bool:
+    async def _rebalance(self, members: list[str], partitions: int, guards: Sequence[Compare]) -> bool:
         """Store a new assignment if one is needed. Return False if a txn condition failed."""
         key = self._base + ASSIGNMENT
         item = await self._client.get(key)
@@ -214,7 +217,7 @@ class Assignor:
                 before = Assignment.decode(item.value)
             except ValueError as error:
                 logger.error("group %r: %s; rebalancing from scratch", self._name, error)
-        after = rebalance(before, members, self._partitions)
+        after = rebalance(before, members, partitions)
         if after is before:
             return True
         # The revision check keeps a delayed attempt from overwriting a newer assignment.

@@ -15,10 +15,11 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from recipes._base.arguments import whole_number
 from recipes._core.expiry import Expiry
+from recipes._core.host import Host
 from recipes._core.live_scan import live_scan
 from recipes._core.redelivery import is_too_large
 from recipes.client.client import Client
@@ -26,7 +27,7 @@ from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.txn import Compare, Delete, ModRevision, Put
 from recipes.client.types import KeyValue, TxnResult
 from recipes.errors import ClientError
-from recipes.pubsub.consumer_group.offsets import PendingLetter
+from recipes.pubsub.consumer_group.backlog import PendingLetter
 from recipes.pubsub.keys import Span, TopicKeys
 from recipes.pubsub.subscriber import Message
 
@@ -59,6 +60,18 @@ class DeadLetter:
     error: str
     dead_at: int = field(default=0, compare=False)
     traceback: str = field(default="", compare=False, repr=False)
+
+
+class HookQueue(Protocol):
+    """The durable calls of a group's ``on_dead_letter``; see :mod:`recipes._base.hook_queues`."""
+
+    def call(self, key: str, revision: int) -> Put:
+        """Return the write that schedules a call for the dead letter ``key``."""
+
+    async def run_beside(
+        self, work: Callable[[], Awaitable[None]], host: Host, concurrency: int, ttl: int | timedelta, drain: float
+    ) -> None:
+        """Run ``work`` and the pending calls."""
 
 
 def _record(dead: PendingLetter, error: str, **value: str | bool) -> str:

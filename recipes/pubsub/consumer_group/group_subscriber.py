@@ -26,12 +26,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from contextvars import Context
 from datetime import timedelta
+from functools import partial
 from operator import attrgetter
 from types import TracebackType
 from typing import Self, TypeVar
 
+from recipes._base import hook_queues
 from recipes._base.arguments import TimeLimit, duration, plain_name, whole_number
-from recipes._base.lifecycle import Condition, Openable, start_detached, undone_by
+from recipes._base.lifecycle import Condition, Openable, any_thread, first_of, start_detached, undone_by
 from recipes._base.loggers import get_logger
 from recipes._core.attempt import Attempt, Handler
 from recipes._core.deletion import delete_unless_in_use
@@ -48,12 +50,13 @@ from recipes.client.retry import Retry
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, Put
 from recipes.client.types import TxnResult
 from recipes.errors import ClientError, RecipeError, SessionLostError
-from recipes.jobs.queue.dead_letter_hook import DeadLetterHook
-from recipes.jobs.queue.keys import hook_base
 from recipes.primitives.keys import MEMBERS
 from recipes.primitives.partitioner.partitioner import HostedPartitioner, Partition
-from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
-from recipes.pubsub.consumer_group.shard import Shard, ShardSettings
+from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters, HookQueue
+from recipes.pubsub.consumer_group.layout import start_offset
+from recipes.pubsub.consumer_group.loss_report import LossReport
+from recipes.pubsub.consumer_group.shard import Shard, ShardSettings, load_shard
+from recipes.pubsub.consumer_group.shard_count import FixedShardCount
 from recipes.pubsub.keys import BEGIN, TopicKeys
 from recipes.pubsub.subscriber import Message, Resync
 
@@ -115,6 +118,7 @@ class Delivery:
         self._trace = AttemptTrace({**shard.fields, "message_id": message.id, "attempt": tries + 1}, message)
         self._settled = False
 
+    @any_thread
     def guard(self) -> Compare:
         """Return the txn condition that this member still owns the message's shard."""
         return self._shard.partition.guard()
@@ -302,8 +306,10 @@ class GroupSubscriber(Openable):
         self._closed = False
 
     def _new_partitioner(self, host: Host) -> HostedPartitioner:
-        name = self._keys.partitioner(self.group)
-        return HostedPartitioner(host, self._client, name, self._shards, ttl=self._ttl)
+        return HostedPartitioner(host, self._client, self._new_count(), ttl=self._ttl)
+
+    def _new_count(self) -> FixedShardCount:
+        return FixedShardCount(self._client, self._keys, self.group, self._shards)
 
     @undone_by(lambda _, delivery: delivery.release())
     async def next(self, *, timeout: float | timedelta | None = None) -> Delivery:
@@ -368,22 +374,6 @@ class GroupSubscriber(Openable):
 
     def _missed(self, gap: Resync) -> None:
         self.last_gap = gap
-        if not gap.trimmed:
-            logger.warning(
-                "group %s of topic %s: the store was reset; restarting from the oldest message",
-                self.group,
-                self._keys.name,
-                extra=self._fields,
-            )
-            return
-        logger.warning(
-            "group %s of topic %s: messages after offset %d, up to %d, were trimmed before they were handled",
-            self.group,
-            self._keys.name,
-            gap.after,
-            gap.trimmed,
-            extra=self._fields,
-        )
 
     async def run(
         self,
@@ -433,11 +423,12 @@ class GroupSubscriber(Openable):
 
     def _hook(
         self, function: Callable[[DeadLetter], object] | None, timeout: float | timedelta | None
-    ) -> DeadLetterHook[DeadLetter] | None:
+    ) -> HookQueue | None:
         if function is None:
             return None
         name = self._keys.partitioner(self.group)
-        return DeadLetterHook(self._client, name, function, self._letters.get, keep=self._keep, timeout=timeout)
+        create: Callable[..., HookQueue] = hook_queues.load_implementation()
+        return create(self._client, name, function, self._letters.get, keep=self._keep, timeout=timeout)
 
     async def _run_on(
         self,
@@ -562,7 +553,7 @@ class GroupSubscriber(Openable):
             self._client,
             f"group {self.group!r} of topic {self._keys.name!r}",
             [Delete(prefix, prefix=True) for prefix in (self._base, partitions, *self._keys.dead_letters(self.group))],
-            if_permitted=[hook_base(self._keys.partitioner(self.group))],
+            if_permitted=[self._keys.hook_queue(self.group)],
             in_use=[partitions + MEMBERS],
             force=force,
             timeout=timeout,
@@ -621,8 +612,7 @@ class GroupSubscriber(Openable):
                     extra=self._fields,
                 )
             return 0 if self._replay else result.revision
-        first = result.range(0).first
-        return 0 if first is None or first.text == "oldest" else first.create_revision
+        return start_offset(result.range(0)[0])
 
     def _hand_over_seconds(self) -> float:
         if self._is_withdrawn:
@@ -630,8 +620,10 @@ class GroupSubscriber(Openable):
         return max(self._drains, default=DRAIN_SECONDS)
 
     async def _run(self) -> None:
+        losses = LossReport(self._client, self._keys, self.group, self._missed)
         try:
-            await self._partitioner.run(self._work, drain=sys.maxsize)  # each shard limits its own hand-over
+            shards = self._partitioner.run(partial(self._work, losses), drain=sys.maxsize)  # each limits its hand-over
+            await first_of(shards, losses.run())
         except Exception as error:
             if not self._closed:
                 raise
@@ -649,21 +641,23 @@ class GroupSubscriber(Openable):
                 extra=self._fields,
             )
 
-    async def _work(self, partition: Partition) -> None:
+    async def _work(self, losses: LossReport, partition: Partition) -> None:
         settings = ShardSettings(
             client=self._client,
             keys=self._keys,
             group=self.group,
             letters=self._letters,
-            shards=self._shards,
+            losses=losses,
+            count=self._partitioner.count,
             tries=self.max_tries,
             begin=self._find_begin,
             retry_delay=lambda: self._retry_delay,
             drain=self._hand_over_seconds,
             on_ready=self._offered,
-            on_gap=self._missed,
         )
-        shard = Shard(settings, partition)
+        shard = await load_shard(settings, partition)
+        if shard is None:
+            return
         self._working.add(shard)
         try:
             await shard.run()
@@ -711,8 +705,3 @@ async def run_on_host(
 ) -> None:
     """Like :meth:`GroupSubscriber.run`, with the session and the slots of ``host``. The handler takes the delivery."""
     await subscriber._run_on(host, handler, lambda delivery: delivery, concurrency, drain, on_dead_letter)
-
-
-def shard_count(subscriber: GroupSubscriber) -> int:
-    """Return the number of shards that a subscriber's group reads. Internal API, for the test harness."""
-    return subscriber._shards

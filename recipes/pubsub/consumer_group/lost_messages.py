@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import logging
 import math
-from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -28,7 +27,7 @@ from recipes.client.client import Client
 from recipes.client.txn import Delete, Get, ModRevision, Put
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError
-from recipes.primitives.keys import COUNT
+from recipes.pubsub.consumer_group.layout import progress_by_shard, shard_finder, start_offset
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import BEGIN, TopicKeys
 
@@ -64,10 +63,8 @@ async def count_trimmed(client: Client, keys: TopicKeys, messages: Sequence[KeyV
 
 def unhandled_among(keys: TopicKeys, shards: Sequence[ShardProgress], messages: Sequence[KeyValue]) -> list[KeyValue]:
     """Return the messages that a group has not handled, given its progress in each shard."""
-    starts = [keys.span(number, len(shards))[0] for number in range(len(shards))]
-    return [
-        item for item in messages if not shards[bisect_right(starts, item.raw_key) - 1].has_handled(item.mod_revision)
-    ]
+    shard_of = shard_finder(keys, len(shards))
+    return [item for item in messages if not shards[shard_of(item.raw_key)].has_handled(item.mod_revision)]
 
 
 async def fold_expired(client: Client, keys: TopicKeys, *, timeout: float | timedelta | None = None) -> None:
@@ -136,19 +133,22 @@ async def _charge(
     return rejected
 
 
-async def group_progress(client: Client, keys: TopicKeys, revision: int = 0) -> dict[str, list[ShardProgress]]:
-    """Return the progress of each group in each of its shards, as of a revision or now."""
-    found = await client.range(keys.groups, prefix=True, revision=revision)
-    items = {item.key: item for item in found}
+async def group_progress(
+    client: Client, keys: TopicKeys, revision: int = 0, *, group: str = ""
+) -> dict[str, list[ShardProgress]]:
+    """Return the progress of each group, or only of ``group``, in each of its shards, as of a revision or now."""
+    found = await client.range(keys.group(group) if group else keys.groups, prefix=True, revision=revision)
     groups = {}
     for begin in found:
-        group, _, rest = begin.key.removeprefix(keys.groups).partition("/")
-        if rest != BEGIN or (count := await client.get(keys.partitions(group) + COUNT)) is None:
+        name, _, rest = begin.key.removeprefix(keys.groups).partition("/")
+        if rest != BEGIN:
             continue
-        start = ShardProgress(0 if begin.value == b"oldest" else begin.create_revision)
+        read_at = revision or found.revision
+        count = await client.get(keys.shard_count(name))  # a full store may have compacted that revision already
+        if count is not None and count.mod_revision > read_at:
+            count = await client.get(keys.shard_count(name), revision=read_at)
         with suppress(ValueError):  # another program's key; ``kvctl topics`` names it
-            records = [items.get(keys.shard(group, number)) for number in range(max(1, int(count.value)))]
-            groups[group] = [start if record is None else ShardProgress.decode(record.value) for record in records]
+            groups[name] = progress_by_shard(begin, found, count) or [ShardProgress(start_offset(begin))]
     return groups
 
 

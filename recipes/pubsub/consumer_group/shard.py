@@ -1,66 +1,56 @@
-"""A shard owned by this member: reads its messages and commits its offsets.
+"""A shard owned by this member. :meth:`Shard._serve` takes its messages from fetch to commit.
 
-:class:`recipes.pubsub.consumer_group.offsets.Backlog` decides the delivery order and the record's content. This module
-does the I/O: one task prefetches messages, and another commits the record whenever it changes.
+:mod:`recipes.pubsub.consumer_group.backlog` decides what is delivered and what the record says, and
+:mod:`recipes.pubsub.consumer_group.committer` writes it.
 
 Messages are not claimed one by one, as queue items are. The partitioner claims the whole shard, which keeps each key's
 messages in order, and the next owner recovers from the committed record.
-
-A commit is conditional on the claim and on the previous record, so a member that was paused cannot roll back progress.
-One txn is in flight at a time, and covers everything processed since the previous one.
-
-A commit that a full store rejects is repeated with less: without tracebacks, with short error texts, without its dead
-letters, and then without the attempt counts. A postponed letter's message stays pending until the letter is written.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
-from contextvars import Context
+import math
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import TypeVar
 
 from recipes._base.lifecycle import Condition, start_detached
 from recipes._base.loggers import get_logger
-from recipes._base.serialization import to_value
 from recipes._core.crash_isolation import Suspicion, process_isolation
 from recipes._core.dispatcher import Dispatched
-from recipes._core.first_write import create_key
-from recipes._core.redelivery import SHORT_ERROR_CHARS, is_store_full, is_too_large, retry_seconds
+from recipes._core.problems import ProblemReporter
+from recipes._core.redelivery import retry_seconds
 from recipes._core.stop_signal import StopReason
 from recipes.client.cancellation import closing
 from recipes.client.client import Client
 from recipes.client.event_loops.background_cleanup import CUT_OFF
 from recipes.client.event_loops.cross_thread import post_unless_closed
-from recipes.client.idempotent_writes import shielded
-from recipes.client.retry import Retry, is_outage, is_transient
-from recipes.client.txn import Get, ModRevision, Put
-from recipes.client.types import TxnResult
+from recipes.client.retry import Retry, is_transient
+from recipes.client.txn import Get
 from recipes.errors import ClientError, CompactedError, RecipeError, SessionLostError
+from recipes.primitives.partitioner.partition_count import PartitionCount
 from recipes.primitives.partitioner.partitioner import Partition
-from recipes.pubsub.consumer_group.dead_letters import LETTER_BYTES_MAX, REASON_CHARACTERS_MAX, DeadLetters
-from recipes.pubsub.consumer_group.lost_messages import count_handled_late, fold_expired
-from recipes.pubsub.consumer_group.offsets import Backlog, PendingLetter, ShardProgress
-from recipes.pubsub.handled_messages import had_handled
+from recipes.pubsub.consumer_group.backlog import Backlog
+from recipes.pubsub.consumer_group.committer import Committer, convert_due_times
+from recipes.pubsub.consumer_group.dead_letters import DeadLetters
+from recipes.pubsub.consumer_group.loss_report import LossReport
+from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.consumer_group.stall_report import StallReport
 from recipes.pubsub.keys import TopicKeys
-from recipes.pubsub.subscriber import Message, Resync, Subscriber
+from recipes.pubsub.subscriber import Message, Subscriber
 
 logger = get_logger("recipes.groupsubscriber.shard")
 
-STORE_SECONDS = 0.05
-"""Delay after a commit, to batch more messages into the next one."""
-
-EXTRA_WRITES_MAX = 90
-"""Maximum dead-letter writes and deletions per commit, within the limit of 128 operations per txn."""
+T = TypeVar("T")
 
 REVIVED_MAX = 100
 """Revived messages read per request."""
 
-POSTPONED_SECONDS = 1.0
-"""The interval between attempts to write a dead letter that a full store has rejected."""
+TIMER_SECONDS = 0.001
+"""The resolution of an event loop's timers, which may fire this much too early."""
 
 RETRY_SECONDS_MAX = 320.0
 """The maximum retry backoff."""
@@ -75,26 +65,53 @@ class ShardSettings:
         keys: The topic's keys.
         group: The group's name.
         letters: The group's dead letters.
-        shards: The number of shards.
+        losses: Checks and reports gaps.
+        count: The number of shards.
         tries: The number of attempts before a message is dead-lettered.
         begin: Returns the group's start offset, for a shard that has no record yet.
         retry_delay: Returns the seconds before the first retry.
         drain: Returns the seconds that in-flight messages may take once their shard is revoked.
         on_ready: Called when the shard may have messages to deliver.
-        on_gap: Called when messages were trimmed before they were processed.
     """
 
     client: Client
     keys: TopicKeys
     group: str
     letters: DeadLetters
-    shards: int
+    losses: LossReport
+    count: PartitionCount
     tries: int
     begin: Callable[[], Awaitable[int]]
     retry_delay: Callable[[], float]
     drain: Callable[[], float]
     on_ready: Callable[[Shard], None]
-    on_gap: Callable[[Resync], None]
+
+
+async def load_shard(settings: ShardSettings, partition: Partition) -> Shard | None:
+    """Read the progress in a claimed shard. Return None if it is revoked first, or a conversion has removed it."""
+    client = settings.client
+    key = settings.keys.shard(settings.group, partition.number)
+    retry = Retry(logger, key, stop=partition.revoked, extra={"topic": settings.keys.name, "group": settings.group})
+    while not partition.revoked.is_set():
+        try:
+            found = await client.txn(then=[Get(key), Get(settings.keys.shard_count(settings.group))])
+            record = found.range(0).first
+            count = found.range(1).first
+            if count is None:
+                await settings.count.agree()
+                continue
+            shards = int(count.value)
+            if partition.number >= shards:
+                return None
+            progress = None if record is None else ShardProgress.decode(record.value)
+            if progress is None or not progress.is_valid_for(shards):
+                progress = ShardProgress(await settings.begin())
+        except ClientError as error:
+            await retry.after(error)
+        else:
+            progress = await convert_due_times(client, replace(progress, shards=shards), to_cluster=False)
+            return Shard(settings, partition, progress, 0 if record is None else record.mod_revision)
+    return None
 
 
 class Shard:
@@ -106,48 +123,121 @@ class Shard:
         offered: Whether the shard is in the member's ready list. Maintained by the member.
     """
 
-    def __init__(self, settings: ShardSettings, partition: Partition) -> None:
+    def __init__(self, settings: ShardSettings, partition: Partition, progress: ShardProgress, revision: int) -> None:
+        client = settings.client
+        keys = settings.keys
+        group = settings.group
         self.partition = partition
         self.offered = False
         self.is_working = False
+        self.fields = {"topic": keys.name, "group": group}  # for log records
         self._settings = settings
-        self.fields = {"topic": settings.keys.name, "group": settings.group}  # for log records
-        self._client = settings.client
-        self._key = settings.keys.shard(settings.group, partition.number)
-        self._backlog = Backlog(ShardProgress(0), tries_max=settings.tries)
-        self._subscriber: Subscriber | None = None
-        self._stored_at = 0
-        self._offset = 0
-        self._letters: list[Put] = []
-        self._pending: list[PendingLetter] = []
-        self._ended: list[Message] = []
-        self._ended_at = 0
-        self._resume_at = 0.0
-        self._waiters: list[asyncio.Future[None]] = []
+        self._client = client
+        self._key = keys.shard(group, partition.number)
+        self._span = keys.span(partition.number, progress.shards)
+        self._backlog = Backlog(progress, tries_max=settings.tries)
+        self._subscriber = Subscriber(
+            client, keys, after=progress.offset, span=self._span, page_bytes=self._backlog.prefetch_bytes
+        )
+        self._committer = Committer(client, keys, group, settings.letters, partition, self._backlog, revision)
+        subject = f"shard {partition.number} of group {group!r} of topic {keys.name!r}"
+        self._stall = StallReport(ProblemReporter(client, logger, "shard_stopped", subject), self._backlog)
+        self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
-        self._urgent = asyncio.Event()
-        self._room = asyncio.Event()
+        self._fetch: asyncio.Task[list[Message]] | None = None
+        self._commit: asyncio.Task[None] | None = None
         self._attempts: set[Dispatched] = set()
         self._isolation = process_isolation()
         self._isolated: dict[str, Suspicion] = {}  # until their outcomes are committed
-        self._offer_from_thread = partial(post_unless_closed, asyncio.get_running_loop(), self._offer)
+        self._offer_from_thread = partial(post_unless_closed, self._loop, self._offer)
         self._settled = Condition()
-        self._loaded = False
+        self._must_release = True
         self._over = False
         self._tasks: list[asyncio.Task[object]] = []
         self._ending: asyncio.Task[None] | None = None
 
-    # for the member
+    async def _serve(self) -> None:
+        """Take the shard's messages from fetch to commit. Each pass covers all that has happened since the last."""
+        backlog = self._backlog
+        while True:
+            self._changed.clear()
+            now = self._loop.time()
+
+            # 1. Fetch a page of stored messages, or what the watch has received, until the buffer is full.
+            if self._fetch is not None and self._fetch.done():
+                backlog.read(self._fetch.result(), self._subscriber.position)
+                self._fetch = None
+            if self._fetch is None and backlog.is_full:
+                self._subscriber._suspend()
+            elif self._fetch is None:
+                self._fetch = self._start(self._fetch_batch())
+
+            # 2. Deliver. The member calls take() for each free slot, and done() or failed() after the handler.
+            #    A failed message keeps its place in its key's order until it is due, or becomes a dead letter.
+            retry_at = backlog.release_due(now)
+            if backlog.may_deliver:
+                self._offer()
+            check_at = self._stall.check(now)
+
+            # 3. Commit the offsets, attempt counts, due times and dead letters in one txn, one txn at a time.
+            if self._commit is not None and self._commit.done():
+                self._commit.result()
+                self._commit = None
+            if self._commit is None and self._committer.due <= now:
+                self._commit = self._start(self._commit_batch())
+            commit_at = self._committer.due if self._commit is None else math.inf
+
+            await self._wait_for_change(min(retry_at, check_at, commit_at))
+
+    def _start(self, step: Coroutine[None, None, T]) -> asyncio.Task[T]:
+        task = self._loop.create_task(step)
+        task.add_done_callback(lambda _: self._changed.set())
+        return task
+
+    async def _wait_for_change(self, deadline: float) -> None:
+        timer = None if deadline == math.inf else self._loop.call_at(deadline + TIMER_SECONDS, self._changed.set)
+        try:
+            await self._changed.wait()
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    async def _fetch_batch(self) -> list[Message]:
+        messages = []
+        for found in await self._subscriber._next_batch():
+            if isinstance(found, Message):
+                messages.append(found)
+            elif found.trimmed:
+                await self._settings.losses.check(found)
+            else:
+                self._settings.losses.store_was_reset(found)
+                raise SessionLostError(f"{self._key}: the store was reset; the shard will be reloaded")
+        return messages
+
+    async def _commit_batch(self) -> None:
+        retry = Retry(logger, f"{self._key}: offsets could not be committed", level=logging.WARNING, extra=self.fields)
+        while True:
+            try:
+                await self._committer.commit()
+                break
+            except ClientError as error:
+                await retry.backoff(error)
+        self._leave_isolation()
+        self._settled.notify_all()
+
+    # For the member. These run per message, so they wake the loop above only if it has something to do.
 
     def take(self) -> Message | None:
         """Return the next message to process, or None if none is available."""
         if not self.is_working:
             return None
-        message = self._backlog.take(self._admit)
-        if self._backlog.must_be_stored:
-            self._store_now()
-        if not self._backlog.is_full:
-            self._room.set()
+        backlog = self._backlog
+        message = backlog.take(self._admit)
+        needs_fetch = self._fetch is None and not backlog.is_full
+        needs_commit = self._commit is None and backlog.must_be_stored
+        needs_timer = backlog.failing or (message is None and backlog.is_stopped)
+        if needs_fetch or needs_commit or needs_timer:
+            self._changed.set()
         return message
 
     def _admit(self, message: Message, suspicion: Suspicion) -> bool:
@@ -168,7 +258,8 @@ class Shard:
     def remove_attempt(self, attempt: Dispatched) -> None:
         """Record that an attempt has ended."""
         self._attempts.remove(attempt)
-        self._settled.notify_all()
+        if not self.is_working:
+            self._settled.notify_all()
 
     def tries(self, message: Message) -> int:
         """Return the number of failed attempts of a message."""
@@ -193,16 +284,11 @@ class Shard:
             SessionLostError: the shard was lost or released.
         """
         self._check(message)
-        if self._backlog.failed(message, reason, final=final, traceback=traceback):
-            pause = min(retry_seconds(self._settings.retry_delay(), self._backlog.tries(message)), RETRY_SECONDS_MAX)
-            asyncio.get_running_loop().call_later(
-                pause if delay is None else delay, self._retry, message, context=Context()
-            )
+        if delay is None:
+            delay = min(retry_seconds(self._settings.retry_delay(), self.tries(message) + 1), RETRY_SECONDS_MAX)
+        self._backlog.failed(message, reason, due=self._loop.time() + delay, final=final, traceback=traceback)
+        self._changed.set()
         self._has_changed()
-
-    def _retry(self, message: Message) -> None:
-        self._backlog.retry(message)
-        self._offer()
 
     def requeue(self, message: Message) -> None:
         """Queue a message for redelivery without counting an attempt."""
@@ -219,11 +305,13 @@ class Shard:
             )
 
     def _has_changed(self) -> None:
-        self._changed.set()
-        if self._backlog.must_be_stored:
-            self._urgent.set()
-        self._settled.notify_all()
-        self._offer()
+        if not self._committer.is_dirty or self._isolated:
+            self._committer.is_dirty = True
+            self._changed.set()
+        if self.is_working:
+            self._offer()
+        else:
+            self._settled.notify_all()
 
     def _offer(self) -> None:
         if self.is_working and not self.offered:
@@ -236,14 +324,8 @@ class Shard:
             SessionLostError: the shard was lost first.
             ClientError: the commit failed; it is retried in the background.
         """
-        waiter = asyncio.get_running_loop().create_future()
-        self._waiters.append(waiter)
-        self._store_now()
-        await waiter
-
-    def _store_now(self) -> None:
         self._changed.set()
-        self._urgent.set()
+        await self._committer.committed()
 
     # lifecycle
 
@@ -254,33 +336,42 @@ class Shard:
             SessionLostError: the shard was lost.
             ClientError: a permanent error occurred.
         """
-        loop = asyncio.get_running_loop()
         try:
             if not await self._take_over():
                 return
-            reader = loop.create_task(self._read())
-            writer = loop.create_task(self._write())
-            reviver = loop.create_task(self._read_revived())
-            revoked = loop.create_task(self.partition.revoked.wait())
-            self._tasks = [reader, writer, reviver, revoked]
+            serving = self._loop.create_task(self._serve())
+            revoked = self._loop.create_task(self.partition.revoked.wait())
+            self._tasks = [serving, revoked, self._loop.create_task(self._read_revived())]
             self.is_working = True
-            await asyncio.wait([reader, writer, revoked], return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait([serving, revoked], return_when=asyncio.FIRST_COMPLETED)
             if not revoked.done() and not self._over:
-                for task in (reader, writer):
-                    if task.done():
-                        task.result()
+                serving.result()
             self.is_working = False
-            writer.add_done_callback(lambda _: self._settled.notify_all())
-            await self._drain(writer)
+            serving.add_done_callback(lambda _: self._settled.notify_all())
+            await self._drain(serving)
         finally:
             await closing(self._client, self.close())
 
-    async def _drain(self, writer: asyncio.Task[None]) -> None:
+    async def _take_over(self) -> bool:
+        """Record this member as the owner. Return False if the shard is revoked first."""
+        retry = Retry(logger, self._key, stop=self.partition.revoked, extra=self.fields)
+        while not self.partition.revoked.is_set():
+            try:
+                await self._committer.commit()
+            except ClientError as error:
+                await retry.after(error)
+            else:
+                self._backlog.taken_over(self._committer.revision)
+                return True
+        self._must_release = False  # nothing was processed, so there is nothing to commit
+        return False
+
+    async def _drain(self, serving: asyncio.Task[None]) -> None:
         """Wait for in-flight messages. Handlers that exceed the drain period are cancelled before the shard moves."""
         seconds = self._settings.drain()
         try:
             async with asyncio.timeout(seconds):
-                while self._backlog.in_flight and not writer.done():
+                while self._backlog.in_flight and not serving.done():
                     await self._settled.wait()
         except TimeoutError:
             logger.warning(
@@ -309,63 +400,33 @@ class Shard:
             raise
 
     async def _end(self) -> None:
-        for task in self._tasks:
+        tasks = [task for task in (*self._tasks, self._fetch, self._commit) if task is not None]
+        for task in tasks:
             task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        self._stall.close()
+        await asyncio.gather(*tasks, return_exceptions=True)  # run() raises the error that ended the shard
+        self._subscriber.close()
         error: Exception | None = None
         try:
-            if self._loaded and not self.partition.lost.is_set():
-                await self._store(owner=False)
+            if self._must_release and not self.partition.lost.is_set():
+                await self._committer.commit(releases=True)
                 while self._backlog.has_more:
-                    await self._store(owner=False)
+                    await self._committer.commit(releases=True)
         except (RecipeError, RuntimeError) as failure:  # a RuntimeError means that the client is already closed
             error = failure
-        if self._subscriber is not None:
-            self._subscriber.close()
-        for waiter in self._waiters:
-            if not waiter.done():
-                waiter.set_exception(error or self.partition.lost_error())
+        self._committer.close(error or self.partition.lost_error())
         if error is not None:
             logger.info("%s: %s", self._key, error, extra=self.fields)
-
-    # reading
-
-    async def _read(self) -> None:
-        settings = self._settings
-        span = settings.keys.span(self.partition.number, settings.shards)
-        subscriber = Subscriber(self._client, settings.keys, after=self._offset, span=span)
-        self._subscriber = subscriber
-        while True:
-            while self._backlog.is_full:
-                self._room.clear()
-                await self._room.wait()
-            found = await anext(subscriber)
-            if isinstance(found, Message):
-                self._backlog.read([found, *subscriber._rest(found.offset)])
-                self._offer()
-                continue
-            if await had_handled(self._client, settings.keys, found):
-                continue
-            settings.on_gap(found)
-            if not found.trimmed:
-                raise SessionLostError(f"{self._key}: the store was reset; the shard will be reloaded")
-            try:
-                await shielded(fold_expired(self._client, settings.keys))  # before the record moves past the gap
-            except ClientError as error:
-                logger.warning(
-                    "topic %s: could not count lost messages: %s", settings.keys.name, error, extra=self.fields
-                )
 
     async def _read_revived(self) -> None:
         """Watch for revived dead letters and deliver them."""
         letters = self._settings.letters
-        first, end = letters.revived_in(self._settings.keys.span(self.partition.number, self._settings.shards))
+        first, end = letters.revived_in(self._span)
         retry = Retry(logger, self._key, extra=self.fields)
         while True:
             try:
                 page = await self._client.range(first, range_end=end, limit=REVIVED_MAX)
-                if page.revision < self._ended_at:
+                if page.revision < self._committer.revived_deleted_at:
                     continue  # the page may contain messages that were settled meanwhile
                 self._backlog.revive(map(letters.revived, page), are_all=not page.more)
                 self._offer()
@@ -389,219 +450,3 @@ class Shard:
                 )
                 self._backlog.revive((), are_all=True)
                 return
-
-    # committing
-
-    async def _take_over(self) -> bool:
-        """Load the group's progress and record this member as the owner. Return False if revoked first."""
-        retry = Retry(logger, self._key, stop=self.partition.revoked, extra=self.fields)
-        while not self.partition.revoked.is_set():
-            try:
-                if not self._loaded:
-                    await self._load()
-                await self._store(owner=True)
-            except ClientError as error:
-                await retry.after(error)
-            else:
-                self._backlog.taken_over(self._stored_at)
-                return True
-        self._loaded = False  # nothing was processed, so there is nothing to commit
-        return False
-
-    async def _load(self) -> None:
-        item = await self._client.get(self._key)
-        progress = ShardProgress(await self._settings.begin()) if item is None else ShardProgress.decode(item.value)
-        self._stored_at = 0 if item is None else item.mod_revision
-        self._offset = progress.offset
-        self._backlog = Backlog(progress, tries_max=self._settings.tries)
-        self._loaded = True
-
-    async def _write(self) -> None:
-        """Commit the record whenever it changes."""
-        retry = Retry(logger, f"{self._key}: offsets could not be committed", level=logging.WARNING, extra=self.fields)
-        while True:
-            await self._until_changed()
-            try:
-                await self._store(owner=True)
-            except ClientError as error:
-                await retry.backoff(error)
-                continue
-            retry.reset()
-            try:
-                async with asyncio.timeout(STORE_SECONDS):
-                    await self._urgent.wait()
-            except TimeoutError:
-                pass
-
-    async def _until_changed(self) -> None:
-        """Wait for something to commit, which includes a postponed letter that is due for another attempt."""
-        backlog = self._backlog
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(self._resume_at if backlog.postponed else None):
-                await self._changed.wait()
-        if asyncio.get_running_loop().time() >= self._resume_at:
-            backlog.resume(1)
-
-    async def _store(self, *, owner: bool) -> None:
-        """Commit the record and wake the waiters.
-
-        Raises:
-            SessionLostError: the claim was lost.
-            ClientError: the server rejected the commit.
-        """
-        self._changed.clear()
-        self._urgent.clear()
-        self._add_ends()
-        waiters: list[asyncio.Future[None]] = []
-        if not self._backlog.has_more:  # otherwise some waiters depend on the next txn
-            waiters = self._waiters
-            self._waiters = []
-        if self._subscriber is not None:
-            self._backlog.read_through(self._subscriber.position)
-        try:
-            floor, settled = await self._commit_as_space_allows(self.partition.fencing_token if owner else 0)
-        except BaseException as error:
-            self._changed.set()
-            if isinstance(error, ClientError):
-                for waiter in waiters:
-                    if not waiter.done():
-                        waiter.set_exception(error)
-            else:
-                self._waiters += waiters
-            raise
-        for message in self._ended:
-            self._backlog.forget(message)
-            self._ended_at = self._stored_at
-            self._settled.notify_all()
-        for dead in self._pending:
-            message = dead.message
-            logger.error(
-                "%s/%s is dead-lettered after %d attempts: %s",
-                message.topic,
-                message.id,
-                dead.tries,
-                dead.reason,
-                extra={**self.fields, "message_id": message.id, "attempt": dead.tries},
-            )
-        self._backlog.resume(2 * len(self._pending))  # there is room again
-        self._letters.clear()
-        self._pending.clear()
-        self._ended.clear()
-        self._backlog.stored()
-        self._leave_isolation()
-        if self._backlog.must_be_stored:
-            self._store_now()
-        for waiter in waiters:
-            if not waiter.done():
-                waiter.set_result(None)
-        self._offer()
-        late = sum(count for offset, count in self._backlog.settled[:settled] if offset <= floor)
-        del self._backlog.settled[:settled]
-        if late:
-            await shielded(count_handled_late(self._client, self._settings.keys, self._settings.group, late))
-
-    async def _commit_as_space_allows(self, owner: int) -> tuple[int, int]:
-        """Write as much as the store accepts. Return the topic's floor, and how many of ``settled`` are committed."""
-        is_shortened = False
-        has_counts = True
-        while True:
-            progress = self._backlog.progress(owner)
-            settled = len(self._backlog.settled)
-            try:
-                return await self._replace((progress if has_counts else replace(progress, tries={})).encode()), settled
-            except ClientError as error:
-                if not is_store_full(error):
-                    raise
-                if progress.failure is not None or any(dead.traceback for dead in self._pending):
-                    self._backlog.forget_failure()
-                    self._pending[:] = [replace(dead, traceback="") for dead in self._pending]
-                    self._shorten_letters(REASON_CHARACTERS_MAX)
-                elif not is_shortened and any(len(dead.reason) > SHORT_ERROR_CHARS for dead in self._pending):
-                    is_shortened = True
-                    self._shorten_letters(SHORT_ERROR_CHARS)
-                elif self._pending:
-                    self._postpone_letters()
-                elif has_counts and progress.tries:
-                    has_counts = False
-                else:
-                    raise
-
-    def _shorten_letters(self, reason_chars: int) -> None:
-        shortened = [replace(dead, reason=dead.reason[:reason_chars]) for dead in self._pending]
-        self._letters = [put for dead in shortened for put in self._settings.letters.letter(dead)]
-
-    def _postpone_letters(self) -> None:
-        if not self._resume_at:
-            logger.warning(
-                "%s: the store is full; dead letters are postponed until there is room", self._key, extra=self.fields
-            )
-        self._resume_at = asyncio.get_running_loop().time() + POSTPONED_SECONDS
-        for dead in self._pending:
-            self._backlog.postpone(dead)
-            if dead.message in self._ended:  # a revived message keeps its key
-                self._ended.remove(dead.message)
-        self._letters.clear()
-        self._pending.clear()
-
-    async def _replace(self, record: bytes) -> int:
-        """Write the record and return the topic's floor at that revision."""
-        keys = self._settings.keys
-        retry = Retry(logger, self._key, on=is_outage, extra=self.fields)
-        letters = self._settings.letters
-        ends = [letters.ending(message) for message in self._ended]
-
-        def commit(lasting: Sequence[Put]) -> Awaitable[TxnResult]:
-            return self._client.txn(
-                when=[self.partition.guard(), ModRevision(self._key) == self._stored_at],
-                then=[Get(keys.floor), Put(self._key, record), *lasting, *ends],
-                otherwise=[Get(keys.floor), Get(self._key)],
-            )
-
-        while True:
-            self.partition.check()
-            try:
-                if self._stored_at or self._letters:
-                    result = await letters.write(self._letters, commit)
-                else:
-                    result = await create_key(self._client, self._key, len(record), commit)
-            except ClientError as error:
-                if self._letters and is_too_large(error):
-                    for dead in self._pending:
-                        await letters.write_singly(dead, self.partition.guard())
-                    self._letters.clear()
-                else:
-                    await retry.after(error)
-                continue
-            floor = keys.gone(result.range(0).first, ())
-            if result.succeeded:
-                self._stored_at = result.revision
-                return floor
-            found = result.range(1).first
-            if found is None or found.mod_revision <= self._stored_at:
-                raise self.partition.lost_error()
-            if found.value != record and ShardProgress.decode(found.value).owner != self.partition.fencing_token:
-                raise self.partition.lost_error()
-            self._stored_at = found.mod_revision  # written by this member's earlier attempt, whose response was lost
-            if found.value == record:
-                return floor
-
-    def _add_ends(self) -> None:
-        """Select the extra writes for this commit: deletions of revived messages, and new dead letters."""
-        if self._pending or self._ended:
-            return  # retry the writes of a failed commit first
-        backlog = self._backlog
-        size = 0
-        while backlog.ended and len(self._ended) < EXTRA_WRITES_MAX // 2:
-            self._ended.append(backlog.ended.popleft())
-        while backlog.dead and len(self._letters) + len(self._ended) < EXTRA_WRITES_MAX:
-            dead = backlog.dead[0]
-            message = dead.message
-            letter = self._settings.letters.letter(dead)
-            size += sum(len(put.key) + len(to_value(put.value)) for put in letter)
-            if self._letters and size > LETTER_BYTES_MAX:
-                return
-            self._letters += letter
-            self._pending.append(backlog.dead.popleft())
-            backlog.dead_lettered(message)
-            if backlog.ended and backlog.ended[-1] is message:  # a revived message that is dead-lettered again
-                self._ended.append(backlog.ended.pop())

@@ -10,6 +10,7 @@ from recipes._base.arguments import whole_number
 from recipes._core.attempt import Handler
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber, run_on_host
+from recipes.pubsub.consumer_group.service_subscriber import ServiceSubscriber
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import SHARDS
 from recipes.service.declarations.handler_invocation import Invoker, dead_letter_hook
@@ -43,9 +44,11 @@ def declare_subscription(
 
     def join() -> GroupSubscriber:
         chosen: dict[str, Any] = {"ttl": runtime.ttl, **group_options, **runtime.group_overrides}
-        shards = shards_of(topic) or SHARDS
+        shards = shards_of(topic)
         keys = TopicKeys(topic)
-        return GroupSubscriber(runtime.client, keys, group, shards=shards, **chosen)
+        return ServiceSubscriber(
+            runtime.client, keys, group, shards=shards or SHARDS, declares_shards=shards is not None, **chosen
+        )
 
     def run() -> Awaitable[None]:
         return run_on_host(join(), runtime.host, handler, concurrency, runtime.drain_seconds, hook)

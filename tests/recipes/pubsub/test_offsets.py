@@ -11,7 +11,8 @@ from collections import Counter
 import pytest
 
 from recipes._core.crash_isolation import Isolation, Suspicion
-from recipes.pubsub.consumer_group.offsets import FAILING_MAX, LEFT_MAX, SPAN_MAX, Backlog, ShardProgress
+from recipes.pubsub.consumer_group.backlog import FAILING_MAX, Backlog
+from recipes.pubsub.consumer_group.offsets import LEFT_MAX, SPAN_MAX, ShardProgress
 from recipes.pubsub.subscriber import Message
 from tests.released.checkout import FOURTH, checkout
 
@@ -173,12 +174,16 @@ def test_retrying_a_message_from_before_a_snapshot_restore_blocks_no_later_messa
     slow = message(RESTORED + 1, key=3)
     group = Group([[old], [handled], [slow]])
     assert group.take() == old
-    assert group.backlog.failed(old, "an error")
+    group.backlog.failed(old, "an error", due=5)
     assert list(iter(group.take, None)) == [handled, slow]
     group.backlog.done(handled)
     group.store(owner=0)
     group.join()
-    assert list(iter(group.take, None)) == [old, slow]
+    assert list(iter(group.take, None)) == [slow]
+    assert group.backlog.release_due(4) == 5
+    assert group.take() is None
+    group.backlog.release_due(5)
+    assert group.take() == old
 
 
 def test_shard_pauses_delivery_at_the_limit_of_pending_offsets() -> None:
@@ -206,10 +211,10 @@ def test_shard_pauses_delivery_at_the_limit_of_failing_messages() -> None:
     group = Group([[message(offset, key=offset)] for offset in range(1, 1000)])
     failed = []
     while (found := group.take()) is not None:
-        assert group.backlog.failed(found, "no answer")
+        group.backlog.failed(found, "no answer", due=len(failed))
         failed.append(found)
     assert len(failed) == FAILING_MAX
-    group.backlog.retry(failed[0])
+    group.backlog.release_due(0)
     assert group.take() == failed[0]
 
 
@@ -293,11 +298,10 @@ def test_consumer_shard_loses_no_message_and_keeps_per_key_order_under_member_ch
     stored: set[str] = set()
     since_stored: list[str] = []
     in_flight: list[Message] = []
-    failing: list[Message] = []
 
     def join() -> None:
         group.join()
-        for things in (since_stored, in_flight, failing):
+        for things in (since_stored, in_flight):
             things.clear()
 
     def store(owner: int = 7) -> None:
@@ -321,16 +325,15 @@ def test_consumer_shard_loses_no_message_and_keeps_per_key_order_under_member_ch
             join()
         elif chance < 0.05:
             store()
-        elif chance < 0.1 and failing:
-            group.backlog.retry(failing.pop(rng.randrange(len(failing))))
+        elif chance < 0.1:
+            group.backlog.release_due(rng.randrange(5))
         elif chance < 0.5 and in_flight:
             one = in_flight.pop(rng.randrange(len(in_flight)))
             fate = rng.random()
             if fate < 0.05:
                 group.backlog.requeue(one)
             elif fate < 0.1:
-                if group.backlog.failed(one, "an error"):
-                    failing.append(one)
+                group.backlog.failed(one, "an error", due=rng.randrange(5))
             else:
                 group.backlog.done(one)
                 handled.append(one.id)
@@ -341,7 +344,7 @@ def test_consumer_shard_loses_no_message_and_keeps_per_key_order_under_member_ch
             in_flight.append(found)
         elif group.backlog.must_be_stored:
             store()
-        elif not in_flight and not failing:
+        elif not in_flight and not group.backlog.failing:
             break
     store(owner=0)
     assert set(handled) | set(group.dead) == set(by_id)

@@ -46,7 +46,7 @@ class Delivery(BlockingProxy):
 
     def guard(self) -> Compare:
         """Return the txn condition that this member still owns the message's shard."""
-        return call(self._inner.guard)
+        return self._inner.guard()
 
     def ack(self) -> None:
         """Acknowledge the message and wait for the commit.

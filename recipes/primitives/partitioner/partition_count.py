@@ -1,0 +1,67 @@
+"""How the members of a group agree on the number of partitions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+from recipes._core.first_write import create_key
+from recipes._core.prefix_mirror import Mirror
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes
+from recipes.client.txn import Compare, Value
+from recipes.locks.wait_rules import agree_on_size
+from recipes.primitives.keys import COUNT, partitioner_base
+
+
+class Plan(NamedTuple):
+    """What the assignor does next.
+
+    Attributes:
+        partitions: How many partitions to assign. With 0, it revokes all of them and asks again soon.
+        guards: The txn conditions under which the plan is valid.
+        seconds: When to ask again although the membership is unchanged, or None for never.
+    """
+
+    partitions: int
+    guards: Sequence[Compare] = ()
+    seconds: float | None = None
+
+
+class PartitionCount:
+    """A fixed number of partitions. Consumer groups have a subclass whose number can change.
+
+    Attributes:
+        name: The group's name.
+        partitions: The group's number of partitions, as far as this member knows.
+        declaration: The value of this member's key.
+    """
+
+    def __init__(self, client: Client, name: str, partitions: int) -> None:
+        self.name = name
+        self.partitions = partitions
+        self.declaration = ""
+        self._client = client
+        self._key = partitioner_base(name) + COUNT
+
+    async def agree(self) -> Compare:
+        """Store the number if the group is new. Return the txn condition for joining it.
+
+        Raises:
+            SizeConflictError: the group has a different number of partitions.
+        """
+        value = str(self.partitions)
+        what = f"group {self.name!r} of partitions"
+        agree = partial(agree_on_size, self._client, to_bytes(self._key), self.partitions, what)
+        await create_key(self._client, self._key, len(value), agree)
+        return Value(self._key) == value
+
+    async def plan(self, members: Mirror) -> Plan:
+        """Return what to assign to these members."""
+        return Plan(self.partitions)
+
+    async def monitor(self) -> None:
+        """Run for as long as the member is registered. A fixed number needs no monitoring."""
+        await asyncio.Event().wait()

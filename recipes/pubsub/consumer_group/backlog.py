@@ -1,0 +1,467 @@
+"""The sans-I/O state of a shard's messages at its owner: what to fetch, deliver, retry and commit. ::
+
+    read --> prefetched --> behind its key --> free --take--> in flight --done--> settled --progress--> committed
+                                                ^                 | failed           ^
+                                                +-- release_due --+--> dead ---------+
+
+Ordering: messages with the same key share their first 8 hexadecimal digits and are delivered sequentially, in order. No
+other message waits for a slow message or a retry.
+
+A member may have been killed by a poison message, and any message that it may have had in flight could be the one. The
+next attempt of each is counted in the record before it is delivered, and needs the consent of
+:mod:`recipes._core.crash_isolation`. The shard's other messages do not wait for that.
+
+This module must not use the event loop, the clock or the store.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from heapq import heappop, heappush
+from itertools import groupby
+from operator import attrgetter
+
+from recipes._core.crash_isolation import Suspicion
+from recipes.pubsub.consumer_group.offsets import LEFT_MAX, Failure, ShardProgress
+from recipes.pubsub.keys import KEY_DIGITS
+from recipes.pubsub.subscriber import Message
+
+FAILING_MAX = 100
+"""Maximum messages awaiting a retry before the shard pauses. If all messages fail, the cause lies elsewhere."""
+
+AHEAD_MIN = 16
+AHEAD_MAX = 512
+"""Messages delivered ahead of the committed record. The window grows for fast handlers, so that they do not wait for
+commits, and shrinks for slow ones, because after a crash all these messages are suspects.
+"""
+
+PREFETCH_BYTES = 8 * 1024 * 1024
+"""Prefetched bytes at which reading pauses. A group's shards share them equally, so they bound each member."""
+
+WAITING_BYTES = 32 * 1024 * 1024
+"""Bytes that wait for their key or for a retry, at which delivery pauses. They are shared in the same way."""
+
+SHARES_MAX = 32
+"""With more shards than this, the shares shrink no further."""
+
+MESSAGE_BYTES = 300
+"""The memory of a prefetched message besides its value and headers."""
+
+ERROR_CHARS_MAX = 1000
+"""Maximum length of the error of a message that awaits a retry."""
+
+
+@dataclass(frozen=True, slots=True)
+class PendingLetter:
+    """A message to be dead-lettered, with its attempt count, last error and traceback."""
+
+    message: Message
+    tries: int
+    reason: str
+    traceback: str = ""
+
+
+class Backlog:
+    """The owner's state of a shard's messages: prefetched, in flight, failing, or processed out of order.
+
+    Args:
+        progress: The record found at takeover. Its due times, like all times here, are on the caller's clock.
+        tries_max: The number of attempts before a message is dead-lettered.
+
+    Attributes:
+        prefetch_bytes: This shard's share of :data:`PREFETCH_BYTES`.
+        is_full: Whether reading has to pause: from a full prefetch buffer until it is half empty.
+        admitted: How many messages have left the prefetch buffer.
+        may_deliver: False if nothing has changed since :meth:`take` returned None.
+        in_flight: The messages being processed, by id.
+        dead: Messages to be dead-lettered. Call :meth:`dead_lettered` after removing one.
+        postponed: Dead letters that a full store rejected; see :meth:`postpone`.
+        ended: Settled revived messages, whose keys are deleted with the next commit; see :meth:`forget`.
+        settled: The offset and message count of each completed revision. The caller clears it.
+    """
+
+    def __init__(self, progress: ShardProgress, *, tries_max: int) -> None:
+        shares = min(progress.shards or 1, SHARES_MAX)
+        self.prefetch_bytes = PREFETCH_BYTES // shares
+        self.is_full = False
+        self.may_deliver = False
+        self.in_flight: dict[str, Message] = {}
+        self.dead: deque[PendingLetter] = deque()
+        self.postponed: deque[PendingLetter] = deque()
+        self.ended: deque[Message] = deque()
+        self.settled: list[tuple[int, int]] = []
+        self._sizes: dict[int, int] = {}
+        self._revived: dict[tuple[str, int], Message] = {}
+        self._knows_revived = False
+        self._tries_max = tries_max
+        self._taken_over_at = math.inf
+        self._tries = dict(progress.tries)
+        self._failure = progress.failure
+        self._through = progress.reached
+        self._position = progress.offset
+        self._shards = progress.shards
+        self._left = dict.fromkeys(progress.left, 0)
+        """Unsettled message counts by revision, oldest first. 0 for revisions in the record that are not read yet."""
+        self._known_through = self._through
+        self._unread = deque(progress.left)
+        self._read: deque[list[Message]] = deque()
+        self._read_bytes = 0
+        self._free: deque[Message] = deque()
+        self._behind: dict[str, deque[Message]] = {}
+        self._open = 0
+        self._due = dict(progress.due)
+        self._retries: list[tuple[float, str, int, Message]] = []
+        """A heap of the messages that wait for their due time."""
+        self._waiting_bytes = 0
+        self._waiting_bytes_max = WAITING_BYTES // shares
+        self.admitted = 0
+        self._admitted_stored = 0
+        self._died = progress.owner != 0
+        self._guessing = self._died and not progress.alone
+        if progress.alone:  # it was the only message in flight
+            self._tries[progress.alone] = self._tries.get(progress.alone, 0) + 1
+        self._suspects_ahead = progress.ahead
+        self._ahead = AHEAD_MIN
+        self._after_crash = set(self._tries) if self._died else set()
+        self._suspects: dict[str, bool] = {}
+        """The messages whose next attempt is counted in advance, and whether they may have been in a crash."""
+        self._uncounted: deque[Message] = deque()
+        self._isolated: Message | None = None
+        """The suspect whose attempt is being counted, until it is delivered."""
+        self._counted: frozenset[str] = frozenset()
+        self._counted_stored = self._counted
+        self._written = (self._counted, 0, AHEAD_MIN)
+        self._unseen = set(self._tries)
+
+    def taken_over(self, revision: int) -> None:
+        """Record that the first result of :meth:`progress` was committed at ``revision``."""
+        self._taken_over_at = revision
+        self.stored()
+
+    # reading
+
+    def read(self, messages: list[Message], position: int = 0) -> None:
+        """Add the messages of the next revisions. There are no others up to the revision ``position``."""
+        self._read.extend(list(together) for _, together in groupby(messages, attrgetter("offset")))
+        self._read_bytes += sum(map(_memory_of, messages))
+        self.is_full = self._read_bytes >= self.prefetch_bytes
+        self._position = position
+        self.may_deliver = True
+
+    def _skip_to_position(self) -> None:
+        """Move past the revisions without messages, and forget the messages that were deleted."""
+        revision = self._position
+        if not self._read:
+            self._forget_before(revision + 1)
+            if not self._left:
+                self._through = max(self._through, revision)
+            if revision >= self._taken_over_at and self._knows_revived:
+                for message_id in self._unseen:
+                    del self._tries[message_id]
+                    self._due.pop(message_id, None)
+                self._unseen.clear()
+
+    def revive(self, messages: Iterable[Message], *, are_all: bool) -> None:
+        """Add revived dead letters, skipping those that are already known.
+
+        Their attempts are counted in advance, because the record does not show them as pending.
+
+        Args:
+            messages: The messages.
+            are_all: Whether these are all revived messages.
+        """
+        for message in messages:
+            if (message.id, message.offset) in self._revived:
+                continue
+            self._revived[message.id, message.offset] = message
+            self._unseen.discard(message.id)
+            if self._may_be_handed_out(message, has_crashed=message.id in self._after_crash):
+                self._enqueue(message)
+        self._knows_revived = are_all
+        self.may_deliver = True
+
+    def forget(self, message: Message) -> None:
+        """Record that the key of a revived message was deleted."""
+        self._revived.pop((message.id, message.offset), None)
+
+    def _is_revived(self, message: Message) -> bool:
+        """Tell a revived message from the topic's own copy, which a seek or a conversion may deliver too."""
+        return bool(self._revived) and self._revived.get((message.id, message.offset)) is message
+
+    def _forget_before(self, revision: int) -> None:
+        """Drop pending revisions that were trimmed and so will never be read."""
+        while self._unread and self._unread[0] < revision:
+            del self._left[self._unread.popleft()]
+
+    # delivery
+
+    def take(self, admit: Callable[[Message, Suspicion], bool]) -> Message | None:
+        """Return the next message to process, or None if there is none or the shard waits for a commit.
+
+        Args:
+            admit: Returns whether a suspect may start. If so, it is delivered after the next commit.
+        """
+        self.may_deliver = False
+        if self._isolated is not None and self._isolated.id not in self._counted_stored:
+            return None
+        message = self._isolated or self._next_free(admit)
+        if message is None or (message is not self._isolated and message.id in self._suspects):
+            self._isolated = message
+            return None
+        self._isolated = None
+        self.in_flight[message.id] = message
+        self.may_deliver = True
+        return message
+
+    def _next_free(self, admit: Callable[[Message, Suspicion], bool]) -> Message | None:
+        while True:
+            if self._uncounted and admit(self._uncounted[0], self._suspicion(self._uncounted[0])):
+                self._counted |= {self._uncounted[0].id}
+                return self._uncounted.popleft()
+            if self._free:
+                message = self._free.popleft()
+                if message.id in self._due:  # it failed at the previous owner
+                    self._await_retry(message)
+                elif message.id in self._suspects:
+                    self._uncounted.append(message)
+                else:
+                    return message
+                continue
+            if not self._read:
+                return None
+            self._forget_before(self._read[0][0].offset)
+            if self.is_stopped or self.admitted - self._admitted_stored >= self._ahead:
+                return None
+            self._admit(self._read.popleft())
+
+    def _suspicion(self, message: Message) -> Suspicion:
+        if not self._suspects[message.id]:
+            return Suspicion.NONE
+        tries = self.tries(message)
+        return Suspicion.after(max(1, tries), is_last=tries + 1 >= self._tries_max)
+
+    def is_counted(self, message_id: str) -> bool:
+        """Return whether a crash would cost a message an attempt that was counted in advance."""
+        return message_id in self._counted or message_id in self._counted_stored
+
+    @property
+    def must_be_stored(self) -> bool:
+        """Whether messages are waiting for a commit."""
+        ahead = self.admitted - self._admitted_stored
+        return ahead >= self._ahead // 2 or self._counted != self._counted_stored or self.has_more
+
+    @property
+    def has_more(self) -> bool:
+        """Whether dead letters or deletions are left over for a later commit."""
+        return bool(self.dead or self.ended)
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether prefetched messages are held back because too many earlier ones are unfinished."""
+        has_too_many = self._open >= LEFT_MAX or len(self._retries) >= FAILING_MAX
+        return (has_too_many or self._waiting_bytes >= self._waiting_bytes_max) and bool(self._read)
+
+    @property
+    def failing(self) -> int:
+        """The number of messages that wait for a retry."""
+        return len(self._retries)
+
+    def longest_key_queue(self) -> Sequence[Message]:
+        """Return the waiting messages of the ordering key that has the most."""
+        return max(self._behind.values(), key=len, default=())
+
+    def _admit(self, messages: list[Message]) -> None:
+        """Start tracking the messages of a revision, and queue them for delivery."""
+        self._read_bytes -= sum(map(_memory_of, messages))
+        if self._read_bytes <= self.prefetch_bytes // 2:
+            self.is_full = False
+        offset = messages[0].offset
+        if self._unread and self._unread[0] == offset:
+            self._unread.popleft()
+        elif offset <= self._known_through:
+            return  # processed by a previous owner
+        self._left[offset] = len(messages)
+        self._sizes[offset] = len(messages)
+        self._through = max(self._through, offset)
+        self._open += len(messages)
+        self.admitted += len(messages)
+        if self._died and offset > self._known_through:
+            self._died = self._suspects_ahead > 0 and offset <= self._taken_over_at
+            self._suspects_ahead -= len(messages)
+        for message in messages:
+            self._unseen.discard(message.id)
+            if not self._died or self._examine(message):
+                self._enqueue(message)
+
+    def _enqueue(self, message: Message) -> None:
+        """Queue a message for delivery behind earlier messages with the same key."""
+        behind = self._behind.get(message.id[:KEY_DIGITS])
+        if behind is None:
+            self._behind[message.id[:KEY_DIGITS]] = deque()
+            self._free.append(message)
+        else:
+            behind.append(message)
+            self._waiting_bytes += len(message.value)
+
+    def _examine(self, message: Message) -> bool:
+        """Check a message that may have crashed the previous owner. Return whether to redeliver it."""
+        if not self._may_be_handed_out(message, has_crashed=True):
+            return False
+        if self._guessing:
+            self._guessing = False
+            # Usually the oldest in flight. Guess only once, and never use up a message's last attempt.
+            if message.id not in self._tries and self._tries_max > 1:
+                self._tries[message.id] = 1
+        return True
+
+    def _may_be_handed_out(self, message: Message, *, has_crashed: bool) -> bool:
+        """Mark a message as a suspect. Dead-letter it and return False if it has no attempts left."""
+        tries = self._tries.get(message.id, 0)
+        if tries < self._tries_max:
+            self._suspects[message.id] = has_crashed
+            return True
+        self._due.pop(message.id, None)
+        self.dead.append(PendingLetter(message, tries, "the members that handled it died"))
+        return False
+
+    # settling
+
+    def tries(self, message: Message) -> int:
+        """Return the number of failed attempts of a message."""
+        return self._tries.get(message.id, 0)
+
+    def done(self, message: Message) -> None:
+        """Mark a message as processed."""
+        self._let_go(message)
+        self._settle(message)
+        self._next_behind(message)
+
+    def failed(self, message: Message, reason: str, *, due: float, final: bool = False, traceback: str = "") -> None:
+        """Count a failed attempt. The message is delivered again from the time ``due``, or moves to ``dead``."""
+        self._let_go(message)
+        tries = self._tries.get(message.id, 0) + 1
+        self._tries[message.id] = tries
+        if final or tries >= self._tries_max:
+            self.dead.append(PendingLetter(message, tries, reason, traceback))
+            self._next_behind(message)
+            return
+        self._failure = Failure(message.id, reason[:ERROR_CHARS_MAX], traceback)
+        self._due[message.id] = due
+        self._await_retry(message)
+
+    def _await_retry(self, message: Message) -> None:
+        heappush(self._retries, (self._due[message.id], message.id, message.offset, message))
+        self._waiting_bytes += len(message.value)
+
+    def release_due(self, now: float) -> float:
+        """Queue the retries that are due for delivery. Return when the next one is due."""
+        while self._retries and self._retries[0][0] <= now:
+            message = heappop(self._retries)[-1]
+            del self._due[message.id]
+            self._waiting_bytes -= len(message.value)
+            self._free.appendleft(message)
+            self.may_deliver = True
+        return self._retries[0][0] if self._retries else math.inf
+
+    def requeue(self, message: Message) -> None:
+        """Queue a message for redelivery without counting an attempt."""
+        self._let_go(message)
+        self._free.appendleft(message)
+
+    def dead_lettered(self, message: Message) -> None:
+        """Record that a message from ``dead`` is written as a dead letter in the next commit."""
+        self._settle(message)
+
+    def postpone(self, letter: PendingLetter) -> None:
+        """Undo :meth:`dead_lettered`: the message stays pending in the record, but does not hold up the shard."""
+        self.postponed.append(letter)
+        message = letter.message
+        if self._is_revived(message):
+            return
+        if message.offset in self._left:
+            self._left[message.offset] += 1
+            return
+        size = dict(self.settled)[message.offset]
+        self._sizes[message.offset] = size
+        self.settled.remove((message.offset, size))
+        self._left = dict(sorted([*self._left.items(), (message.offset, 1)]))
+
+    def resume(self, count: int) -> None:
+        """Move up to ``count`` postponed letters back to ``dead``."""
+        for _ in range(min(count, len(self.postponed))):
+            letter = self.postponed.popleft()
+            if not self._is_revived(letter.message):
+                self._open += 1
+            self.dead.append(letter)
+
+    def _let_go(self, message: Message) -> None:
+        del self.in_flight[message.id]
+        self.may_deliver = True
+        if self._suspects.pop(message.id, None) is not None:
+            self._counted -= {message.id}
+
+    def _settle(self, message: Message) -> None:
+        self._tries.pop(message.id, None)
+        if self._is_revived(message):
+            self.ended.append(message)
+            return
+        self._open -= 1
+        left = self._left[message.offset] - 1
+        if left:
+            self._left[message.offset] = left
+        else:
+            del self._left[message.offset]
+            self.settled.append((message.offset, self._sizes.pop(message.offset)))
+
+    def _next_behind(self, message: Message) -> None:
+        key = message.id[:KEY_DIGITS]
+        behind = self._behind[key]
+        if behind:
+            self._waiting_bytes -= len(behind[0].value)
+            self._free.appendleft(behind.popleft())
+        else:
+            del self._behind[key]
+
+    # committing
+
+    def progress(self, owner: int) -> ShardProgress:
+        """Return the record to commit.
+
+        Args:
+            owner: The fencing token of the shard's owner, or 0 when releasing the shard.
+        """
+        self._skip_to_position()
+        used = self.admitted - self._admitted_stored
+        ahead = self._ahead
+        if used >= ahead // 2:
+            ahead = min(2 * ahead, AHEAD_MAX)
+        elif used < ahead // 8:
+            ahead = max(ahead // 2, AHEAD_MIN)
+        counted = self._counted if owner else frozenset()  # a member that releases the shard has not crashed
+        tries = self._tries | {message_id: self._tries.get(message_id, 0) + 1 for message_id in counted}
+        self._written = (counted, self.admitted, ahead)
+        left = tuple(self._left)
+        offset = left[0] - 1 if left else self._through
+        if self._failure is not None and self._failure.id not in self._tries:
+            self._failure = None
+        ahead = ahead if owner else 0
+        due = {message_id: time for message_id, time in self._due.items() if message_id in tries}
+        return ShardProgress(
+            offset, left, self._through, tries, owner, ahead=ahead, failure=self._failure, due=due, shards=self._shards
+        )
+
+    def forget_failure(self) -> None:
+        """Omit the latest failure from the record, because the store has no room for it."""
+        self._failure = None
+
+    def stored(self) -> None:
+        """Record that the last result of :meth:`progress` was committed."""
+        self._counted_stored, self._admitted_stored, self._ahead = self._written
+        self.may_deliver = True
+
+
+def _memory_of(message: Message) -> int:
+    return MESSAGE_BYTES + len(message.value) + len(message._metadata)

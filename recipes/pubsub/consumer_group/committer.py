@@ -1,0 +1,289 @@
+"""Commits a shard's record, together with its dead letters.
+
+A commit is conditional on the claim and on the previous record, so a member that was paused cannot roll back progress.
+One txn is in flight at a time, and covers everything processed since the previous one.
+
+A commit that a full store rejects is repeated with less: without tracebacks, with short error texts, without its dead
+letters, and then without the due times and attempt counts. A postponed letter's message stays pending meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Sequence
+from dataclasses import replace
+
+from recipes._base.loggers import get_logger
+from recipes._base.serialization import to_value
+from recipes._core.first_write import create_key
+from recipes._core.redelivery import SHORT_ERROR_CHARS, is_store_full, is_too_large
+from recipes.client.client import Client
+from recipes.client.idempotent_writes import shielded
+from recipes.client.retry import Retry, is_outage
+from recipes.client.server_clock import servers_now
+from recipes.client.txn import Get, ModRevision, Put
+from recipes.client.types import TxnResult
+from recipes.errors import ClientError
+from recipes.primitives.partitioner.partitioner import Partition
+from recipes.pubsub.consumer_group.backlog import Backlog, PendingLetter
+from recipes.pubsub.consumer_group.dead_letters import LETTER_BYTES_MAX, REASON_CHARACTERS_MAX, DeadLetters
+from recipes.pubsub.consumer_group.lost_messages import count_handled_late
+from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.subscriber import Message
+
+logger = get_logger("recipes.groupsubscriber.shard")
+
+STORE_SECONDS = 0.05
+"""Delay after a commit, to batch more messages into the next one."""
+
+EXTRA_WRITES_MAX = 90
+"""Maximum dead-letter writes and deletions per commit, within the limit of 128 operations per txn."""
+
+POSTPONED_SECONDS = 1.0
+"""The interval between attempts to write a dead letter that a full store has rejected."""
+
+
+async def convert_due_times(client: Client, progress: ShardProgress, *, to_cluster: bool) -> ShardProgress:
+    """Convert a record's due times between the event loop's clock and the cluster's."""
+    if not progress.due:
+        return progress
+    cluster_ahead = await servers_now(client) - asyncio.get_running_loop().time()
+    shift = cluster_ahead if to_cluster else -cluster_ahead
+    milliseconds = {message_id: math.ceil(1000 * (time + shift)) for message_id, time in progress.due.items()}
+    return replace(progress, due={message_id: time / 1000 for message_id, time in milliseconds.items()})
+
+
+class Committer:
+    """Writes what a backlog has settled.
+
+    Attributes:
+        revision: The mod revision of the record, or 0 if it does not exist.
+        revived_deleted_at: The revision of the last commit that deleted a revived message.
+        is_dirty: Whether the backlog has changed since the last commit began. The shard sets it.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        keys: TopicKeys,
+        group: str,
+        letters: DeadLetters,
+        partition: Partition,
+        backlog: Backlog,
+        revision: int,
+    ) -> None:
+        self.revision = revision
+        self.revived_deleted_at = 0
+        self.is_dirty = False
+        self._client = client
+        self._keys = keys
+        self._group = group
+        self._key = keys.shard(group, partition.number)
+        self._fields = {"topic": keys.name, "group": group}
+        self._dead_letters = letters
+        self._partition = partition
+        self._backlog = backlog
+        self._letters: list[Put] = []
+        self._pending: list[PendingLetter] = []
+        self._ended: list[Message] = []
+        self._waiters: list[asyncio.Future[None]] = []
+        self._batch_until = 0.0
+        self._resume_at = 0.0
+
+    @property
+    def due(self) -> float:
+        """When the next commit should begin, on the event loop's clock."""
+        if self._waiters or self._backlog.must_be_stored:
+            return -math.inf
+        if self.is_dirty:
+            return self._batch_until
+        return self._resume_at if self._backlog.postponed else math.inf
+
+    def committed(self) -> asyncio.Future[None]:
+        """Return a future for the outcome of the commit that covers everything settled so far."""
+        self._waiters.append(asyncio.get_running_loop().create_future())
+        return self._waiters[-1]
+
+    def close(self, error: Exception) -> None:
+        """Fail the futures that no commit has covered."""
+        _resolve(self._waiters, error)
+
+    async def commit(self, *, releases: bool = False) -> None:
+        """Write the record. With ``releases``, it names no owner, so the next one assumes no crash.
+
+        Raises:
+            SessionLostError: the claim was lost.
+            ClientError: the server rejected the commit.
+        """
+        backlog = self._backlog
+        loop = asyncio.get_running_loop()
+        self.is_dirty = False
+        if not releases and loop.time() >= self._resume_at:
+            backlog.resume(1)
+        self._add_ends()
+        waiters: list[asyncio.Future[None]] = []
+        if not backlog.has_more:  # otherwise some waiters depend on the next txn
+            waiters = self._waiters
+            self._waiters = []
+        try:
+            floor, settled = await self._commit_as_space_allows(0 if releases else self._partition.fencing_token)
+        except BaseException as error:
+            self.is_dirty = True
+            if isinstance(error, ClientError):
+                _resolve(waiters, error)
+            else:
+                self._waiters += waiters
+            raise
+        self._batch_until = loop.time() + STORE_SECONDS
+        self._finish_ends()
+        backlog.stored()
+        _resolve(waiters, None)
+        late = sum(count for offset, count in backlog.settled[:settled] if offset <= floor) if floor else 0
+        del backlog.settled[:settled]
+        if late:
+            await shielded(count_handled_late(self._client, self._keys, self._group, late))
+
+    def _finish_ends(self) -> None:
+        """Record that the writes which :meth:`_add_ends` selected are committed."""
+        for message in self._ended:
+            self._backlog.forget(message)
+            self.revived_deleted_at = self.revision
+        for dead in self._pending:
+            message = dead.message
+            logger.error(
+                "%s/%s is dead-lettered after %d attempts: %s",
+                message.topic,
+                message.id,
+                dead.tries,
+                dead.reason,
+                extra={**self._fields, "message_id": message.id, "attempt": dead.tries},
+            )
+        self._backlog.resume(2 * len(self._pending))  # there is room again
+        self._letters.clear()
+        self._pending.clear()
+        self._ended.clear()
+
+    async def _commit_as_space_allows(self, owner: int) -> tuple[int, int]:
+        """Write as much as the store accepts. Return the topic's floor, and how many of ``settled`` are committed."""
+        is_shortened = False
+        has_due_times = True
+        has_counts = True
+        while True:
+            progress = self._backlog.progress(owner)
+            settled = len(self._backlog.settled)
+            progress = replace(
+                progress, due=progress.due if has_due_times else {}, tries=progress.tries if has_counts else {}
+            )
+            progress = await convert_due_times(self._client, progress, to_cluster=True)
+            try:
+                return await self._replace(progress.encode()), settled
+            except ClientError as error:
+                if not is_store_full(error):
+                    raise
+                if progress.failure is not None or any(dead.traceback for dead in self._pending):
+                    self._backlog.forget_failure()
+                    self._pending[:] = [replace(dead, traceback="") for dead in self._pending]
+                    self._shorten_letters(REASON_CHARACTERS_MAX)
+                elif not is_shortened and any(len(dead.reason) > SHORT_ERROR_CHARS for dead in self._pending):
+                    is_shortened = True
+                    self._shorten_letters(SHORT_ERROR_CHARS)
+                elif self._pending:
+                    self._postpone_letters()
+                elif progress.due:
+                    has_due_times = False
+                elif progress.tries:
+                    has_counts = False
+                else:
+                    raise
+
+    def _shorten_letters(self, reason_chars: int) -> None:
+        shortened = [replace(dead, reason=dead.reason[:reason_chars]) for dead in self._pending]
+        self._letters = [put for dead in shortened for put in self._dead_letters.letter(dead)]
+
+    def _postpone_letters(self) -> None:
+        if not self._resume_at:
+            logger.warning(
+                "%s: the store is full; dead letters are postponed until there is room", self._key, extra=self._fields
+            )
+        self._resume_at = asyncio.get_running_loop().time() + POSTPONED_SECONDS
+        for dead in self._pending:
+            self._backlog.postpone(dead)
+            if dead.message in self._ended:  # a revived message keeps its key
+                self._ended.remove(dead.message)
+        self._letters.clear()
+        self._pending.clear()
+
+    async def _replace(self, record: bytes) -> int:
+        """Write the record and return the topic's floor at that revision."""
+        keys = self._keys
+        retry = Retry(logger, self._key, on=is_outage, extra=self._fields)
+        letters = self._dead_letters
+        ends = [letters.ending(message) for message in self._ended]
+
+        def commit(lasting: Sequence[Put]) -> Awaitable[TxnResult]:
+            return self._client.txn(
+                when=[self._partition.guard(), ModRevision(self._key) == self.revision],
+                then=[Get(keys.floor), Put(self._key, record), *lasting, *ends],
+                otherwise=[Get(keys.floor), Get(self._key)],
+            )
+
+        while True:
+            self._partition.check()
+            try:
+                if self.revision or self._letters:
+                    result = await letters.write(self._letters, commit)
+                else:
+                    result = await create_key(self._client, self._key, len(record), commit)
+            except ClientError as error:
+                if self._letters and is_too_large(error):
+                    for dead in self._pending:
+                        await letters.write_singly(dead, self._partition.guard())
+                    self._letters.clear()
+                else:
+                    await retry.after(error)
+                continue
+            floor = keys.gone(result.range(0).first, ())
+            if result.succeeded:
+                self.revision = result.revision
+                return floor
+            found = result.range(1).first
+            if found is None or found.mod_revision <= self.revision:
+                raise self._partition.lost_error()
+            if found.value != record and ShardProgress.decode(found.value).owner != self._partition.fencing_token:
+                raise self._partition.lost_error()
+            self.revision = found.mod_revision  # written by this member's earlier attempt, whose response was lost
+            if found.value == record:
+                return floor
+
+    def _add_ends(self) -> None:
+        """Select the extra writes for this commit: deletions of revived messages, and new dead letters."""
+        if self._pending or self._ended:
+            return  # retry the writes of a failed commit first
+        backlog = self._backlog
+        size = 0
+        while backlog.ended and len(self._ended) < EXTRA_WRITES_MAX // 2:
+            self._ended.append(backlog.ended.popleft())
+        while backlog.dead and len(self._letters) + len(self._ended) < EXTRA_WRITES_MAX:
+            dead = backlog.dead[0]
+            message = dead.message
+            letter = self._dead_letters.letter(dead)
+            size += sum(len(put.key) + len(to_value(put.value)) for put in letter)
+            if self._letters and size > LETTER_BYTES_MAX:
+                return
+            self._letters += letter
+            self._pending.append(backlog.dead.popleft())
+            backlog.dead_lettered(message)
+            if backlog.ended and backlog.ended[-1] is message:  # a revived message that is dead-lettered again
+                self._ended.append(backlog.ended.pop())
+
+
+def _resolve(waiters: list[asyncio.Future[None]], error: Exception | None) -> None:
+    for waiter in waiters:
+        if waiter.done():
+            continue
+        if error is None:
+            waiter.set_result(None)
+        else:
+            waiter.set_exception(error)

@@ -1,0 +1,112 @@
+"""Reports the messages that a consumer group has lost to retention.
+
+A gap in a shard is only a reason to check: the floor belongs to the whole topic, and an idle shard's offset falls below
+it although the shard has missed nothing. Messages were lost if no shard has handled the message at the floor, or if the
+group's count of lost messages (:mod:`recipes.pubsub.consumer_group.lost_messages`) has risen since the gap began.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from kvserver.errors import Code
+from recipes._base.loggers import get_logger
+from recipes._core.problems import ProblemReporter
+from recipes.client.client import Client
+from recipes.client.idempotent_writes import shielded
+from recipes.client.retry import Retry
+from recipes.errors import ClientError
+from recipes.pubsub.consumer_group.layout import read_layout
+from recipes.pubsub.consumer_group.lost_messages import fold_expired, lost_count
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.subscriber import Resync
+
+logger = get_logger("recipes.groupsubscriber")
+
+PROBLEM_SECONDS = 600.0
+"""How long a loss is listed as a problem. The stored count stays."""
+
+SETTLE_SECONDS = 0.5
+SETTLE_READS = 3
+"""The count is written after the deletion, and is too high until running members commit what they had prefetched. So it
+has to be positive in so many reads, each after this delay.
+"""
+
+
+async def count_expired(client: Client, keys: TopicKeys) -> None:
+    """Charge the groups with their expired messages. Call it before a record moves past them."""
+    try:
+        await shielded(fold_expired(client, keys))
+    except ClientError as error:
+        level = logging.INFO if error.code == Code.PERMISSION_DENIED else logging.WARNING  # a role that only subscribes
+        logger.log(level, "topic %s: could not count lost messages: %s", keys.name, error, extra={"topic": keys.name})
+
+
+class LossReport:
+    """Checks the gaps in one member's shards, and calls ``on_loss`` with those that are real."""
+
+    def __init__(self, client: Client, keys: TopicKeys, group: str, on_loss: Callable[[Resync], None]) -> None:
+        self._client = client
+        self._keys = keys
+        self._group = group
+        self._on_loss = on_loss
+        self._subject = f"group {group!r} of topic {keys.name!r}"
+        self._problem = ProblemReporter(client, logger, "messages_lost", self._subject)
+        self._unconfirmed: list[Resync] = []
+        self._has_unconfirmed = asyncio.Event()
+
+    def store_was_reset(self, gap: Resync) -> None:
+        """Report that the group's offsets belong to another store."""
+        self._on_loss(gap)
+        logger.warning(
+            "group %s of topic %s: the store was reset; restarting from the oldest message",
+            self._group,
+            self._keys.name,
+            extra={"topic": self._keys.name, "group": self._group},
+        )
+
+    async def check(self, gap: Resync) -> None:
+        """Check a gap, before its shard moves past it."""
+        await count_expired(self._client, self._keys)
+        layout = await Retry(logger, self._subject).call(lambda: read_layout(self._client, self._keys, self._group))
+        if layout is None:
+            return
+        is_handled = any(shard.has_handled(gap.trimmed) for shard in layout.shards)
+        may_predate_group = not gap.after and gap.trimmed < layout.created_at
+        if is_handled or may_predate_group:
+            self._unconfirmed.append(gap)
+            self._has_unconfirmed.set()
+        else:
+            self._report(gap)
+
+    async def run(self) -> None:
+        """Compare the remaining gaps with the count of lost messages, until cancelled."""
+        try:
+            while True:
+                await self._has_unconfirmed.wait()
+                self._has_unconfirmed.clear()
+                gaps = self._unconfirmed
+                self._unconfirmed = []
+                whole = Resync(min(gap.after for gap in gaps), max(gap.trimmed for gap in gaps))
+                if await self._is_counted(whole):
+                    self._report(whole)
+        finally:
+            self._problem.discard()
+
+    async def _is_counted(self, gap: Resync) -> bool:
+        for _ in range(SETTLE_READS):
+            await asyncio.sleep(SETTLE_SECONDS)
+            count = await Retry(logger, self._subject).call(lambda: self._client.get(self._keys.lost(self._group)))
+            if count is None or count.mod_revision <= gap.after or not lost_count(count.value):
+                return False
+        return True
+
+    def _report(self, gap: Resync) -> None:
+        self._on_loss(gap)
+        self._problem.report(
+            f"messages after offset {gap.after}, up to {gap.trimmed}, were trimmed before they were handled",
+            "raise the topic's retention limits, or add consumers; 'kvctl topics' shows how many were lost",
+            seconds=PROBLEM_SECONDS,
+        )

@@ -1,0 +1,184 @@
+"""Decides how many shards a consumer group has.
+
+A member from ``Topic.consume`` requires its number. A service's member works with any number, and writes the one that
+it declares into its member key. Once all members declare the same new number, the assignor:
+
+1. revokes every shard, and waits until the owners have committed and released them;
+2. converts the records and the number in one txn (:mod:`recipes.pubsub.consumer_group.resharding`);
+3. assigns the new shards.
+
+Each step follows from the stored state, so the next assignor continues after a crash. An owner reads the number after
+it has claimed its shard, and the number cannot change while a claim exists.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from contextlib import suppress
+
+from recipes._base.loggers import get_logger
+from recipes._core.prefix_mirror import Mirror
+from recipes._core.problems import ProblemReporter
+from recipes.client.client import Client
+from recipes.client.lease_clock import now
+from recipes.client.retry import Retry, is_outage
+from recipes.client.txn import Compare, Get, ModRevision, Put, Value
+from recipes.client.types import KeyValue
+from recipes.errors import CompactedError, RecipeError, SizeConflictError
+from recipes.primitives.keys import MEMBERS
+from recipes.primitives.partitioner.partition_count import PartitionCount, Plan
+from recipes.pubsub.consumer_group.layout import read_layout
+from recipes.pubsub.consumer_group.resharding import reshard
+from recipes.pubsub.keys import TopicKeys
+
+logger = get_logger("recipes.groupsubscriber")
+
+UNDECLARED = "any"
+"""The member key's value if the service declares nothing. It is empty if the member requires the stored number."""
+
+PAUSE_SECONDS_MAX = 60.0
+"""How long a group stays paused for a member that does not release its shards: twice the default drain period."""
+
+RETRY_SECONDS = 300.0
+"""How long a group runs with its stored layout after a conversion has failed."""
+
+REPORT_SECONDS = 2.0
+REFRESH_SECONDS = 30.0
+"""When a member first reports the members that its conversion waits for, and how often it reads them again."""
+
+
+class FixedShardCount(PartitionCount):
+    """The number of shards that a member requires. If an operator has deleted the stored one, the group converts."""
+
+    def __init__(self, client: Client, keys: TopicKeys, group: str, shards: int) -> None:
+        super().__init__(client, keys.partitioner(group), shards)
+        self._keys = keys
+        self._group = group
+
+    async def agree(self) -> Compare:
+        """See :meth:`PartitionCount.agree`."""
+        if (await self._stored()).text != str(self.partitions):
+            return await super().agree()
+        return Value(self._key) == str(self.partitions)
+
+    async def _stored(self) -> KeyValue:
+        """Return the key with the group's number of shards, after writing it if it is missing."""
+        while (stored := await self._client.get(self._key)) is None:
+            layout = await read_layout(self._client, self._keys, self._group)
+            if layout is None or len(layout.shards) == self.partitions:
+                with suppress(SizeConflictError):  # another member was first
+                    await super().agree()
+            elif layout.is_claimed:  # it was deleted while in use
+                restore = Put(self._key, str(len(layout.shards)))
+                await self._client.txn(when=[ModRevision(self._key) == 0], then=[restore])
+            elif not layout.count_revision:
+                await reshard(self._client, layout, self.partitions)
+        return stored
+
+
+class DeclaredShardCount(FixedShardCount):
+    """The number of shards of a service's member. Unless ``is_declared``, it applies only to a new group."""
+
+    def __init__(self, client: Client, keys: TopicKeys, group: str, shards: int, *, is_declared: bool) -> None:
+        super().__init__(client, keys, group, shards)
+        self.declaration = str(shards) if is_declared else UNDECLARED
+        self._members = keys.partitions(group) + MEMBERS
+        self._subject = f"group {group!r} of topic {keys.name!r}"
+        self._waiting = ProblemReporter(client, logger, "resharding_blocked", self._subject)
+        self._failed = ProblemReporter(client, logger, "resharding_blocked", self._subject)
+        self._give_up_at = math.inf
+        self._retry_at = -math.inf
+
+    async def agree(self) -> Compare:
+        """Adopt the stored number. Return the txn condition that it is unchanged."""
+        stored = await self._stored()
+        self.partitions = int(stored.value)
+        return ModRevision(self._key) == stored.mod_revision
+
+    # as the assignor
+
+    async def plan(self, members: Mirror) -> Plan:
+        """Take the next step of a conversion, if all members declare another number than the stored one."""
+        while True:
+            guards = [await self.agree()]
+            wanted = _unanimous(members)
+            if wanted is None or wanted == self.partitions:
+                self._give_up_at = math.inf
+                self._retry_at = -math.inf
+                self._failed.clear()
+                return Plan(self.partitions, guards)
+            if now() < self._retry_at:
+                return Plan(self.partitions, guards, self._retry_at - now())
+            self._give_up_at = min(self._give_up_at, now() + PAUSE_SECONDS_MAX)
+            guards.append(ModRevision(self._members, prefix=True) < members.revision + 1)
+            try:
+                if await self._convert(wanted, guards):
+                    continue
+            except RecipeError as error:
+                if is_outage(error):
+                    raise
+                self._postpone(wanted, str(error))
+                continue
+            if now() < self._give_up_at:
+                return Plan(0, guards)
+            self._postpone(wanted, f"a member has not released its shards in {PAUSE_SECONDS_MAX:g} s")
+
+    async def _convert(self, wanted: int, guards: list[Compare]) -> bool:
+        layout = await read_layout(self._client, self._keys, self._group)
+        if layout is None:
+            raise RecipeError("its offsets were deleted")
+        if layout.is_claimed or not await reshard(self._client, layout, wanted, guards):
+            return False
+        logger.info("%s: converted from %d to %d shards", self._subject, len(layout.shards), wanted)
+        return True
+
+    def _postpone(self, wanted: int, reason: str) -> None:
+        self._give_up_at = math.inf
+        self._retry_at = now() + RETRY_SECONDS
+        self._failed.report(
+            f"it could not convert from {self.partitions} to {wanted} shards: {reason}",
+            f"fix that; it keeps its shards, and tries again every {RETRY_SECONDS:g} s",
+        )
+
+    # as a member
+
+    async def monitor(self) -> None:
+        """Report the members that keep this member's number from applying. Once it applies, it cannot change."""
+        try:
+            if self.declaration not in (UNDECLARED, str(self.partitions)):
+                await asyncio.sleep(REPORT_SECONDS)
+                await Retry(logger, self._subject).call(self._report_until_converted)
+                self._waiting.clear()
+                self._failed.clear()
+            await super().monitor()
+        finally:
+            self._waiting.discard()
+            self._failed.discard()
+
+    async def _report_until_converted(self) -> None:
+        while True:
+            found = await self._client.txn(then=[Get(self._key), Get(self._members, prefix=True)])
+            stored = found.range(0).first
+            if stored is not None and stored.text == self.declaration:
+                return
+            others = [item for item in found.range(1) if item.text not in (UNDECLARED, self.declaration)]
+            if others:
+                self._waiting.report(
+                    f"its conversion from {self.partitions} to {self.declaration} shards waits for {len(others)} of "
+                    f"{len(found.range(1))} members, such as {others[0].key.removeprefix(self._members)}",
+                    f"finish the deploy: every member must declare shards={self.declaration}",
+                )
+            else:
+                self._waiting.clear()
+            with suppress(TimeoutError, CompactedError):
+                async with self._client.watch(self._key, start_revision=found.revision + 1) as changes:
+                    await changes.next(REFRESH_SECONDS)
+
+
+def _unanimous(members: Mirror) -> int | None:
+    """Return the number of shards on which all members with a declaration agree, or None."""
+    declared = {item.value for item in members.state.values()} - {UNDECLARED.encode()}
+    if len(declared) == 1 and (number := declared.pop()).isdigit():
+        return int(number)
+    return None

@@ -1,0 +1,54 @@
+"""Reports a shard that delivers no new messages because too many earlier ones are unfinished."""
+
+from __future__ import annotations
+
+import math
+
+from recipes._core.problems import ProblemReporter
+from recipes.pubsub.consumer_group.backlog import Backlog
+
+STALL_SECONDS = 3.0
+STALL_MESSAGES = 30
+"""A shard that is at a limit counts as stopped if it admits fewer than so many messages in this time."""
+
+
+class StallReport:
+    """Tells a stopped shard from one that is merely working through a backlog."""
+
+    def __init__(self, problem: ProblemReporter, backlog: Backlog) -> None:
+        self._problem = problem
+        self._backlog = backlog
+        self._check_at = math.inf
+        self._admitted = 0
+
+    def check(self, now: float) -> float:
+        """Begin or end the problem. Return the time of the next check."""
+        backlog = self._backlog
+        if now >= self._check_at:
+            self._check_at = math.inf
+            if backlog.is_stopped and backlog.admitted - self._admitted < STALL_MESSAGES:
+                self._report()
+            else:
+                self._problem.clear()
+        if self._check_at == math.inf and backlog.is_stopped:
+            self._check_at = now + STALL_SECONDS
+            self._admitted = backlog.admitted
+        return self._check_at
+
+    def _report(self) -> None:
+        backlog = self._backlog
+        blocked = backlog.longest_key_queue()
+        if len(blocked) > max(backlog.failing, len(backlog.in_flight)):
+            cause = f"{len(blocked)} messages of one ordering key are waiting, from offset {blocked[0].offset}"
+            remedy = "fix what makes that key's handler fail or run slowly, or spread the messages over more keys"
+        elif backlog.failing > len(backlog.in_flight):
+            cause = f"{backlog.failing} messages are waiting for a retry"
+            remedy = "fix the handler's error, which is in the log"
+        else:
+            cause = f"{len(backlog.in_flight)} messages are still being handled"
+            remedy = "give the handler a timeout, or use more shards"
+        self._problem.report(f"it delivers no new messages, because {cause}", remedy)
+
+    def close(self) -> None:
+        """End the problem: the next owner reports it again."""
+        self._problem.discard()
