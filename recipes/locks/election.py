@@ -23,7 +23,9 @@ from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
 from recipes._core.handler_runner import Stoppable
 from recipes._core.host import Host
+from recipes._core.owner import current_caller
 from recipes._core.prefix_mirror import Change, Mirror
+from recipes._core.problems import ProblemReporter
 from recipes._core.session_source import SessionSource
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
@@ -45,6 +47,12 @@ logger = get_logger(__name__)
 
 RECAMPAIGN_SECONDS_MAX = 30.0
 """The longest backoff after a leader's handler has failed. A term that lasted this long resets the backoff."""
+
+RESIGN_BACKOFF_SECONDS_MAX = 1.0
+"""The longest backoff after a resignation. It keeps a handler that always resigns from spinning."""
+
+WIND_DOWN_SECONDS = 3.0
+"""How long a handler may outlive its leadership. Then it is reported, or first cancelled if it has resigned itself."""
 
 
 class Leader:
@@ -99,6 +107,7 @@ class Leadership(Held):
     def __init__(self, candidacy: _Candidacy, contender: Contender, session: Session, what: str) -> None:
         super().__init__(contender, session, what=what)
         self._candidacy = candidacy
+        self._resigned_by: object = None
         self.revoked = LostEvent(self.lost.is_set)
         self.lost.add_callback(self.revoked.set)
 
@@ -126,7 +135,10 @@ class Leadership(Held):
         Returns:
             True if this candidate was still the leader, False if leadership had been lost.
         """
-        return False if self._given_up else await self._candidacy.release()
+        if self._given_up:
+            return False
+        self._resigned_by = current_caller()
+        return await self._candidacy.release()
 
 
 class _Candidacy(Acquirable[Leadership]):
@@ -228,6 +240,9 @@ class Election:
         process campaigns again. A handler that raises is logged, and the process resigns and campaigns again after a
         backoff. If the handler returns, the process stays leader. Requests are retried during outages.
 
+        ``leadership.resign()`` ends the term in the same way, except that a handler that calls it gets three seconds to
+        return. A handler that keeps running after its term is reported as a problem.
+
         Args:
             handler: The leader's work. A blocking one cannot be cancelled and must return once ``revoked`` is set.
             value: The value to proclaim. Defaults to the host name and process id.
@@ -258,19 +273,23 @@ class Election:
     ) -> None:
         outages = Retry(logger, repr(self), level=logging.WARNING)
         failures = Retry(logger, repr(self), max_backoff=RECAMPAIGN_SECONDS_MAX)
+        resignations = Retry(logger, repr(self), max_backoff=RESIGN_BACKOFF_SECONDS_MAX)
         while True:
+            leadership = None
             try:
                 async with self._term(sessions, value) as leadership:
                     outages.reset()
                     elected_at = now()
-                    error = await _serve_term(handler, leadership)
-                    logger.error("%r: the leader's handler failed; resigning", self, exc_info=error)
+                    error = await _Term(self._client, self.name, leadership).serve(handler)
+                    if error is not None:
+                        logger.error("%r: the leader's handler failed; resigning", self, exc_info=error)
                     if now() - elected_at > RECAMPAIGN_SECONDS_MAX:
                         failures.reset()
             except SessionLostError as lost:
                 if self._session is not None:
                     self._session.check()
-                logger.warning("%s; campaigning again", lost)
+                if leadership is None:  # a term logs its own end
+                    logger.warning("%s; campaigning again", lost)
                 await outages.backoff()
             except ClientError as failure:
                 if await sessions.recover(failure):
@@ -278,7 +297,7 @@ class Election:
                 else:
                     await outages.after(failure)
             else:
-                await failures.backoff()
+                await (resignations if error is None else failures).backoff()
 
     @asynccontextmanager
     async def _term(self, sessions: SessionSource, value: Storable | None) -> AsyncIterator[Leadership]:
@@ -316,27 +335,72 @@ class Election:
         return f"Election({self.name!r})"
 
 
-async def _serve_term(handler: Callable[[Leadership], object], leadership: Leadership) -> BaseException:
-    """Run a leader's handler, and return its error if it fails. Otherwise this ends only by cancellation."""
-    # A task of its own, so that `revoked` is set before the cancellation waits for a handler on a thread.
-    work = asyncio.ensure_future(perform_handler(handler, leadership))
-    try:
-        await asyncio.wait({work})
-        if work.cancelled():
-            return self_cancellation_error()
-        if (failure := work.exception()) is not None:
-            return failure
-        return await asyncio.Future[BaseException]()
-    finally:
-        leadership.revoked.set()
-        if work.cancel():
-            while not work.done():
-                try:
-                    await asyncio.wait({work})
-                except asyncio.CancelledError:  # such as a loss during the stop: the handler must still end first
-                    work.cancel()
-            if not work.cancelled() and (error := work.exception()) is not None:
-                logger.error("%r: the handler failed while it was stopping", leadership, exc_info=error)
+class _Term:
+    """One term of :meth:`Election.run`: runs the handler, and logs how the leadership begins and ends."""
+
+    def __init__(self, client: Client, name: str, leadership: Leadership) -> None:
+        self._name = name
+        self._leadership = leadership
+        self._release_reason = "it is stopping"
+        self._overrun = ProblemReporter(client, logger, "deposed_leader_running", f"leader {name!r}")
+
+    async def serve(self, handler: Callable[[Leadership], object]) -> BaseException | None:
+        """Return the handler's error if it fails, or None once the leadership has ended. The handler ends first."""
+        leadership = self._leadership
+        logger.info("elected leader of %r (fencing token %d)", self._name, leadership.fencing_token)
+        leadership.lost.add_callback(self._log_end)
+        # A task of its own, so that `revoked` is set before the cancellation waits for a handler on a thread.
+        work = asyncio.ensure_future(perform_handler(handler, leadership))
+        ended = asyncio.ensure_future(leadership.lost.wait())
+        try:
+            await asyncio.wait({work, ended}, return_when=asyncio.FIRST_COMPLETED)
+            if leadership._resigned_by is work:
+                await asyncio.wait({work}, timeout=WIND_DOWN_SECONDS)
+            if work.done():
+                failure = self_cancellation_error() if work.cancelled() else work.exception()
+                if failure is not None:
+                    self._release_reason = "its handler failed"
+                    return failure
+            await ended
+            return None
+        finally:
+            ended.cancel()
+            leadership.revoked.set()
+            if work.cancel():
+                await self._wait_for_cancelled(work)
+
+    async def _wait_for_cancelled(self, work: asyncio.Task[None]) -> None:
+        """Wait for the handler, even if this task is cancelled, as by a loss during the stop."""
+        reporting = asyncio.ensure_future(self._report_overrun())
+        cancellation = None
+        while not work.done():
+            try:
+                await asyncio.wait({work})
+            except asyncio.CancelledError as again:
+                cancellation = again
+                work.cancel()
+        reporting.cancel()
+        self._overrun.clear()
+        if not work.cancelled() and (error := work.exception()) is not None:
+            logger.error("%r: the handler failed while it was stopping", self._leadership, exc_info=error)
+        if cancellation is not None:
+            raise cancellation
+
+    async def _report_overrun(self) -> None:
+        await self._leadership.lost.wait()
+        await asyncio.sleep(WIND_DOWN_SECONDS)
+        self._overrun.report(
+            "its function still runs after it lost leadership, and this process cannot campaign until it ends",
+            "let CancelledError propagate, or return once leadership.revoked is set; a restart ends it now",
+        )
+
+    def _log_end(self) -> None:
+        leadership = self._leadership
+        if not leadership._given_up:
+            logger.warning("lost leadership of %r: %s", self._name, leadership._detector.reason())
+            return
+        reason = self._release_reason if leadership._resigned_by is None else "it resigned"
+        logger.info("lost leadership of %r: %s", self._name, reason)
 
 
 class LeadContext:

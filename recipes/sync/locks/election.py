@@ -147,6 +147,9 @@ class Election(BlockingProxy):
         process campaigns again. A handler that raises is logged, and the process resigns and campaigns again after a
         backoff. If the handler returns, the process stays leader. Requests are retried during outages.
 
+        ``leadership.resign()`` ends the term in the same way, except that a handler that calls it gets three seconds to
+        return. A handler that keeps running after its term is reported as a problem.
+
         Args:
             handler: The leader's work. A blocking one cannot be cancelled and must return once ``revoked`` is set.
             value: The value to proclaim. Defaults to the host name and process id.
