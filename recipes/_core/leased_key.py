@@ -48,6 +48,7 @@ class LeasedKey:
     Args:
         prefix: The key prefix, relative to the client's namespace.
         session: The session whose lease the key is attached to.
+        suffix: Appended to the key.
 
     Attributes:
         key: The key, relative to the client's namespace.
@@ -55,7 +56,7 @@ class LeasedKey:
         deleted: Whether the key is known to have been deleted by another client or with its lease.
     """
 
-    def __init__(self, client: Client, prefix: bytes, session: Session, value: str | bytes) -> None:
+    def __init__(self, client: Client, prefix: bytes, session: Session, value: str | bytes, suffix: str = "") -> None:
         self._client = client
         self._session = session
         self._value = to_bytes(value)
@@ -64,7 +65,7 @@ class LeasedKey:
         self._own: Subscription | None = None
         self._on_deleted: Callable[[], None] | None = None
         self._checking: asyncio.Task[None] | None = None
-        self.key = prefix + f"{self._lease_id:x}-{os.urandom(UNIQUE_BYTES).hex()}".encode()
+        self.key = prefix + f"{self._lease_id:x}-{os.urandom(UNIQUE_BYTES).hex()}{suffix}".encode()
         self.token = 0
         self.deleted = False
         if isinstance(self._lease_id, TrackedLeaseId):

@@ -18,7 +18,7 @@ from recipes.client.key_ranges import to_text
 from recipes.formats import Native
 from recipes.inventory.backlog import Backlog
 from recipes.inventory.key_classifier import BULK_PARTS, KeyRole, RecipeKind, role_of
-from recipes.inventory.locks import queue_of
+from recipes.locks.keys import queue_of
 
 READ_PARTS = frozenset(
     {

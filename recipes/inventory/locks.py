@@ -25,7 +25,7 @@ from recipes.inventory.access import read_permitted
 from recipes.inventory.key_classifier import RecipeKind, role_of
 from recipes.inventory.leases import LeaseTtl, lease_ttls
 from recipes.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix
-from recipes.locks.keys import CONTENDER_PATTERN
+from recipes.locks.keys import CONTENDER_PATTERN, queue_of
 
 GETS_MAX = 100
 """Keys read per txn, below the limit of 128 operations."""
@@ -69,16 +69,6 @@ class Queue:
 
     name: str
     contenders: tuple[Contender, ...]
-
-
-def queue_of(key: bytes, lease: int) -> bytes | None:
-    """Return the lock name in a contender's key, or None for any other leased key.
-
-    >>> queue_of(b"jobs/nightly/1f2e-a9", 0x1F2E), queue_of(b"services/web/1", 0x1F2E)
-    (b'jobs/nightly', None)
-    """
-    name, slash, last = key.rpartition(b"/")
-    return name if slash and last.partition(b"-")[0] == b"%x" % lease else None
 
 
 async def queues(client: Client, prefix: str = "") -> list[Queue]:

@@ -86,6 +86,7 @@ class Contender(LeasedKey):
         name: The contended name, relative to the client's namespace.
         session: The session whose lease the key is attached to.
         turn: The wait rule. Defaults to mutual exclusion on ``name``.
+        suffix: Appended to the key.
 
     Attributes:
         owns_session: Whether the session is closed after a failure, which makes it safe to cancel a write.
@@ -98,9 +99,11 @@ class Contender(LeasedKey):
         session: Session,
         value: str | bytes,
         turn: Exclusive | None = None,
+        *,
+        suffix: str = "",
     ) -> None:
         self._prefix = queue_prefix(name)
-        super().__init__(client, self._prefix, session, value)
+        super().__init__(client, self._prefix, session, value, suffix)
         self._fields = {"lock": to_text(to_bytes(name))}
         self._is_mutex = turn is None or isinstance(turn, Standby)
         self._turn = Exclusive(self._prefix) if turn is None else turn
@@ -191,8 +194,7 @@ class Contender(LeasedKey):
     def _join_request(self, *, crowded: bool) -> rpc_pb2.TxnRequest:
         """Return the txn that reads the queue and puts the key, unless the key exists."""
         request = self._if_unchanged()
-        for term in self._turn.terms:
-            request.compare.append(term.encode(self._client.namespace))
+        self._turn.add_terms(request, self._client.namespace)
         self._add_initial_reads(request.success.add, crowded=crowded)
         return self._with_put(request)
 
@@ -226,6 +228,7 @@ class Contender(LeasedKey):
                     break
                 # The only remaining cause is that ``terms`` failed.
                 await turn.settle(self._client, attempts.timeout)
+                request = self._join_request(crowded=crowded)
                 continue
             except LeaseNotFoundError:
                 raise self._lease_gone() from None
@@ -270,7 +273,8 @@ class Contender(LeasedKey):
                     CreateRevision(prefix, prefix=True) < revision + 1 if revision else Lease(prefix, prefix=True) == 0
                     for prefix in turn.prefixes
                 ]
-                request = self._with_put(Txn([*uncontended, *turn.terms]).message(self._client.namespace))
+                request = self._with_put(Txn(uncontended).message(self._client.namespace))
+                turn.add_terms(request, self._client.namespace)
                 self._add_initial_reads(request.failure.add, crowded=False)
                 result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
                 if not result.succeeded and revision:

@@ -1,10 +1,12 @@
 """Key layout of locks, elections and semaphores.
 
 They have no root: a contender's key is ``<name>/<lease in hex>-<random>``, for any name. Read-write locks and
-semaphores insert a segment after the name.
+semaphores insert a segment after the name. The permit of a service's lock ends in ``-of-<limit>``.
 """
 
 from __future__ import annotations
+
+import re
 
 from recipes.client.key_ranges import to_bytes
 
@@ -32,3 +34,33 @@ def queue_prefix(name: str | bytes) -> bytes:
     if not raw:
         raise ValueError("the name is empty")
     return raw + b"/"
+
+
+def queue_of(key: bytes, lease: int) -> bytes | None:
+    """Return the lock name in a contender's key, or None for any other leased key.
+
+    >>> queue_of(b"jobs/nightly/1f2e-a9", 0x1F2E), queue_of(b"services/web/1", 0x1F2E)
+    (b'jobs/nightly', None)
+    """
+    name, slash, last = key.rpartition(b"/")
+    return name if slash and last.partition(b"-")[0] == b"%x" % lease else None
+
+
+def mutex_range(prefix: bytes) -> tuple[bytes, bytes]:
+    """Return a range that has all keys of a mutex, which continue with a hex digit, and none of its name's permits."""
+    return prefix + b"0", prefix + b"g"
+
+
+def limit_suffix(limit: int) -> str:
+    """Return the end of a permit's key, from which tools learn whether it is held."""
+    return f"-of-{limit}"
+
+
+def limit_in(key: str) -> int | None:
+    """Return the limit in a permit's key, or None if the semaphore's stored size applies.
+
+    >>> limit_in("api/permits/1f2e-a9" + limit_suffix(3)), limit_in("api/permits/1f2e-19")
+    (3, None)
+    """
+    found = re.search(r"-of-([0-9]{1,9})\Z", key)
+    return None if found is None else int(found[1])

@@ -22,6 +22,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes.client.client import Client
 from recipes.client.txn import Compare, Get, Put, Value, Version
@@ -110,8 +111,13 @@ class Exclusive:
             return None
         return Blocker(self.prefixes[0], prefix_end(self.prefixes[0]), departures=count - self.places + 1)
 
+    def add_terms(self, request: rpc_pb2.TxnRequest, namespace: bytes) -> None:
+        """Add the preconditions to a txn that joins the queue."""
+        for term in self.terms:
+            request.compare.append(term.encode(namespace))
+
     async def settle(self, client: Client, timeout: float) -> None:
-        """Establish ``terms``, or raise if other clients use different ones."""
+        """Establish or relax ``terms``, or raise if other clients use different ones."""
 
 
 class Standby(Exclusive):
@@ -152,18 +158,21 @@ class SizedRule(Exclusive):
 
     Args:
         prefix: The prefix of all keys.
-        size_key: The key that stores the size.
+        size_key: The key that stores the size. None if the clients need not agree.
         what: The recipe's description, for error messages.
     """
 
-    def __init__(self, prefix: bytes, size: int, size_key: bytes, what: str) -> None:
+    def __init__(self, prefix: bytes, size: int, size_key: bytes | None, what: str) -> None:
         super().__init__(prefix)
         self._size = size
         self._size_key = size_key
         self._what = what
-        self.terms = (Value(size_key) == str(size),)
+        if size_key is not None:
+            self.terms = (Value(size_key) == str(size),)
 
     async def settle(self, client: Client, timeout: float) -> None:
+        if self._size_key is None:
+            return
         try:
             await agree_on_size(client, self._size_key, self._size, self._what, timeout=timeout)
         except OutcomeUnknownError:
@@ -175,7 +184,7 @@ class Permits(SizedRule):
 
     announces = True
 
-    def __init__(self, prefix: bytes, size: int, size_key: bytes, what: str) -> None:
+    def __init__(self, prefix: bytes, size: int, size_key: bytes | None = None, what: str = "") -> None:
         super().__init__(prefix, size, size_key, what)
         self.places = size
         self.stride = min(size, STRIDE_MAX)

@@ -9,10 +9,10 @@ from kvserver.proto.kv_pb2 import KeyValue
 from recipes.client.key_ranges import to_text
 from recipes.config.keys import HISTORY
 from recipes.inventory.key_classifier import role_of
-from recipes.inventory.locks import queue_of
 from recipes.jobs.cron.keys import CRON_BOOKKEEPING
 from recipes.jobs.queue.keys import CLAIMS, PAUSED, QUEUE_BOOKKEEPING, QUEUE_ITEM_PATTERN
 from recipes.jobs.schedules.keys import SCHEDULE_BOOKKEEPING
+from recipes.locks.keys import queue_of
 from recipes.primitives.keys import PARTITIONER_BOOKKEEPING
 from recipes.pubsub.keys import TOPIC_BOOKKEEPING
 from recipes.service.keys import RUNTIME_BOOKKEEPING
