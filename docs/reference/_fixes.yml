@@ -466,6 +466,7 @@
         - failed to revoke lease (…)
         - could not remove …
         - …; campaigning again
+        - "lost leadership of …: …"
         - "cannot proclaim: …"
         - "… is no longer held: another client deleted its key …"
         - "… is no longer held: …"
@@ -524,6 +525,16 @@
       fix: |
         `@svc.locked` is reentrant only within one task, and `asyncio.gather` and `create_task` start new ones. This is
         harmless if the caller does not wait for the task.
+    - messages:
+        - … returned a …
+      fix: |
+        `@svc.locked` releases its lock when the function returns, and a generator, context manager or future runs
+        later. Put `with svc.lock(...)` into that code. This is harmless if it does not need the lock.
+    - messages:
+        - … contains a memory address
+      fix: |
+        An argument is formatted with a default `repr`, so each process locks another name. Write `{order.id}` instead
+        of `{order}`.
     - messages:
         - AcquireUnavailableError
       fix: |

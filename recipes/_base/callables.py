@@ -15,8 +15,10 @@ import signal
 import sys
 import traceback
 from collections.abc import Awaitable, Callable
+from contextlib import _GeneratorContextManagerBase
 from contextvars import ContextVar
 from itertools import pairwise
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, TypeVar, cast, overload
 
 from recipes._base.loggers import get_logger
@@ -120,11 +122,26 @@ def function_name(function: object) -> str:
     return getattr(function, "__qualname__", None) or repr(function)
 
 
+def is_decorated_with(decorator: Callable[[Any], Any], function: object) -> bool:
+    """Return whether a function is the wrapper that ``contextmanager`` or ``asynccontextmanager`` creates."""
+    return getattr(function, "__code__", None) is decorator(function_name).__code__
+
+
+def deferred_kind(result: object) -> str | None:
+    """Return what to call a result whose code runs only when it is used, or None for any other result."""
+    if isinstance(result, GeneratorType | AsyncGeneratorType):
+        return "generator"
+    if isinstance(result, _GeneratorContextManagerBase):
+        return "context manager"
+    return "coroutine" if isinstance(result, CoroutineType) else None
+
+
 def call_checked(function: Callable[..., T], args: tuple[object, ...]) -> T:
-    """Call a function; raise TypeError if it only created a generator."""
+    """Call a function; raise TypeError if it only created a generator, or the context manager around one."""
     result = function(*args)
-    if (inspect.isgenerator(result) or inspect.isasyncgen(result)) and not inspect.isawaitable(result):
-        name = result.__name__
+    created = result.gen if isinstance(result, _GeneratorContextManagerBase) else result
+    if (inspect.isgenerator(created) or inspect.isasyncgen(created)) and not inspect.isawaitable(created):
+        name = created.__name__
         if name != "<genexpr>":
             raise TypeError(f"{name} {_YIELDS}")
     return result

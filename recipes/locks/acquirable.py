@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from types import TracebackType
-from typing import Any, Generic, Literal, TypedDict, TypeVar, overload
+from typing import Generic, Literal, TypedDict, TypeVar, overload
 from weakref import WeakSet
 
 from recipes._base.arguments import TimeLimit, default_owner, duration
@@ -33,6 +33,7 @@ from recipes.errors import (
 )
 from recipes.locks.acquisition import Acquisition
 from recipes.locks.contender import Contender
+from recipes.locks.keys import queue_of
 from recipes.locks.lock_loss import HeldObject, LossScope, OnLost, check_on_lost
 
 OWNERS_MAX = 3
@@ -380,11 +381,6 @@ class Acquirable(Generic[H]):
 
 def _owner_of(item: KeyValue) -> str:
     """Return a holder's name for an error message. A key that does not contain its lease ID is not a contender."""
-    if item.raw_key.rpartition(b"/")[2].partition(b"-")[0] == b"%x" % item.lease_id:
+    if queue_of(item.raw_key, item.lease_id) is not None:
         return item.value.decode(errors="replace")
     return f"the leased key {to_text(item.raw_key)!r}"
-
-
-def with_statement_timeout(lock: Acquirable[Any]) -> float | None:
-    """Return how many seconds ``async with lock`` waits, or None for no limit. Internal API, for services."""
-    return lock._timeout

@@ -21,8 +21,6 @@ from recipes.discovery.own_address import LOOPBACK, PORT_MAX, is_bare_host, join
 from recipes.discovery.shared_registration import SharedRegistration
 from recipes.jobs.cron.cron import check_overlap
 from recipes.jobs.queue.job import QueueItem
-from recipes.locks.lock import Lock
-from recipes.locks.semaphore import Semaphore
 from recipes.primitives.rate_limiter.limit import Limit, OnOutage
 from recipes.pubsub.arguments import Publishable, to_payload, topic_name
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
@@ -35,14 +33,16 @@ from recipes.service.connection import Connection
 from recipes.service.declarations.broadcasts import broadcast_decorator
 from recipes.service.declarations.cron import declare_cron
 from recipes.service.declarations.handler_invocation import Invoker
-from recipes.service.declarations.leaders import declare_leader
-from recipes.service.declarations.locks import LockedDecorator, SkippingDecorator, locked_decorator
+from recipes.service.declarations.leaders import declare_leader, election_name, is_leading
+from recipes.service.declarations.locks import LockedDecorator, Locker, SkippingDecorator
+from recipes.service.declarations.service_lock import BaseServiceLock, LockSpec
 from recipes.service.declarations.subscriptions import declare_subscription
 from recipes.service.declarations.tasks import declare_task
 from recipes.service.handlers.around_hooks import HandlerCall
 from recipes.service.handlers.declaration_record import DEFAULT_POOL
 from recipes.service.handlers.declaration_site import DeclarationSite
 from recipes.service.handlers.handler_signature import F, HandlerSignature
+from recipes.service.handlers.lock_name import has_memory_address
 from recipes.service.handlers.workload import TASK_CONCURRENCY, Workload
 from recipes.service.health import Health
 from recipes.service.http_clients import HttpClients
@@ -89,6 +89,7 @@ class BaseService(Generic[Enqueued]):
     """What :class:`recipes.Service` and :class:`recipes.sync.Service` have in common."""
 
     _is_blocking: ClassVar[bool]
+    _lock_type: ClassVar[type[BaseServiceLock]]
 
     def __init__(
         self,
@@ -390,14 +391,28 @@ class BaseService(Generic[Enqueued]):
         An async function is cancelled when the leadership is lost or the service stops. A plain function cannot be
         cancelled: it must take a ``Leadership`` parameter and return once ``leadership.revoked`` is set.
 
+        If the function returns, the process stays leader. After a loss, a failure or ``leadership.resign()``, it
+        campaigns again once the function has ended.
+
         Args:
             name: What is led. The election's name is ``leaders/SERVICE/NAME``.
             pool: Only processes that run this pool are candidates; see :meth:`serve`.
         """
         if not isinstance(name, str):
             raise TypeError('@leader takes a name: write @svc.leader("reconciler")')
-        election = f"leaders/{self.name}/{plain_name('leader', name)}"
-        return partial(declare_leader, self._runtime, election, pool=pool)
+        return partial(declare_leader, self._runtime, election_name(self.name, name), pool=pool)
+
+    def is_leader(self, name: str) -> bool:
+        """Return whether this process is the leader that ``@svc.leader(name)`` has elected.
+
+        It reads from memory, works on any thread, and is never awaited. It is false as soon as the lease may have
+        expired, or the service begins to stop. Protect writes with ``leadership.guard()``, since the leadership can
+        end right after the call.
+
+        Raises:
+            ValueError: No such leader is declared.
+        """
+        return is_leading(self._runtime, name)
 
     @overload
     def locked(  # type: ignore[overload-overlap]
@@ -418,18 +433,23 @@ class BaseService(Generic[Enqueued]):
         lock is lost, an async function is cancelled, and either kind of call raises ``SessionLostError``.
 
         The lock is reentrant: a locked function may call another with the same lock name, in the same task or thread.
-        It may stand above or below ``@svc.task``, ``@svc.subscribe``, ``@svc.cron`` and ``@svc.leader``.
+        It may stand above or below ``@svc.task``, ``@svc.subscribe``, ``@svc.cron`` and ``@svc.leader``. Above
+        ``@contextmanager`` or ``@asynccontextmanager``, it holds the lock for the whole ``with`` block.
 
         Args:
             name: The lock's name, with placeholders for the function's parameters, such as ``"orders/{id}"``.
             timeout: Seconds to wait for the lock before raising ``AcquireTimeoutError``. Defaults to no limit.
-            limit: How many calls may run concurrently in the cluster. Above 1 the lock is a semaphore.
+            limit: How many calls may run concurrently in the cluster. Above 1 the lock is a semaphore. A deploy may
+                change it; while both releases run, the larger limit holds.
             skip: If the lock is taken, return None without calling the function: immediately, or after ``timeout``. An
                 unreachable cluster still raises ``ClientError``.
         """
         if not isinstance(name, str) or not name:
             raise TypeError('@locked takes a lock name: write @svc.locked("orders/{order_id}")')
-        return locked_decorator(self._runtime, self._hold_blocking, name, timeout, limit, skip)
+        if skip and timeout is None:
+            timeout = 0
+        spec = LockSpec(self._runtime, "@locked", name, timeout, limit, skip)
+        return cast(LockedDecorator, Locker(spec, self._lock_type))
 
     def register(
         self,
@@ -577,6 +597,15 @@ class BaseService(Generic[Enqueued]):
         self._runtime.uses.update(RecipeUse("discovery", name) for name in self._http_clients.listed_names)
         return created
 
+    def _lock_spec(self, name: str, timeout: float | timedelta | None, limit: int) -> LockSpec:
+        if not isinstance(name, str) or not name:
+            raise TypeError('lock() takes a lock name: write svc.lock(f"orders/{order_id}")')
+        spec = LockSpec(self._runtime, f"svc.lock({name!r})", name, timeout, limit)
+        if has_memory_address(name):
+            raise TypeError(f"{spec.label}: a memory address differs between processes; use an id in the name")
+        spec.create()  # validates the arguments now
+        return spec
+
     def _limit(
         self, name: str, calls: int, per: float | timedelta, on_outage: OnOutage, timeout: float | timedelta | None
     ) -> Limit:
@@ -605,11 +634,7 @@ class BaseService(Generic[Enqueued]):
         raise NotImplementedError
 
     def _expose(self, context: object) -> object:
-        """Return a job, lock or leadership as handlers see it."""
-        raise NotImplementedError
-
-    def _hold_blocking(self, lock: Lock | Semaphore, body: Callable[[object], R]) -> R:
-        """Call ``body(held)`` on the calling thread while holding a lock."""
+        """Return a job, lock or leadership as plain handlers see it."""
         raise NotImplementedError
 
 

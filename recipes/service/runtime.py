@@ -26,6 +26,7 @@ from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.internals import problems_of
 from recipes.client.lease_clock import now
+from recipes.locks.election import Leadership
 from recipes.service.app_resources import AppResource, EnteredResources
 from recipes.service.connection import Connection
 from recipes.service.handler_loops import HandlerLoops
@@ -71,6 +72,7 @@ class _Run:
     stopping: asyncio.Task[None] | None = None
     supervisor: Supervisor | None = None
     problem_record: ProblemRecord | None = None
+    leaderships: dict[str, Leadership] = field(default_factory=dict)
     starting: asyncio.Lock = field(default_factory=asyncio.Lock)  # a stop waits for it
     hurried: asyncio.Event = field(default_factory=asyncio.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
@@ -82,7 +84,7 @@ class Runtime:
     Attributes:
         connection: The connection to the cluster.
         workers: Whether ``start()`` runs the ``workload``.
-        expose: Converts a job, lock or leadership to what handlers see.
+        expose: Converts a job, lock or leadership to what plain handlers see.
         group_overrides: Options that the test harness forces on every consumer group.
         uses: What the declarations other than handlers use in the cluster.
         declarations: The tasks, subscriptions, cron jobs and leaders.
@@ -143,6 +145,11 @@ class Runtime:
     def host(self) -> Host:
         """The session and the slots that the handlers share while the service runs."""
         return Host() if self._run.loops is None else self._run.loops.host
+
+    @property
+    def leaderships(self) -> dict[str, Leadership]:
+        """This process's latest leadership in each election, which may have ended."""
+        return self._run.leaderships
 
     @property
     def is_claiming(self) -> bool:

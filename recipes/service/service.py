@@ -11,23 +11,20 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, cast
 from uuid import UUID
 
 from recipes._core.handoff import Handoff
-from recipes._core.stop_signal import unless_stopped
 from recipes.client.client import Client
-from recipes.client.event_loops.background import background_loop
 from recipes.client.event_loops.cross_thread import run_blocking
 from recipes.config.binding import Model
 from recipes.config.hot_config import HotConfig
 from recipes.discovery.discovery import Discovery
 from recipes.discovery.load_balancing import Strategy
 from recipes.discovery.outlier_ejection import Ejection
-from recipes.locks.acquirable import with_statement_timeout
-from recipes.locks.fencing import Held
-from recipes.locks.lock import Lock
-from recipes.locks.semaphore import Semaphore
+from recipes.jobs.cron.cron import Fire
 from recipes.primitives.rate_limiter.limit import Limit, OnOutage
 from recipes.pubsub.arguments import Publishable
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService, ConfigOptions
+from recipes.service.declarations.service_lock import WOULD_BLOCK, ServiceLock
+from recipes.service.handlers.blocking_view import BlockingView
 from recipes.service.handlers.nested_locks import with_callers_locks
 from recipes.service.handlers.workload import Workload
 from recipes.service.shutdown import coordinator
@@ -38,8 +35,6 @@ if TYPE_CHECKING:
     import httpx2
 
 T = TypeVar("T")
-
-WOULD_BLOCK = "this call would block the service's event loop: use an async def, and await it"
 
 
 class Service(BaseService[Coroutine[Any, Any, str]]):
@@ -80,6 +75,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
     """
 
     _is_blocking = False
+    _lock_type = ServiceLock
 
     @property
     def client(self) -> Client:
@@ -111,6 +107,20 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
     ) -> Discovery:
         """Return a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
         return self._discover(service, strategy=strategy, tags=tags, ejection=ejection, cache=cache)
+
+    def lock(self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1) -> ServiceLock:
+        """Return a distributed lock for a block: ``async with svc.lock(f"orders/{order_id}") as held:``.
+
+        In a plain function, use ``with``. The lock needs no start, and excludes :meth:`locked` and
+        :class:`~recipes.Lock` of the same name. It is reentrant in the same task or thread. If it is lost, an async
+        block is cancelled, and either kind raises ``SessionLostError``.
+
+        Args:
+            name: The lock's name, without placeholders. Lock ``a`` also waits for lock ``a/b``.
+            timeout: Seconds to wait before raising ``AcquireTimeoutError``; 0 makes one attempt. Defaults to no limit.
+            limit: How many blocks may run concurrently in the cluster; see :meth:`locked`.
+        """
+        return ServiceLock(self._lock_spec(name, timeout, limit))
 
     def limit(
         self,
@@ -255,6 +265,8 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         Raises:
             RuntimeError: It would block the loop that has to run the coroutine.
         """
+        if isinstance(cast(object, call), int | None):  # the result of a job's or leadership's method that has blocked
+            return cast(T, call)
         loop = self._connection.service_loop
         caller = asyncio._get_running_loop()
         if caller is not None and loop in (caller, None):
@@ -271,36 +283,6 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         return self._connection.send(request)
 
     def _expose(self, context: object) -> object:
-        return context
-
-    def _hold_blocking(self, lock: Lock | Semaphore, body: Callable[[object], T]) -> T:
-        caller = asyncio._get_running_loop()
-        if caller is not None and caller is self._connection.service_loop:
-            raise RuntimeError(WOULD_BLOCK)
-        loop = background_loop()  # the service's loop may be missing, or end while the lock is held
-        acquiring: asyncio.Task[Any] | None = None
-
-        async def acquire() -> Held:
-            nonlocal acquiring
-            acquiring = asyncio.current_task()
-            try:
-                return await unless_stopped(lambda: lock.acquire(timeout=with_statement_timeout(lock)))
-            finally:
-                acquiring = None
-
-        async def release() -> None:
-            """Give up the wait or the lock, wherever the caller was interrupted. Idempotent."""
-            if acquiring is not None and acquiring.cancel():
-                await asyncio.wait({acquiring})
-            if lock.held is not None:
-                await lock.release()
-
-        try:
-            held = run_blocking(acquire(), loop)
-            result = body(held)
-            held.check()
-            run_blocking(release(), loop)  # not in a finally, whose own first instructions may be interrupted
-            return result
-        except BaseException:
-            run_blocking(release(), loop)
-            raise
+        loop = self._connection.service_loop
+        is_plain_value = context is None or isinstance(context, Fire)
+        return context if is_plain_value or loop is None else BlockingView(context, loop)

@@ -8,19 +8,15 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from types import TracebackType
-from typing import TYPE_CHECKING, Self, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Self, Unpack, cast
 from uuid import UUID
 
 from recipes._core.handoff import Handoff
-from recipes._core.stop_signal import unless_stopped
 from recipes.client.event_loops.concurrency import in_gevent_hub
 from recipes.client.event_loops.forking import Origin
 from recipes.config.binding import Model
 from recipes.discovery.load_balancing import Strategy
 from recipes.discovery.outlier_ejection import Ejection
-from recipes.locks.lock import Lock
-from recipes.locks.semaphore import Semaphore
 from recipes.primitives.rate_limiter.limit import OnOutage
 from recipes.pubsub.arguments import Publishable
 from recipes.pubsub.topic import Topic
@@ -28,12 +24,11 @@ from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.handlers.workload import Workload
 from recipes.service.shutdown import coordinator
 from recipes.service.worker_info import WorkerInfo
-from recipes.sync.bridge import Call, Within, finish, run, run_here, wrap
+from recipes.sync.bridge import Call, finish, run, run_here, wrap
+from recipes.sync.service_lock import ServiceLock
 from recipes.sync.with_statement import WithStatement, statement_in, watched
 
 if TYPE_CHECKING:
-    from contextlib import AbstractAsyncContextManager
-
     import httpx
     import httpx2
 
@@ -41,8 +36,6 @@ if TYPE_CHECKING:
     from recipes.sync.config.hot_config import HotConfig
     from recipes.sync.discovery.discovery import Discovery
     from recipes.sync.primitives.rate_limiter.limit import Limit
-
-T = TypeVar("T")
 
 STOPPER_SECONDS_MAX = 2.0
 """How long ``serve`` waits for the daemon thread that has stopped it, which the end of the program would cut off."""
@@ -68,6 +61,7 @@ class Service(BaseService[str]):
     """
 
     _is_blocking = True
+    _lock_type = ServiceLock
 
     _stopper: threading.Thread | None = None
 
@@ -94,6 +88,10 @@ class Service(BaseService[str]):
         """Return a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
         view = self._discover(service, strategy=strategy, tags=tags, ejection=ejection, cache=cache)
         return cast("Discovery", wrap(view))
+
+    def lock(self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1) -> ServiceLock:
+        """Return a distributed lock for a ``with`` block; see :meth:`recipes.Service.lock`."""
+        return ServiceLock(self._lock_spec(name, timeout, limit))
 
     def limit(
         self,
@@ -233,22 +231,3 @@ class Service(BaseService[str]):
 
     def _expose(self, context: object) -> object:
         return wrap(context)
-
-    def _hold_blocking(self, lock: Lock | Semaphore, body: Callable[[object], T]) -> T:
-        with Within(_UnlessStopped(cast("AbstractAsyncContextManager[object]", lock))) as held:
-            return body(held)
-
-
-class _UnlessStopped:
-    """The lock of a ``@locked`` function. The wait for it ends when the caller's attempt is stopped."""
-
-    def __init__(self, lock: AbstractAsyncContextManager[object]) -> None:
-        self._lock = lock
-
-    async def __aenter__(self) -> object:
-        return await unless_stopped(self._lock.__aenter__)
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> bool | None:
-        return await self._lock.__aexit__(kind, error, traceback)

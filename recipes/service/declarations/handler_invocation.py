@@ -15,6 +15,7 @@ from recipes._base.django_connections import close_old_connections, own_connecti
 from recipes._core.stop_signal import current_stop
 from recipes._core.threads import OnThread
 from recipes.service.handlers.around_hooks import CallKind, HandlerCall
+from recipes.service.handlers.deferred_code import check_has_run
 from recipes.service.handlers.handler_scope import HandlerScope
 from recipes.service.handlers.handler_signature import HandlerSignature
 from recipes.service.handlers.nested_locks import LOCKED
@@ -72,7 +73,7 @@ class Invoker:
         async def on_loop(item: object) -> object:
             with HandlerScope(runtime):
                 arguments = parse(item)
-                context = runtime.expose(item) if is_context else None
+                context = item if is_context else None
                 return await self._await_in_hooks(context, arguments, lambda: self._bind(context, arguments)())
 
         @wraps(self._function, updated=())
@@ -86,7 +87,7 @@ class Invoker:
                     with runtime.hooks.on_thread(self._for_hooks(context, arguments)):
                         result = call_checked(self._bind(context, arguments), ())
                         if runtime.is_blocking and inspect.iscoroutine(result):
-                            result = asyncio.run(result)
+                            result = self._checked(asyncio.run(result))
                 return self._await_result(context, arguments, result) if inspect.iscoroutine(result) else result
             finally:
                 close_old_connections()
@@ -101,6 +102,10 @@ class Invoker:
         bound = self._signature.bind(context, arguments)
         return partial(self._function, *bound.args, **bound.kwargs)
 
+    def _checked(self, result: object) -> object:
+        check_has_run(self._signature.label, self._function, result, "pass a function that returns")
+        return result
+
     def _for_hooks(self, context: object, arguments: Mapping[str, Any]) -> HandlerCall | None:
         """Return what the hooks get, or None if there are none to run."""
         if self._kind is None or not self._runtime.hooks:
@@ -111,7 +116,7 @@ class Invoker:
         self, context: object, arguments: Mapping[str, Any], begin: Callable[[], Awaitable[object]]
     ) -> object:
         async with own_connections(), self._runtime.hooks.on_loop(self._for_hooks(context, arguments)):
-            return await begin()
+            return self._checked(await begin())
         return None  # a hook has caught the handler's exception
 
     async def _await_result(

@@ -3,13 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
+from functools import wraps
 
-from recipes.locks.election import Election, lead_on_host
+from recipes._base.arguments import plain_name
+from recipes.locks.election import Election, Leadership, lead_on_host
 from recipes.service.declarations.handler_invocation import Invoker
 from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.handlers.handler_signature import F, HandlerSignature
 from recipes.service.handlers.workload import pool_name
 from recipes.service.runtime import Runtime
+
+
+def election_name(service: str, name: str) -> str:
+    """Return the name of the election behind ``@svc.leader(name)``."""
+    return f"leaders/{service}/{plain_name('leader', name)}"
+
+
+def is_leading(runtime: Runtime, name: str) -> bool:
+    """Return whether this process is the leader; see ``Service.is_leader``."""
+    election = election_name(runtime.name, name)
+    if (leadership := runtime.leaderships.get(election)) is not None:
+        return not leadership.revoked.is_set()
+    if runtime.loop is None:
+        runtime.import_included()
+    if all(declared.name != election for declared in runtime.declarations.of_kind("leader")):
+        raise ValueError(f"service {runtime.name!r} has no leader {name!r}: declare one with @svc.leader({name!r})")
+    return False
 
 
 def declare_leader(runtime: Runtime, election: str, function: F, *, pool: str) -> F:
@@ -25,7 +44,14 @@ def declare_leader(runtime: Runtime, election: str, function: F, *, pool: str) -
 
     def run() -> Awaitable[None]:
         candidate = Election(runtime.client, election, ttl=runtime.ttl)
-        return lead_on_host(candidate, runtime.host, invoke.handler())
+        handler = invoke.handler()
+
+        @wraps(function, updated=())  # errors name the function
+        def lead(leadership: Leadership) -> Awaitable[object]:
+            runtime.leaderships[election] = leadership
+            return handler(leadership)
+
+        return lead_on_host(candidate, runtime.host, lead)
 
     runtime.declare(
         Declaration(kind="leader", name=election, function=function, invoke=invoke, run=run, pool=pool_name(pool))

@@ -2,25 +2,31 @@
 
 from __future__ import annotations
 
+import asyncio
+import concurrent.futures
 import inspect
-from collections.abc import Callable, Coroutine
-from contextlib import AbstractAsyncContextManager
-from datetime import timedelta
-from functools import wraps
-from typing import Any, Concatenate, Protocol, TypeVar, cast, overload
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from dataclasses import dataclass, replace
+from functools import update_wrapper
+from typing import Any, Concatenate, NoReturn, Protocol, TypeVar, overload
 
-from recipes._base.arguments import whole_number
+from recipes._base.callables import deferred_kind, function_name
+from recipes._base.loggers import get_logger
 from recipes.errors import AcquireTimeoutError, is_outage
-from recipes.locks.lock import Lock
-from recipes.locks.semaphore import Semaphore
+from recipes.service.declarations.service_lock import LockSpec
+from recipes.service.handlers.deferred_code import check_has_run
 from recipes.service.handlers.handler_signature import F, HandlerSignature
 from recipes.service.handlers.lock_name import LockNameTemplate
-from recipes.service.handlers.nested_locks import LOCKED, LockedCall
+from recipes.service.handlers.nested_locks import LOCKED
 from recipes.service.recipe_use import RecipeUse
-from recipes.service.runtime import Runtime
 from recipes.service.tasks.task import C, P, R, Task
 
+logger = get_logger(__name__)
+
 T = TypeVar("T", bound=Task[Any, Any, Any])
+
+_LOCK_INSIDE = "remove @locked, and write `with svc.lock(...)` or `async with` inside it"
 
 
 class LockedDecorator(Protocol):
@@ -56,108 +62,149 @@ class SkippingDecorator(Protocol):
     def __call__(self, function: Callable[P, R], /) -> Callable[P, R | None]: ...
 
 
-def locked_decorator(
-    runtime: Runtime,
-    hold_blocking: Callable[[Lock | Semaphore, Callable[[object], Any]], Any],
-    name: str,
-    timeout: float | timedelta | None,
-    limit: int,
-    skip: bool,
-) -> LockedDecorator:
-    """Return the decorator. ``hold_blocking(lock, body)`` calls ``body(held)`` on its caller's thread."""
-    if skip and timeout is None:
-        timeout = 0
+class Locker:
+    """What ``svc.locked(...)`` returns.
 
-    def is_skipped(call: LockedCall, error: BaseException) -> bool:
-        """Return whether the lock was taken. The function itself may time out on another lock."""
-        return skip and isinstance(error, AcquireTimeoutError) and not is_outage(error) and not call.has_begun
+    Args:
+        spec: The decorator's arguments. The name is still a template.
+        lock_type: The service's kind of ``ServiceLock``.
+    """
 
-    def create(lock_name: str) -> Lock | Semaphore:
-        if whole_number("limit", limit) == 1:
-            return Lock(runtime.client, lock_name, ttl=runtime.ttl, timeout=timeout)
-        return Semaphore(runtime.client, lock_name, limit, ttl=runtime.ttl, timeout=timeout)
+    def __init__(self, spec: LockSpec, lock_type: Callable[[LockSpec], Any]) -> None:
+        self._spec = spec
+        self._lock_type = lock_type
+        # Python evaluates stacked decorators top down and applies them bottom up. So a handler that is declared
+        # between now and the call of this object was written below it.
+        self._declared_before = set(spec.runtime.declarations)
 
-    # Python evaluates stacked decorators top down and applies them bottom up. So a handler that is declared
-    # between now and the call of decorate was written below this one.
-    declared_before = set(runtime.declarations)
-
-    def decorate(function: Any) -> Any:
-        declared_since = set(runtime.declarations) - declared_before
+    def __call__(self, function: Any) -> Any:
+        declared_since = set(self._spec.runtime.declarations) - self._declared_before
         below = [one for one in declared_since if one.wrappers_in(function) is not None]
         if below and isinstance(function, Task):  # stays a task, as with the other order
-            function.function = lock(function.function)
+            function.function = self._lock(function.function)
             locked = function
         else:
-            locked = lock(function)
+            locked = self._lock(function)
         for declaration in below:
-            declaration.invoke.wrap(lock)
+            declaration.invoke.wrap(self._lock)
             declaration.applied_wrappers.append(getattr(locked, "__func__", locked))
         return locked
 
-    def lock(function: Any) -> Any:
+    def _lock(self, function: Any) -> Any:
         if isinstance(function, staticmethod | classmethod):
-            return type(function)(lock(function.__func__))
+            return type(function)(self._lock(function.__func__))
+        wrapper = _LockedFunction(function, self._spec, self._lock_type).wrapper()
+        self._spec.runtime.uses.add(RecipeUse("lock", self._spec.name))
+        return wrapper
+
+    def __enter__(self, *_: object) -> NoReturn:
+        raise TypeError(f"svc.locked is a decorator; for a block, use svc.lock({self._spec.name!r})")
+
+    __exit__ = __aenter__ = __aexit__ = __enter__
+
+
+class _LockedFunction:
+    """Calls one function under its lock."""
+
+    def __init__(self, function: Any, spec: LockSpec, lock_type: Callable[[LockSpec], Any]) -> None:
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError(f"@locked {function_name(function)} is a generator function; {_LOCK_INSIDE}")
         signature = HandlerSignature(function, "locked")
-        signature.check_can_run(is_blocking=runtime.is_blocking)
-        template = LockNameTemplate(name, signature)
-        create(name)  # validates the arguments now
-        runtime.uses.add(RecipeUse("lock", name))
+        signature.check_can_run(is_blocking=spec.runtime.is_blocking)
+        if signature.is_context_manager and spec.skips:
+            raise TypeError(f"{signature.label}: a with block cannot be skipped; replace skip=True with timeout=0")
+        self._template = LockNameTemplate(spec.name, signature)
+        spec.create()  # validates the arguments now
+        self._function = function
+        self._signature = signature
+        self._spec = replace(spec, label=signature.label)
+        self._lock_type = lock_type
+        self._has_warned = False
 
-        def prepare(*args: object, **kwargs: object) -> tuple[LockedCall, Callable[[object], Any]]:
-            given = signature.public.bind(*args, **kwargs)
-            values = dict(given.arguments)
-            given.apply_defaults()
-            call = LockedCall(
-                label=signature.label,
-                service=runtime,
-                keyspace=(runtime.connection.endpoints, runtime.client.namespace),
-                name=template.fill(given.arguments),
-                limit=limit,
-                skips=skip,
-            )
+    def wrapper(self) -> Any:
+        """Return a function of the same kind that takes the lock."""
 
-            def body(held: object) -> object:
-                call.begin(held)
-                if signature.context is None:  # unchanged: a wrapper may look for a keyword
-                    return function(*args, **kwargs)
-                bound = signature.bind(held, values)
-                return function(*bound.args, **bound.kwargs)
-
-            return call, body
+        def call(*args: object, **kwargs: object) -> object:
+            lock, body = self._prepare(args, kwargs)
+            try:
+                result = lock.run(body)
+            except AcquireTimeoutError as error:
+                if self._is_skipped(body, error):
+                    return None
+                raise
+            return self._checked(result)
 
         async def call_async(*args: object, **kwargs: object) -> object:
-            call, body = prepare(*args, **kwargs)
+            lock, body = self._prepare(args, kwargs)
             try:
-                if (held := call.reenter()) is not None:
-                    return await body(held)
-                async with cast("AbstractAsyncContextManager[object]", create(call.name)) as held:
-                    return await body(held)
+                async with lock as held:
+                    return self._checked(await body(held))
             except AcquireTimeoutError as error:
-                if is_skipped(call, error):
+                if self._is_skipped(body, error):
                     return None
                 raise
-            finally:
-                call.end()
 
-        def call_blocking(*args: object, **kwargs: object) -> object:
-            call, body = prepare(*args, **kwargs)
-            try:
-                held = call.reenter()
-                result = hold_blocking(create(call.name), body) if held is None else body(held)
-                call.end()  # not in a finally, whose own first instructions may be interrupted
-            except BaseException as error:
-                call.end()
-                if is_skipped(call, error):
-                    return None
-                raise
-            if inspect.iscoroutine(result):
-                result.close()
-                raise TypeError(f"{signature.label}: its coroutine would run unlocked; wrap it with an async def")
-            return result
+        @contextmanager
+        def enter(*args: object, **kwargs: object) -> Iterator[object]:
+            lock, body = self._prepare(args, kwargs)
+            with lock as held, body(held) as value:
+                yield value
 
-        wrapper = wraps(function)(call_async if signature.is_async else call_blocking)
-        wrapper.__signature__ = signature.public  # type: ignore[attr-defined]
+        @asynccontextmanager
+        async def enter_async(*args: object, **kwargs: object) -> AsyncIterator[object]:
+            lock, body = self._prepare(args, kwargs)
+            async with lock as held, body(held) as value:
+                yield value
+
+        wrapper: Any
+        if self._signature.is_context_manager:
+            wrapper = enter_async if self._signature.is_async else enter
+        else:
+            wrapper = call_async if self._signature.is_async else call
+        update_wrapper(wrapper, self._function)
+        wrapper.__signature__ = self._signature.public
         setattr(wrapper, LOCKED, True)
         return wrapper
 
-    return cast(LockedDecorator, decorate)
+    def _prepare(self, args: tuple[object, ...], kwargs: dict[str, object]) -> tuple[Any, _Body]:
+        given = self._signature.public.bind(*args, **kwargs)
+        values = dict(given.arguments)
+        given.apply_defaults()
+
+        def run(held: object) -> object:
+            if self._signature.context is None:  # unchanged: a wrapper may look for a keyword
+                return self._function(*args, **kwargs)
+            bound = self._signature.bind(held, values)
+            return self._function(*bound.args, **bound.kwargs)
+
+        return self._lock_type(replace(self._spec, name=self._template.fill(given.arguments))), _Body(run)
+
+    def _is_skipped(self, body: _Body, error: AcquireTimeoutError) -> bool:
+        """Return whether the lock was taken. The function itself may time out on another lock."""
+        return self._spec.skips and not is_outage(error) and not body.has_begun
+
+    def _checked(self, result: object) -> object:
+        """Return a call's result. Raise if the function's code would run after the release, and warn if it might."""
+        label = self._signature.label
+        if inspect.iscoroutine(result) and not self._signature.is_async:
+            result.close()
+            raise TypeError(f"{label}: its coroutine would run unlocked; wrap it with an async def")
+        check_has_run(label, self._function, result, _LOCK_INSIDE)
+        is_pending = isinstance(result, asyncio.Future | concurrent.futures.Future) and not result.done()
+        kind = "future" if is_pending else deferred_kind(result)
+        if kind is not None and not self._has_warned:
+            self._has_warned = True
+            logger.warning("%s returned a %s, whose code runs without the lock; use svc.lock in that code", label, kind)
+        return result
+
+
+@dataclass(slots=True)
+class _Body:
+    """What one call runs once it has the lock."""
+
+    run: Callable[[object], Any]
+    has_begun: bool = False
+
+    def __call__(self, held: object) -> Any:
+        self.has_begun = True
+        return self.run(held)

@@ -100,15 +100,22 @@ class Declaration:
         Returns None if ``outer`` is not made from the function.
         """
         function = self.function.__func__ if type(self.function) is staticmethod else self.function
-        layers: list[object] = []
-        while outer is not None and len(layers) < WRAPPERS_MAX:
+        layers = layers_of(outer)
+        for depth, layer in enumerate(layers):
             # Each access to a method creates a new bound object, so identity is not enough.
-            is_same_method = type(outer) is MethodType and outer == function
-            if outer is function or is_same_method:
-                return layers
-            layers.append(outer)
-            outer = _wrapped_by(outer)
+            is_same_method = type(layer) is MethodType and layer == function
+            if layer is function or is_same_method:
+                return layers[:depth]
         return None
+
+
+def layers_of(outer: object) -> list[object]:
+    """Return a decorated function and everything that it wraps, outermost first."""
+    layers: list[object] = []
+    while outer is not None and len(layers) < WRAPPERS_MAX:
+        layers.append(outer)
+        outer = _wrapped_by(outer)
+    return layers
 
 
 def _wrapped_by(wrapper: object) -> object | None:

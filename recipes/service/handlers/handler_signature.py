@@ -6,12 +6,12 @@ import inspect
 import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from types import NoneType, SimpleNamespace, UnionType
 from typing import TYPE_CHECKING, Annotated, Any, Protocol, TypeVar, Union, get_args, get_origin, get_type_hints
 
-from recipes._base.callables import check_function
+from recipes._base.callables import check_function, is_decorated_with
 from recipes.client.txn import Compare
 from recipes.service.handlers.annotation_origin import library_name
 
@@ -69,6 +69,7 @@ class HandlerSignature:
 
     Attributes:
         label: The decorator and the function, for error messages.
+        is_context_manager: Whether it was made by ``contextmanager`` or ``asynccontextmanager``.
         context: The parameter that receives the context, if there is one.
         public: The signature without that parameter. Annotations are resolved where that is possible already.
 
@@ -82,6 +83,12 @@ class HandlerSignature:
         check_function(f"@{decorator}", target)
         self.label = f"@{decorator} {getattr(target, '__qualname__', None) or repr(target)}"
         self.is_async = inspect.iscoroutinefunction(target) or inspect.iscoroutinefunction(target.__call__)  # type: ignore[operator]
+        self.is_async |= is_decorated_with(asynccontextmanager, target)
+        self.is_context_manager = any(is_decorated_with(one, target) for one in (contextmanager, asynccontextmanager))
+        if self.is_context_manager and decorator != "locked":
+            raise TypeError(
+                f"{self.label} is a context manager, so calling it does not run it: pass a function that returns"
+            )
         self._name: str = getattr(target, "__name__", "")
         namespace = _globals_of(target)
         self._namespace = namespace

@@ -7,7 +7,17 @@ from collections.abc import Mapping, Sequence
 from string import Formatter
 from typing import Any
 
+from recipes._base.loggers import get_logger
 from recipes.service.handlers.handler_signature import HandlerSignature
+
+logger = get_logger(__name__)
+
+_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,16}>")
+
+
+def has_memory_address(text: str) -> bool:
+    """Return whether a text contains the default ``repr`` of an object."""
+    return _ADDRESS.search(text) is not None
 
 
 class LockNameTemplate(Formatter):
@@ -22,6 +32,7 @@ class LockNameTemplate(Formatter):
 
     def __init__(self, template: str, signature: HandlerSignature) -> None:
         self._template = template
+        self._has_warned = False
         self._label = f"{signature.label}: lock name {template!r}"
         try:
             fields = [field for _, field, _, _ in self.parse(template) if field is not None]
@@ -63,5 +74,11 @@ class LockNameTemplate(Formatter):
         if text == object.__repr__(value):
             raise TypeError(
                 f"{self._label}: a {type(value).__name__} has no stable text; use an attribute, such as its id"
+            )
+        if has_memory_address(text) and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "%s contains a memory address, so the lock excludes no other process; use an attribute, such as an id",
+                self._label,
             )
         return text.replace("%", "%25").replace("/", "%2F")

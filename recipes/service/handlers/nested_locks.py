@@ -1,4 +1,4 @@
-"""Calls of ``@locked`` functions from within each other, which would otherwise wait for their own caller.
+"""Locked functions and ``svc.lock`` blocks within each other, which would otherwise wait for their own caller.
 
 A context variable lists the locks that enclosing calls hold. If a call needs one of them:
 
@@ -36,7 +36,7 @@ _warned: set[str] = set()
 
 @dataclass(slots=True, kw_only=True)
 class LockedCall:
-    """One call of a locked function.
+    """One call of a locked function, or one ``svc.lock`` block.
 
     Attributes:
         label: The function, for messages.
@@ -45,7 +45,6 @@ class LockedCall:
         name: The lock's name.
         limit: The number of concurrent holders.
         skips: Whether the call returns instead of waiting indefinitely, so that it cannot deadlock.
-        has_begun: Whether the function was called.
         held: The lock's handle while the function runs. Tasks that outlive the call still see this object.
     """
 
@@ -55,7 +54,6 @@ class LockedCall:
     name: str
     limit: int
     skips: bool = False
-    has_begun: bool = False
     held: Any = None
     owner: object = field(default_factory=current_caller)
     is_blocking: bool = field(default_factory=on_calling_thread)
@@ -69,7 +67,7 @@ class LockedCall:
             SessionLostError: The enclosing call has lost it.
         """
         for outer in reversed(_holding()):
-            is_same_lock = (outer.service, outer.name, outer.limit) == (self.service, self.name, self.limit)
+            is_same_lock = (outer.service, outer.name) == (self.service, self.name) and outer.limit <= self.limit
             if is_same_lock and outer.owner is self.owner:
                 held: object = outer.held
                 outer.held.check()
@@ -81,8 +79,9 @@ class LockedCall:
                     f"{self.label}: lock {self.name!r} would wait forever for its caller, {outer.label}, which holds "
                     f"{outer.name!r}; move the shared code to a function without a lock, or use names that do not nest"
                 )
-            if self.label not in _warned:
-                _warned.add(self.label)
+            site = self.label.partition("(")[0]  # without a block's lock name, of which there may be millions
+            if site not in _warned:
+                _warned.add(site)
                 logger.warning(
                     "%s waits for lock %r, which is held by the call that started its task, %s; if that call waits "
                     "for the task they deadlock, so await the function directly",
@@ -94,7 +93,11 @@ class LockedCall:
 
     def _waits_for(self, outer: LockedCall) -> bool:
         """Return whether this call cannot start before ``outer`` ends. Lock ``a`` also waits for ``a/b``."""
-        return self.limit == 1 and self.keyspace == outer.keyspace and f"{outer.name}/".startswith(f"{self.name}/")
+        if self.keyspace != outer.keyspace:
+            return False
+        if self.limit == 1:
+            return f"{outer.name}/".startswith(f"{self.name}/")
+        return outer.limit == 1 and outer.name == self.name
 
     def begin(self, held: object) -> None:
         """Record that the lock is held. A thread cannot be cancelled, so it checks whether its attempt was stopped."""
@@ -102,7 +105,6 @@ class LockedCall:
             if self.is_blocking:
                 signal.check()
             signal.has_begun = True
-        self.has_begun = True
         self.held = held
         _enclosing.set((*_holding(), self))
 

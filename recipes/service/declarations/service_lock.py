@@ -1,0 +1,178 @@
+"""``svc.lock``: a distributed lock around a block. ``@svc.locked`` is built from the same parts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+
+from recipes._base.arguments import whole_number
+from recipes._core.owner import current_caller
+from recipes._core.stop_signal import unless_stopped
+from recipes.client.event_loops.background import background_loop
+from recipes.client.event_loops.cross_thread import run_blocking
+from recipes.client.event_loops.loop_bypass import running_loop
+from recipes.locks.acquirable import Acquirable
+from recipes.locks.declared_semaphore import DeclaredSemaphore
+from recipes.locks.fencing import Held
+from recipes.locks.lock import Lock
+from recipes.service.handlers.blocking_view import BlockingView
+from recipes.service.handlers.nested_locks import LockedCall
+from recipes.service.runtime import Runtime
+
+T = TypeVar("T")
+
+WOULD_BLOCK = "this call would block the service's event loop: use an async def, and await it"
+
+
+@dataclass(frozen=True, slots=True)
+class LockSpec:
+    """The arguments of ``svc.lock``, or of one call of a locked function. ``label`` names either in messages."""
+
+    runtime: Runtime
+    label: str
+    name: str
+    timeout: float | timedelta | None
+    limit: int
+    skips: bool = False
+
+    def create(self) -> Acquirable[Any]:
+        """Return the recipe, which validates the arguments."""
+        runtime = self.runtime
+        if whole_number("limit", self.limit) == 1:
+            return Lock(runtime.client, self.name, ttl=runtime.ttl, timeout=self.timeout)
+        return DeclaredSemaphore(runtime.client, self.name, self.limit, ttl=runtime.ttl, timeout=self.timeout)
+
+
+class LockEntry:
+    """One acquisition, or one reentry. Create it in the caller's task or thread, and enter it on an event loop.
+
+    Args:
+        spec: The lock.
+        entered: Lists this entry from its entering to its exit.
+    """
+
+    def __init__(self, spec: LockSpec, entered: list[LockEntry]) -> None:
+        runtime = spec.runtime
+        self.call = LockedCall(
+            label=spec.label,
+            service=runtime,
+            keyspace=(runtime.connection.endpoints, runtime.client.namespace),
+            name=spec.name,
+            limit=spec.limit,
+            skips=spec.skips,
+        )
+        self.outer_held: Any = self.call.reenter()
+        self._lock = spec.create()
+        self._entered = entered
+        self._waiter: asyncio.Task[Any] | None = None
+
+    async def __aenter__(self) -> object:
+        held = self.outer_held
+        if held is None:
+            self._waiter = asyncio.current_task()
+            try:
+                enter = self._lock.__aenter__
+                held = await (unless_stopped(enter) if self.call.is_blocking else enter())
+            finally:
+                self._waiter = None
+        self._entered.append(self)
+        return held
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._entered.remove(self)
+        self.call.end()
+        if self.outer_held is None:
+            await self._lock.__aexit__(kind, error, traceback)
+        elif kind is None:
+            self.outer_held.check()  # a generator's block can outlast the one that it reentered
+
+    async def abandon(self, error: BaseException) -> None:
+        """Give up the wait or the lock, wherever a blocking caller was interrupted. Idempotent."""
+        if self._waiter is not None and self._waiter.cancel():
+            await asyncio.wait({self._waiter})
+        if self in self._entered:
+            await self.__aexit__(type(error), error, None)
+
+
+class BaseServiceLock:
+    """What ``svc.lock`` returns. Tasks and threads may share it: each block acquires the lock separately."""
+
+    def __init__(self, spec: LockSpec) -> None:
+        self._spec = spec
+        self._entered: list[LockEntry] = []
+
+    def _callers_entry(self) -> LockEntry:
+        """Return the caller's innermost entry, or else the latest: a generator may end in another task."""
+        entries = self._entered[::-1]
+        caller = current_caller()
+        return next((entry for entry in entries if entry.call.owner is caller), entries[0])
+
+    if not TYPE_CHECKING:  # a type checker should still reject it
+
+        def __call__(self, *_: object) -> NoReturn:
+            raise TypeError(f"svc.lock is for a with statement; for a function, write @svc.locked({self._spec.name!r})")
+
+    def __repr__(self) -> str:
+        return self._spec.label
+
+
+class ServiceLock(BaseServiceLock):
+    """The lock of an async service: ``async with`` on any event loop, and ``with`` on a thread.
+
+    A thread holds it on the background loop, since the service's loop may be missing, or end in the meantime.
+    """
+
+    async def __aenter__(self) -> Held:
+        entry = LockEntry(self._spec, self._entered)
+        held = await entry.__aenter__()
+        entry.call.begin(held)
+        return cast(Held, held)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await self._callers_entry().__aexit__(kind, error, traceback)
+
+    def __enter__(self) -> Held:
+        if running_loop() is not None:
+            raise RuntimeError(f"`with {self!r}` would block the event loop: write `async with`")
+        entry = LockEntry(self._spec, self._entered)
+        try:
+            return _enter_from_thread(entry)
+        except BaseException as error:
+            run_blocking(entry.abandon(error), background_loop())
+            raise
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        run_blocking(self._callers_entry().__aexit__(kind, error, traceback), background_loop())
+
+    def run(self, body: Callable[[object], T]) -> T:
+        """Call ``body(held)`` on this thread. Unlike with ``__exit__``, no interrupt can skip the release."""
+        entry = LockEntry(self._spec, self._entered)
+        is_on_service_loop = running_loop() is not None and running_loop() is self._spec.runtime.connection.service_loop
+        if is_on_service_loop and entry.outer_held is None:
+            raise RuntimeError(WOULD_BLOCK)
+        try:
+            result = body(_enter_from_thread(entry))
+            # Not in a finally, whose own first instructions may be interrupted.
+            run_blocking(entry.__aexit__(None, None, None), background_loop())
+            return result
+        except BaseException as error:
+            run_blocking(entry.abandon(error), background_loop())
+            raise
+
+
+def _enter_from_thread(entry: LockEntry) -> Held:
+    held = run_blocking(entry.__aenter__(), background_loop())
+    if entry.outer_held is None:
+        held = BlockingView(held, background_loop())
+    entry.call.begin(held)
+    return cast(Held, held)

@@ -1,0 +1,114 @@
+"""The job, delivery, lock or leadership that a plain function gets from an async service.
+
+The object lives on an event loop, so the proxies of :mod:`recipes.sync`, which use the background loop, do not fit.
+A plain function may also hand it to async code, as a decorator's wrapper does. So each call decides: a method blocks on
+a thread without an event loop, and otherwise returns a coroutine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dis
+import inspect
+import sys
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from datetime import timedelta
+from functools import lru_cache, partial
+from types import CodeType
+from typing import Any
+
+from recipes._base.arguments import in_seconds
+from recipes.client.event_loops.cross_thread import run_blocking, run_on_loop
+from recipes.client.event_loops.loop_bypass import running_loop
+from recipes.client.session import Session
+
+_TAKE_COROUTINES = ("from_thread", "run_coroutine_threadsafe", "wait_for")
+
+
+class BlockingView:
+    """Forwards to an object on ``loop``, and passes for it in ``isinstance`` and ``==``."""
+
+    _target: Any
+    _target_loop: asyncio.AbstractEventLoop
+
+    def __init__(self, target: object, loop: asyncio.AbstractEventLoop) -> None:
+        vars(self).update(_target=target, _target_loop=loop)
+
+    def __getattr__(self, name: str) -> object:
+        value = getattr(object.__getattribute__(self, "_target"), name)  # copy() probes an uninitialized object
+        if name.startswith("_"):
+            return value
+        if isinstance(value, asyncio.Event | Session):
+            return BlockingView(value, self._target_loop)
+        if name == "wait" and isinstance(self._target, asyncio.Event):
+            value = partial(_wait, self._target)
+        return partial(_call, self._target_loop, value) if inspect.iscoroutinefunction(value) else value
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._target, name, value)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._target)
+
+    async def __aenter__(self) -> object:
+        return await self._target.__aenter__()
+
+    async def __aexit__(self, *exception: object) -> object:
+        return await self._target.__aexit__(*exception)
+
+    def __bool__(self) -> bool:
+        return bool(self._target)
+
+    def __eq__(self, other: object) -> bool:
+        return bool(other == self._target)
+
+    def __hash__(self) -> int:
+        return hash(self._target)
+
+    def __repr__(self) -> str:
+        return repr(self._target)
+
+
+async def _wait(event: asyncio.Event, timeout: float | timedelta | None = None) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(in_seconds(timeout)):
+            await event.wait()
+    return event.is_set()
+
+
+def _call(
+    loop: asyncio.AbstractEventLoop,
+    method: Callable[..., Coroutine[Any, Any, object]],
+    /,
+    *args: object,
+    **kwargs: object,
+) -> object:
+    work = method(*args, **kwargs)
+    if running_loop() is loop:
+        return work
+    caller = sys._getframe(1)
+    if running_loop() is not None or _expects_coroutine(caller.f_code, caller.f_lasti):
+        return run_on_loop(work, loop)
+    return run_blocking(work, loop)
+
+
+@lru_cache(maxsize=1024)
+def _expects_coroutine(code: CodeType, offset: int) -> bool:
+    """Return whether the call at a bytecode offset is written in the arguments of a function that runs coroutines.
+
+    Up to 0.6.0, ``svc.from_thread(asyncio.wait_for(leadership.revoked.wait(), 5))`` was the way to wait with a timeout.
+    If the inner call blocked, such a leader would hang for its whole term.
+    """
+    starts = set()
+    for instruction in dis.get_instructions(code):
+        position = instruction.positions
+        if position is None or position.col_offset is None:
+            continue
+        start = (position.lineno, position.col_offset)  # a call starts where the name of its function does
+        if instruction.offset < offset and instruction.argval in _TAKE_COROUTINES:
+            starts.add(start)
+        elif instruction.offset > offset and instruction.opname.startswith("CALL") and start in starts:
+            return True
+    return False
