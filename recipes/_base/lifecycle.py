@@ -167,6 +167,10 @@ class Condition:
         self.error = error
         self.notify_all()
 
+    def resume(self) -> None:
+        """Undo :meth:`end` for future waiters."""
+        self.error = None
+
 
 def start_detached(work: Coroutine[Any, Any, T], *, name: str | None = None) -> asyncio.Task[T]:
     """Start a task in an empty context. For work that outlives the call that starts it, or serves other callers too.

@@ -20,12 +20,14 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
+from kvserver.errors import Code
 from kvserver.proto import kv_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._base.instruments import forget_view, report_staleness
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.file_cache import Snapshot, State
+from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
 from recipes.client.internals import core_of, watch_hub
@@ -46,6 +48,9 @@ RECHECK_SECONDS_MAX = 5.0
 
 RELIST_SECONDS_MAX = 1.0
 """Maximum jitter before relisting after the store was replaced, for the same reason."""
+
+DENIED_RETRY_SECONDS = 4.0
+"""Mean interval at which a view checks whether a revoked permission has returned."""
 
 PROMPT_SECONDS = 0.5
 """If the watch starts later than this after the listing, assume there was an outage."""
@@ -77,6 +82,9 @@ class Mirror(WatchSink):
         on_change: Called on the loop with the changes of whole revisions. The first call has the initial state, even if
             that is empty. Must not block.
         on_failed: Called when the mirror stops because the server rejected a request.
+        on_watching: Called whenever a watch has started after a listing.
+        subject: What a long-lived view calls itself. If access is denied, it then reports a problem, and resumes when
+            the permission returns. Without a subject, the mirror stays stopped.
         single: Mirror one key, not a prefix.
         resumes: Whether to resume watching in a forked child.
         reported_as: The view's kind and name in the staleness metric. Defaults to not reporting it.
@@ -89,6 +97,8 @@ class Mirror(WatchSink):
         *,
         on_change: Callable[[list[Change]], None],
         on_failed: Callable[[ClientError], None] | None = None,
+        on_watching: Callable[[], None] | None = None,
+        subject: str | None = None,
         single: bool = False,
         resumes: bool = True,
         reported_as: tuple[str, str] | None = None,
@@ -98,6 +108,10 @@ class Mirror(WatchSink):
         self._end = b"" if single else prefix_end(self._key)
         self._on_change = on_change
         self._on_failed = on_failed
+        self._on_watching = on_watching
+        self._denied: ProblemReporter | None = None
+        if subject is not None:
+            self._denied = ProblemReporter(client, logger, "watch_denied", subject, inherited=resumes)
         self._resumes = resumes
         self._reported_as = reported_as
         self.reset()
@@ -217,6 +231,8 @@ class Mirror(WatchSink):
         """Stop watching. The state remains readable."""
         self._closed = True
         forget_view(self)
+        if self._denied is not None:
+            self._denied.discard()
         if self._subscription is not None:
             self._subscription.close()
         tasks = {task for task in (self._relisting, self._rechecking) if task is not None}
@@ -291,6 +307,10 @@ class Mirror(WatchSink):
 
     def on_started(self, revision: int) -> None:
         self._stale_since = None
+        if self._denied is not None:
+            self._denied.clear()
+        if self._on_watching is not None:
+            self._on_watching()
         if now() - self._listed_at > PROMPT_SECONDS:
             self._recheck_soon()
 
@@ -361,6 +381,12 @@ class Mirror(WatchSink):
         self._end_with(error)
 
     def _end_with(self, error: ClientError) -> None:
+        if self._denied is not None and error.code == Code.PERMISSION_DENIED:
+            self._denied.report(
+                f"not updating, and keeping its last state ({error})",
+                "grant read access with `kvctl role grant-recipe`, and it resumes by itself",
+            )
+            self.relist(DENIED_RETRY_SECONDS * (0.5 + random.random()))
         if self._on_failed is not None:
             self._on_failed(error)
         else:
@@ -368,8 +394,9 @@ class Mirror(WatchSink):
 
     @property
     def end_level(self) -> int:
-        """The log level for a stopped mirror: DEBUG if the client was closed, since that is intentional."""
-        return logging.DEBUG if watch_hub(self._client).closed else logging.ERROR
+        """The log level for a stopped mirror: DEBUG if the client was closed, or if a problem already says it."""
+        is_reported = self._denied is not None and self._denied.is_active
+        return logging.DEBUG if is_reported or watch_hub(self._client).closed else logging.ERROR
 
     async def _relist(self, delay: float) -> None:
         await asyncio.sleep(delay)

@@ -9,8 +9,7 @@ Reading and writing run the application's validators, so call them through ``cal
 from __future__ import annotations
 
 import json
-import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -19,8 +18,6 @@ from pathlib import PurePath
 from typing import Any, Generic, TypeVar, cast
 
 import pydantic
-from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
-from pydantic_core import CoreSchema, core_schema
 
 from kvserver.system.textfile import decode_text
 from recipes._base.serialization import changed_fields
@@ -33,11 +30,13 @@ from recipes.config.document import (
     flatten,
     nest,
     read_document,
+    walk,
     write_document,
 )
 from recipes.config.editing import assign, assignments, misspelled
 from recipes.config.field_names import field_at
 from recipes.config.flags import with_flag_paths
+from recipes.config.generated_defaults import GeneratedDefaults
 from recipes.config.merging import carry_over, with_field
 from recipes.config.redaction import Redactor
 from recipes.config.schema import (
@@ -46,12 +45,14 @@ from recipes.config.schema import (
     ScalarNotes,
     coerce_scalars,
     field_paths,
+    rules_at,
     unknown_fields,
     without_values,
 )
-from recipes.config.secret_fields import ALIASES_MARK, secret_paths
-from recipes.config.string_formats import FORMAT_MARK, SCHEMES_MARK
-from recipes.config.syntax import json_mistake
+from recipes.config.schema_generator import LenientSchemaGenerator
+from recipes.config.secret_fields import secret_paths
+from recipes.config.string_formats import FORMAT_MARK
+from recipes.config.syntax import foreign_format, is_number_key, json_mistake, with_key_style
 from recipes.errors import ConfigInvalidError
 
 Model = TypeVar("Model")
@@ -96,6 +97,7 @@ class Binding(Generic[Model]):
         self._format = format
         self._adapter: pydantic.TypeAdapter[Model] = pydantic.TypeAdapter(model)
         self._name = getattr(model, "__name__", str(model))
+        self.generated = GeneratedDefaults(to_plain)
 
     def read(self, raw: Mapping[bytes, bytes]) -> Model:
         """Return the validated configuration.
@@ -116,11 +118,12 @@ class Binding(Generic[Model]):
     def _read(self, raw: Mapping[bytes, bytes]) -> Model:
         try:
             if self._format is None:
-                return self._adapter.validate_strings(nest(raw))
+                return self._validated(nest(raw))
             text = decode_text(raw[b""])
             if self._format == "json":
                 check_json_text(text)
-                return self._adapter.validate_json(text)
+                model = self._adapter.validate_json(text)
+                return self._with_generated(model, lambda: json.loads(text))
             return self._validated(read_document(text, self._format))
         except pydantic.ValidationError as error:
             reason = "; ".join(
@@ -128,7 +131,7 @@ class Binding(Generic[Model]):
                 for line in error.errors(include_url=False, include_input=False, include_context=False)
             )
             if self._format == "json" and error.errors()[0]["type"] == "json_invalid":
-                reason = json_mistake(text) or reason
+                reason = foreign_format(text) or json_mistake(text) or reason
         except (ValueError, TypeError) as error:
             reason = str(error)
         except Exception as error:  # an application validator raised some other exception
@@ -159,10 +162,21 @@ class Binding(Generic[Model]):
         notes = ScalarNotes()
         if self._format == "yaml":
             coerce_scalars(plain, self._schema, notes)
+            notes.warnings += self._keys_read_as_text(plain, model)
         notes = ScalarNotes(self._scrubbed(notes.warnings, raw), self._scrubbed(notes.errors, raw))
         unknown = self._unknown_fields(plain)
         names = self._scrubbed([".".join(path) for path in unknown], raw)
         return LoadedConfig(model, raw, version, dict(zip(names, unknown.values(), strict=True)), notes)
+
+    def _keys_read_as_text(self, plain: Json, model: Model) -> Iterator[str]:
+        """Yield a warning for each untyped dictionary that got a YAML number key as text."""
+        keys = {path[:-1]: path for path, _ in walk(plain) if path and is_number_key(path[-1])}
+        untyped = [path for path in keys.values() if not rules_at(self._schema, path)]
+        dump = self._adapter.dump_python(model, by_alias=True, warnings=False) if untyped else None
+        for path in untyped:
+            with suppress(KeyError):  # the model converted the key, or ignores the field
+                field_at(dump, path)
+                yield f"{'.'.join(path)}: the key is read as text; quote it, or declare dict[int, ...] to get a number"
 
     def plain(self, raw: Mapping[bytes, bytes]) -> Json:
         """Return a stored configuration as plain data.
@@ -192,6 +206,12 @@ class Binding(Generic[Model]):
             return False
 
     def _validated(self, plain: Json) -> Model:
+        return self._with_generated(self._validate(plain), lambda: plain)
+
+    def _with_generated(self, model: Model, parse: Callable[[], Json]) -> Model:
+        return self.generated.restore(model, parse(), self._validate) if self._survey.met_factory else model
+
+    def _validate(self, plain: Json) -> Model:
         if self._format is None:
             return self._adapter.validate_strings(plain)
         if self._format == "json":
@@ -220,7 +240,7 @@ class Binding(Generic[Model]):
             plain = self._without_environment(self._dump(value), stored)
             if replaced and stored is not None:
                 plain = self._with_foreign_fields(plain, replaced, stored, shared_schema)
-            document = write_document(plain, self._format or "json")
+            document = write_document(with_key_style(plain, stored), self._format or "json")
             raw = self._raw(plain)
         except (ValueError, TypeError) as error:
             raise ConfigInvalidError(f"{self._key} cannot be written: {error}", reason=str(error)) from None
@@ -271,7 +291,7 @@ class Binding(Generic[Model]):
 
     @cached_property
     def _schema_by_name(self) -> dict[str, Json]:
-        return self._adapter.json_schema(by_alias=False, schema_generator=_LenientSchemaGenerator)
+        return self._adapter.json_schema(by_alias=False, schema_generator=LenientSchemaGenerator)
 
     def _aliased(self, path: Path) -> Path:
         """Translate a path of attribute names to the names used in documents."""
@@ -354,9 +374,9 @@ class Binding(Generic[Model]):
         return self.schema()
 
     @cached_property
-    def _survey(self) -> _LenientSchemaGenerator:
+    def _survey(self) -> LenientSchemaGenerator:
         """A generator that has visited every part of the model."""
-        generator = _LenientSchemaGenerator()
+        generator = LenientSchemaGenerator()
         generator.generate(self._adapter.core_schema)
         return generator
 
@@ -368,7 +388,7 @@ class Binding(Generic[Model]):
     def schema(self) -> dict[str, Json]:
         """Return the model's JSON schema."""
         return cast(
-            "dict[str, Json]", self._adapter.json_schema(by_alias=True, schema_generator=_LenientSchemaGenerator)
+            "dict[str, Json]", self._adapter.json_schema(by_alias=True, schema_generator=LenientSchemaGenerator)
         )
 
     def shared_schema(self) -> dict[str, Json]:
@@ -438,87 +458,3 @@ def _fields(plain: Json, path: Path) -> Iterator[tuple[Path, Json]]:
     for name, value in plain.items() if isinstance(plain, dict) else ():
         yield (*path, name), value
         yield from _fields(value, (*path, name))
-
-
-def is_settings(kind: type) -> bool:
-    """Return whether a class is a pydantic-settings model, without importing that optional package."""
-    module = sys.modules.get("pydantic_settings")
-    return module is not None and issubclass(kind, module.BaseSettings)
-
-
-class _LenientSchemaGenerator(GenerateJsonSchema):
-    """Accepts any value for types that JSON Schema cannot describe, instead of raising."""
-
-    met_settings = False
-    met_parser = False
-    """Whether a validator of the application sees a value before pydantic does."""
-
-    def generate_inner(self, schema: Any) -> JsonSchemaValue:
-        if schema["type"] in ("function-before", "function-wrap", "function-plain"):
-            module = getattr(schema["function"]["function"], "__module__", None) or ""
-            self.met_parser |= not module.startswith(("pydantic.", "recipes.config."))
-        return super().generate_inner(schema)
-
-    def model_schema(self, schema: core_schema.ModelSchema) -> JsonSchemaValue:
-        self.met_settings |= is_settings(schema["cls"])
-        return super().model_schema(schema)
-
-    def decimal_schema(self, schema: core_schema.DecimalSchema) -> JsonSchemaValue:
-        rules = super().decimal_schema(schema)
-        for choice in rules.get("anyOf", [rules]):
-            if choice.get("type") == "string":
-                choice[FORMAT_MARK] = "decimal"
-        return rules
-
-    def datetime_schema(self, schema: core_schema.DatetimeSchema) -> JsonSchemaValue:
-        rules = super().datetime_schema(schema)
-        return {**rules, FORMAT_MARK: "aware-date-time"} if schema.get("tz_constraint") == "aware" else rules
-
-    def url_schema(self, schema: core_schema.UrlSchema) -> JsonSchemaValue:
-        return _with_schemes(super().url_schema(schema), schema.get("allowed_schemes"))
-
-    def multi_host_url_schema(self, schema: core_schema.MultiHostUrlSchema) -> JsonSchemaValue:
-        return _with_schemes(super().multi_host_url_schema(schema), schema.get("allowed_schemes"))
-
-    def model_fields_schema(self, schema: core_schema.ModelFieldsSchema) -> JsonSchemaValue:
-        return _with_aliases(super().model_fields_schema(schema), schema["fields"])
-
-    def typed_dict_schema(self, schema: core_schema.TypedDictSchema) -> JsonSchemaValue:
-        return _with_aliases(super().typed_dict_schema(schema), schema["fields"])
-
-    def dataclass_args_schema(self, schema: core_schema.DataclassArgsSchema) -> JsonSchemaValue:
-        return _with_aliases(super().dataclass_args_schema(schema), {one["name"]: one for one in schema["fields"]})
-
-    def json_or_python_schema(self, schema: core_schema.JsonOrPythonSchema) -> JsonSchemaValue:
-        rules = super().json_or_python_schema(schema)
-        # Unlike SecretStr, the generic pydantic.Secret leaves no mark in a schema; only its validator identifies it.
-        validator = cast("dict[str, Any]", schema["python_schema"]).get("function", {}).get("function")
-        is_secret = getattr(validator, "__qualname__", "").startswith("Secret.")
-        return {**rules, "writeOnly": True} if is_secret else rules
-
-    def handle_invalid_for_json_schema(self, schema: CoreSchema, error_info: str) -> JsonSchemaValue:
-        return {}
-
-
-def _with_schemes(rules: JsonSchemaValue, schemes: list[str] | None) -> JsonSchemaValue:
-    return {**rules, SCHEMES_MARK: list(schemes)} if schemes else rules
-
-
-def _with_aliases(group: JsonSchemaValue, fields: Mapping[str, Mapping[str, Any]]) -> JsonSchemaValue:
-    """Add to each aliased field of a schema the other paths that a document may use for it."""
-    properties = group.get("properties", {})
-    for name, rules in fields.items():
-        alias = rules.get("validation_alias")
-        if not alias:
-            continue
-        if isinstance(alias, str):
-            choices = [[alias]]
-        elif isinstance(alias[0], list):  # AliasChoices
-            choices = alias
-        else:  # AliasPath
-            choices = [alias]
-        paths = [["*" if isinstance(step, int) else step for step in path] for path in (*choices, [name])]
-        listed = next((path for path in paths if len(path) == 1 and path[0] in properties), None)
-        if listed is not None and (others := [path for path in paths if path != listed]):
-            properties[listed[0]] = {**properties[listed[0]], ALIASES_MARK: others}
-    return group

@@ -7,12 +7,13 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeAlias
 
-from recipes._base.callables import called_by, check_function, perform_in_task, run_in_background
-from recipes._base.lifecycle import start_detached
+from recipes._base.callables import called_by, check_callback, perform_in_task, run_in_background
+from recipes._base.lifecycle import Condition, start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.background import call_user_code
 from recipes.client.event_loops.forking import keep
 from recipes.config.binding import Model
+from recipes.config.model_tree import parts_of
 
 logger = get_logger(__name__)
 
@@ -35,10 +36,12 @@ class Callbacks(Generic[Model]):
         self._changes: deque[tuple[Model, Model]] = deque()
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        self._is_calling = False
+        self._finished = Condition()
 
     def add(self, field: str | None, function: Callback) -> None:
         """Register a callback for changes to a field, or for any change if ``field`` is None."""
-        self._functions.append((field, check_function("callback", function)))
+        self._functions.append((field, check_callback("callback", function, "old", "new")))
 
     def tell(self, old: Model, new: Model) -> None:
         """Queue a change for the callbacks."""
@@ -46,6 +49,11 @@ class Callbacks(Generic[Model]):
             old, _ = self._changes.pop()
         self._changes.append((old, new))
         self._changed.set()
+
+    async def wait_until_idle(self) -> None:
+        """Wait until the callbacks of all queued changes have returned."""
+        while self._changes or self._is_calling:
+            await self._finished.wait()
 
     def drop_changes(self) -> None:
         """Discard the changes that were still queued when the callbacks were closed."""
@@ -81,7 +89,10 @@ class Callbacks(Generic[Model]):
         if self._changes:
             self._changed.set()
         while self._task is task:
+            self._is_calling = False
+            self._finished.notify_all()
             await self._changed.wait()
+            self._is_calling = True
             self._changed.clear()
             while self._changes:
                 old, new = self._changes.popleft()
@@ -105,11 +116,17 @@ def _change(field: str | None, old: object, new: object) -> tuple[object, object
 
 
 def field_of(value: object, path: str) -> object:
-    """Return a field by its dotted path.
+    """Return a field by its dotted path, or None if an optional group, a union or a container lacks it.
 
     >>> field_of({"db": {"host": "h"}}, "db.host")
     'h'
     """
     for name in path.split("."):
-        value = value.get(name) if isinstance(value, dict) else getattr(value, name)
+        if isinstance(value, dict) or type(value) in (list, tuple):
+            items = parts_of(value) or {}
+            value = items.get(name, items.get(int(name)) if name.isdecimal() else None)
+        elif hasattr(type(value), name):  # a property's own AttributeError must surface
+            value = getattr(value, name)
+        else:
+            value = getattr(value, name, None)
     return value

@@ -19,7 +19,7 @@ import yaml
 from kvserver.system.textfile import decode_text, typographic_hint
 from recipes.client.key_ranges import to_text
 from recipes.client.types import Json
-from recipes.config.syntax import Dumper, Loader, fence_mistake, json_mistake
+from recipes.config.syntax import Ambiguous, Dumper, Loader, PlainKey, fence_mistake, foreign_format, json_mistake
 
 DocumentFormat: TypeAlias = Literal["json", "yaml", "toml"]
 Raw: TypeAlias = dict[bytes, bytes]
@@ -59,10 +59,17 @@ def read_document(text: str, format: DocumentFormat) -> Json:
     if format == "json":
         check_json_text(text)
     try:
-        return _PARSERS[format](text)
+        plain = _PARSERS[format](text)
     except ValueError as error:
         fence = "" if format == "json" else fence_mistake(text)
-        raise ValueError(fence or f"{error}{typographic_hint(text)}") from None
+        reason = fence or f"{error}{typographic_hint(text)}"
+        if foreign := foreign_format(text):
+            # TOML with one mistake looks the same.
+            reason = f"{reason}; if it is not meant as TOML, {foreign}" if format == "toml" else foreign
+        raise ValueError(reason) from None
+    if isinstance(plain, str) and (foreign := foreign_format(text)):  # YAML reads NAME=value lines as one string
+        raise ValueError(foreign)
+    return plain
 
 
 def _parse_json(text: str) -> Json:
@@ -87,6 +94,11 @@ def _parse_yaml(text: str) -> Json:
     except yaml.YAMLError as error:
         mark = getattr(error, "problem_mark", None)
         place = f" at line {mark.line + 1}, column {mark.column + 1}" if mark is not None else ""
+        if getattr(error, "context", None) == "expected a single document in the stream":
+            raise ValueError(
+                f"it has several YAML documents, the second{place}: remove the `---` and merge them, "
+                "or publish each under its own key"
+            ) from None
         problem = _QUOTED_TEXT.sub("", getattr(error, "problem", None) or type(error).__name__)
         raise ValueError(f"not YAML{place}: {problem}") from None
 
@@ -159,7 +171,9 @@ def _plain(value: object) -> Json:
 
 
 def _name(key: object) -> str:
-    return json.dumps(key) if key is None or isinstance(key, bool) else str(key)
+    if key is None or isinstance(key, bool):
+        return PlainKey(json.dumps(key))
+    return PlainKey(key) if isinstance(key, int | float | Ambiguous) else str(key)
 
 
 def write_document(plain: Json, format: DocumentFormat) -> str:
@@ -221,6 +235,17 @@ def _toml_value(value: Json) -> str:
         pairs = (f"{_toml_key(key)} = {_toml_value(inner)}" for key, inner in value.items() if inner is not None)
         return "{" + ", ".join(pairs) + "}"
     return str(value)
+
+
+def walk(plain: Json, path: Path = ()) -> Iterator[tuple[Path, Json]]:
+    """Yield a value and everything in it, each with its path."""
+    yield path, plain
+    if isinstance(plain, dict):
+        for name, value in plain.items():
+            yield from walk(value, (*path, name))
+    elif isinstance(plain, list):
+        for index, item in enumerate(plain):
+            yield from walk(item, (*path, str(index)))
 
 
 # keys

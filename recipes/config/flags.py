@@ -10,12 +10,13 @@ import dataclasses
 import re
 from collections.abc import Collection, Iterable, Iterator
 from hashlib import blake2s
-from typing import TypeVar, cast
+from typing import TypeVar
 from uuid import UUID
 
 import pydantic
 from pydantic_core import CoreSchema, core_schema
 
+from recipes.config.model_tree import parts_of, with_parts
 from recipes.config.schema import FLAG_MARK
 
 T = TypeVar("T")
@@ -138,30 +139,10 @@ def with_flag_paths(value: T, path: str = "") -> T:
         named = copy.copy(value)
         vars(named)["_path"] = path
         return named
-    parts: dict[object, object]
-    if isinstance(value, dict):
-        parts = value
-    elif type(value) in (list, tuple):
-        parts = dict(enumerate(cast("Collection[object]", value)))
-    elif isinstance(value, pydantic.BaseModel):
-        parts = dict(iter(value))
-    elif dataclasses.is_dataclass(type(value)):
-        parts = {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}  # type: ignore[arg-type]
-    else:
-        return value
+    parts = parts_of(value) or {}
     prefix = f"{path}." if path else ""
     changed = {name: new for name, old in parts.items() if (new := with_flag_paths(old, f"{prefix}{name}")) is not old}
-    if not changed:
-        return value
-    if isinstance(value, list | tuple):
-        return cast(T, type(value)((parts | changed).values()))
-    result = copy.copy(value)
-    for name, new in changed.items():
-        if isinstance(result, dict):
-            result[name] = new
-        else:
-            object.__setattr__(result, str(name), new)  # the model may be frozen
-    return result
+    return with_parts(value, changed) if changed else value
 
 
 def flag_from_fields(fields: object, kind: type[Flag] = Flag) -> Flag:

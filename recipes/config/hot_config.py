@@ -11,9 +11,9 @@ import socket
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from pathlib import Path
-from typing import Generic, Literal
+from typing import Generic, Literal, overload
 
-from recipes._base.callables import call_inline, check_function
+from recipes._base.callables import call_inline, check_callback
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
@@ -124,28 +124,31 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
     @property
     def current(self) -> Model:
-        """The active configuration. It is always complete and valid. Do not modify it.
+        """The active configuration. It is always complete and valid.
+
+        All callers share this object until the next change. Editing it stores nothing and runs no callback.
 
         Raises:
             RuntimeError: The configuration has not been opened.
         """
-        if self._current is None:
+        current = self._active.model
+        if current is None:
             raise RuntimeError(
                 "the configuration is not open: enter it as a context manager, call open(), or start its Service; "
                 "'flask run' and gunicorn skip the __main__ block, so call svc.start() at module level there"
             )
         self._mirror.wake()
-        return self._current
+        return current
 
     @property
     def version(self) -> int:
         """The revision at which the active configuration was written, or 0 for the default."""
-        return self._version
+        return self._active.version
 
     @property
     def is_staged(self) -> bool:
         """Whether this instance is using a canary rollout."""
-        return self._is_staged
+        return self._active.is_staged
 
     @property
     def stale_seconds(self) -> float:
@@ -180,19 +183,26 @@ class HotConfig(Reloader[Model], Generic[Model]):
             holds, timeout, lambda time: f"configuration {self._key}: the condition was not met within {time}"
         )
 
-    def on_change(self, field: str | None = None) -> Callable[[Callback], Callback]:
-        """Return a decorator that registers a callback, called with ``(old, new)`` whenever a field changes.
+    @overload
+    def on_change(self, field: Callback) -> Callback: ...
+
+    @overload
+    def on_change(self, field: str | None = None) -> Callable[[Callback], Callback]: ...
+
+    def on_change(self, field: str | Callback | None = None) -> Callback | Callable[[Callback], Callback]:
+        """Register ``callback(old, new)`` for changes of a field. A decorator, with or without parentheses.
 
         The callback may be ``async``. Callbacks run sequentially in a dedicated task, in the order of the changes.
 
         Args:
             field: The field name, dotted for nested fields (``"db.pool_size"``). None means the whole configuration.
+                A field of an absent optional group counts as None.
 
         Raises:
             ValueError: The model has no such field.
         """
         if callable(field):
-            raise TypeError("on_change takes a field name, not a function: use @config.on_change() with parentheses")
+            return self.on_change()(field)
         if field is not None:
             check_field(self._model, field)
 
@@ -204,7 +214,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
     def on_invalid(self, callback: Callable[[ConfigInvalidError], object]) -> Callable[[ConfigInvalidError], object]:
         """Register ``callback(error)`` for rejected configurations. Usable as a decorator; must not block."""
-        self._invalid_callbacks.append(check_function("callback", callback))
+        self._invalid_callbacks.append(check_callback("callback", callback, "error"))
         return callback
 
     # writing
@@ -237,14 +247,14 @@ class HotConfig(Reloader[Model], Generic[Model]):
             OutcomeUnknownError: The call timed out, and the configuration may or may not have been stored.
         """
         if expect_version is None:
-            if self._is_staged:
+            if self._active.is_staged:
                 raise ConfigConflictError(
-                    f"this instance uses the canary rollout {self._version} of {self._key}, not the active "
+                    f"this instance uses the canary rollout {self._active.version} of {self._key}, not the active "
                     "version: promote or abort the rollout, or pass expect_version"
                 )
             newest = newest_revision(self._mirror.state)
             is_refused = self.last_error is not None and self.last_error.mod_revision == newest
-            expect_version = newest if is_refused else self._version
+            expect_version = newest if is_refused else self._active.version
         document = await self._document(value, timeout)
         return await self.store.publish(document, why=why, who=who, expect_version=expect_version, timeout=timeout)
 
@@ -270,7 +280,8 @@ class HotConfig(Reloader[Model], Generic[Model]):
         """
         named = {**(changes or {}), **fields}
         is_kept = self._keeps or self._default is None  # then the last good version outlives a deletion
-        default = self._current if is_kept and self._current is not None and not self._is_staged else self._default
+        applied = self._applied
+        default = applied.model if is_kept and applied is not None and not self.is_staged else self._default
         return await self.store._update(
             lambda stored: self._binding.edit(stored, named, default), why or f"set {', '.join(named)}", who, None
         )
@@ -325,4 +336,4 @@ class HotConfig(Reloader[Model], Generic[Model]):
         return await call_user_code(self._binding.write, value, self.store._raw_of(head), schema)
 
     def __repr__(self) -> str:
-        return f"HotConfig({self._key!r}, version={self._version})"
+        return f"HotConfig({self._key!r}, version={self._active.version})"

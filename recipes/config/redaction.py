@@ -1,8 +1,10 @@
 """Renders documents and messages for people, without their secrets. No I/O.
 
-Whatever shows a document calls :meth:`Redactor.render`. In a configuration with secret fields, it hides:
+Whatever shows a document calls :meth:`Redactor.render`. In a configuration with secret fields or a password in a URL,
+it hides:
 
-- those fields, and YAML values that an alias or a merge key connects to them;
+- the password of each URL;
+- the secret fields, and YAML values that an alias or a merge key connects to them;
 - fields that the schema lacks and that are named like a secret: typos, wrong indentation, unused YAML anchors;
 - values that contain a secret of the same document, such as a URL with the password;
 - comments and overridden duplicates, because the document is serialized again;
@@ -15,6 +17,7 @@ import difflib
 import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 import yaml
@@ -28,10 +31,12 @@ from recipes.config.document import (
     read_document,
     redact,
     secrets_below,
+    walk,
     write_document,
 )
 from recipes.config.schema import Schema, unknown_fields
 from recipes.config.secret_fields import field_name, secret_paths
+from recipes.config.url_passwords import hide_url_passwords, url_passwords
 
 NOT_SHOWN = "(not shown: the document has secrets and cannot be parsed to redact them)\n"
 
@@ -78,7 +83,7 @@ class Redactor:
         >>> Redactor().with_paths([("pin",)]).render("spare: &p 12\npin: *p  # was 11", "yaml")
         'spare: <secret>\npin: <secret>\n'
         """
-        if not self:
+        if not self and not _has_url_password(document, format):
             return document
         secrets = self._secrets_in(document, format)
         if secrets is None:
@@ -92,7 +97,7 @@ class Redactor:
         >>> Redactor().with_paths([("pin",)]).scrub(["pin: 12 is too short"], '{"pin": 12}', "json")
         ['pin: <secret> is too short']
         """
-        secrets = self._secrets_in(document, format) if self and messages else None
+        secrets = self._secrets_in(document, format) if messages else None
         return list(messages if secrets is None else map(secrets.scrub, messages))
 
     def restore(self, edited: str, stored: str, format: DocumentFormat) -> str:
@@ -103,7 +108,8 @@ class Redactor:
         """
         if edited.strip() == self.render(stored, format).strip():
             return stored
-        if not self or HIDDEN not in edited:
+        has_secrets = self or _has_url_password(stored, format)
+        if not has_secrets or HIDDEN not in edited:
             return edited
         secrets = self._secrets_in(stored, format) or _Secrets(None, set(), set())
         plain = read_document(edited, format)
@@ -116,7 +122,7 @@ class Redactor:
             plain = read_document(document, format)
         except (ValueError, RecursionError):
             return None
-        if not isinstance(plain, dict | list):  # such as NAME=value lines, which YAML reads as one string
+        if not isinstance(plain, dict | list):  # such as prose, which YAML reads as one string
             return _Secrets(plain, {()}, set())
         names = {field_name(path).casefold() for path in self.paths} - {""}
         paths = (*self.paths, *self._misplaced(plain, names))
@@ -124,22 +130,24 @@ class Redactor:
         if format == "yaml" and "*" in document:
             places.update(_placeholders(_hide_in_yaml(document, paths)))
         texts = set()
-        for path, value in _walk(plain):
+        for path, value in walk(plain):
             if _is_inside(path, places) and type(value) is not bool and isinstance(value, str | int | float):
                 texts.add(str(value))
             joined = re.fullmatch(r"(.+?)[:=](.+)", path[-1]) if path else None
             if joined and joined[1].casefold() in names:  # without a space, YAML reads {pin:12} as a name
                 texts.add(joined[2])
         copied = [text for text in texts if len(text) >= COPY_CHARS_MIN]
-        for path, value in _walk(plain):
+        for path, value in walk(plain):
             if isinstance(value, str | int) and any(text in str(value) for text in copied):
                 places.add(path)
+            if isinstance(value, str):
+                texts.update(url_passwords(value))
         return _Secrets(plain, places, texts - {""})
 
     def _misplaced(self, plain: Json, names: set[str]) -> Iterator[Path]:
         """Yield the fields that are named like a secret, in the parts of a document that the schema lacks."""
         unknown = set(unknown_fields(plain, self.schema))
-        for path, _ in _walk(plain) if unknown else ():
+        for path, _ in walk(plain) if unknown else ():
             if _is_inside(path, unknown):
                 name = path[-1].casefold()
                 is_similar = difflib.get_close_matches(name, names, 1, TYPO_SIMILARITY_MIN)
@@ -168,7 +176,7 @@ class _Secrets:
 
     def shown(self, before: Json) -> Json:
         """Return the document with placeholders. Those of secrets that differ from ``before`` say so."""
-        old = dict(_walk(before))
+        old = dict(walk(before))
 
         def hide(value: Json, path: Path) -> Json:
             if path in self._places:
@@ -177,6 +185,9 @@ class _Secrets:
                 return {self._name(name): hide(inner, (*path, name)) for name, inner in value.items()}
             if isinstance(value, list):
                 return [hide(item, (*path, str(index))) for index, item in enumerate(value)]
+            if isinstance(value, str) and (passwords := url_passwords(value)):
+                is_same = url_passwords(str(old.get(path, value))) == passwords
+                return hide_url_passwords(value, HIDDEN if is_same else HIDDEN_CHANGED)
             return value
 
         return hide(self.plain, ())
@@ -192,25 +203,25 @@ class _Secrets:
             hidden = (".".join(path) + "." for path in self._places)
             if f"{place}.".startswith(tuple(hidden)):
                 return f"{place}: the secret is ambiguous in YAML: quote it, or write a plain number"
-        return self._replace(message)
+        return hide_url_passwords(self._replace(message))
 
     def _replace(self, text: str) -> str:
         return re.sub(self._pattern, HIDDEN, text) if self._pattern else text
 
 
-def _walk(plain: Json, path: Path = ()) -> Iterator[tuple[Path, Json]]:
-    """Yield a value and everything in it, each with its path."""
-    yield path, plain
-    if isinstance(plain, dict):
-        for name, value in plain.items():
-            yield from _walk(value, (*path, name))
-    elif isinstance(plain, list):
-        for index, item in enumerate(plain):
-            yield from _walk(item, (*path, str(index)))
+def _has_url_password(document: str, format: DocumentFormat) -> bool:
+    if format == "json":  # which may escape slashes, and has no spaces to end a URL
+        with suppress(ValueError, RecursionError):
+            return any(url_passwords(value) for _, value in walk(json.loads(document)) if isinstance(value, str))
+    return bool(url_passwords(document))
+
+
+def _has_placeholder(value: Json) -> bool:
+    return value in (HIDDEN, HIDDEN_CHANGED) or (isinstance(value, str) and HIDDEN in url_passwords(value))
 
 
 def _placeholders(redacted: Json) -> Iterator[Path]:
-    return (path for path, value in _walk(redacted) if value == HIDDEN)
+    return (path for path, value in walk(redacted) if value == HIDDEN)
 
 
 def _is_inside(path: Path, groups: set[Path]) -> bool:
@@ -244,11 +255,11 @@ def _hide_in_yaml(document: str, paths: tuple[Path, ...]) -> Json:
 
 def _restored(edited: Json, shown: Json, stored: Json, path: Path) -> Json:
     """Replace the placeholders in ``edited``, which was edited from ``shown``, the rendering of ``stored``."""
-    if not any(value in (HIDDEN, HIDDEN_CHANGED) for _, value in _walk(edited)):
+    if not any(_has_placeholder(value) for _, value in walk(edited)):
         return edited
     if repr(edited) == repr(shown):  # unlike ==, this tells 1 from true
         return stored
-    if edited in (HIDDEN, HIDDEN_CHANGED):
+    if _has_placeholder(edited):
         raise ValueError(f"{'.'.join(path)}: it is unclear which secret {HIDDEN} stands for: enter the value")
     if isinstance(edited, dict):
         visible = shown if isinstance(shown, dict) else {}

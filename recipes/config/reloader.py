@@ -24,7 +24,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Generic, Literal, Self
+from typing import Generic, Literal, NamedTuple, Self
 
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import duration
@@ -39,7 +39,7 @@ from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.client.idempotent_writes import shielded
 from recipes.client.internals import core_of
-from recipes.client.key_ranges import to_bytes, to_text
+from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, ModRevision
 from recipes.client.types import Json
@@ -48,6 +48,8 @@ from recipes.config.callbacks import Callbacks
 from recipes.config.document import DocumentFormat, Raw
 from recipes.config.fallback import newest_valid
 from recipes.config.keys import STAGED
+from recipes.config.model_tree import editable_copy
+from recipes.config.reload_problems import ReloadProblems, describe_version
 from recipes.config.reports import Reports
 from recipes.config.rollout import decode_staged
 from recipes.config.schema import problems
@@ -55,6 +57,14 @@ from recipes.config.store import ConfigStore
 from recipes.errors import ClientError, ConfigInvalidError, DeadlineExceededError, UnavailableError
 
 logger = get_logger("recipes.config.follower")
+
+
+class _Active(NamedTuple, Generic[Model]):
+    """What the application sees. It is replaced by one assignment, so any thread may read it."""
+
+    model: Model | None = None
+    version: int = 0
+    is_staged: bool = False
 
 
 class Reloader(Openable, Generic[Model]):
@@ -94,6 +104,8 @@ class Reloader(Openable, Generic[Model]):
         key = store.key
         self._key = key
         self._default = None if default is None else binding.with_flag_paths(default)
+        binding.generated.remember(self._default)
+        self._problems = ReloadProblems(client, logger, key, is_tree=format is None)
         self._labels = labels
         self._instance = instance
         self._shared_schema = binding.shared_schema() if store_schema else None
@@ -111,11 +123,18 @@ class Reloader(Openable, Generic[Model]):
             prefix,
             on_change=self._on_document_change,
             on_failed=self._on_mirror_failed,
+            on_watching=self._problems.offline.clear,
+            subject=f"configuration {key}",
             single=format is not None,
             reported_as=("config", key),
         )
         self._release = Mirror(
-            client, staged, on_change=self._on_rollout_change, on_failed=self._on_mirror_failed, single=True
+            client,
+            staged,
+            on_change=self._on_rollout_change,
+            on_failed=self._on_mirror_failed,
+            subject=f"the canary rollouts of configuration {key}",
+            single=True,
         )
         self._reset()
         register_after_fork(self)
@@ -130,10 +149,8 @@ class Reloader(Openable, Generic[Model]):
         self.last_error = None
         self.unknown_fields = {}
         self._reports = Reports(self._client, self._key, self._instance, self._shared_schema)
-        self._current: Model | None = None
-        self._version = 0
-        self._is_staged = False
-        self._applied: LoadedConfig[Model] | None = None
+        self._active: _Active[Model] = _Active()
+        self._applied: LoadedConfig[Model] | None = None  # the application gets a copy, which it may edit
         self._is_outdated = False  # the mirrors have changed since they were last read
         self._applying: asyncio.Task[None] | None = None
         self._rejected_rollout = 0
@@ -235,11 +252,15 @@ class Reloader(Openable, Generic[Model]):
             self._activate(staged or await self._read(document), {**document, **release}, staged=staged is not None)
         except ConfigInvalidError as error:
             error.mod_revision = newest_revision(document)
-            if self._current is None:
+            if self._applied is None:
                 raise
+            if self._active.is_staged:  # the rollout has ended, so its version must not stay in use
+                await self._fall_back(leaves_rollout=True)
             self._reject_document(error)
             if self._started_offline and revision:
                 self._tasks.append(start_detached(self._refresh_fallback(error)))
+        else:
+            self._problems.document.clear()
         if revision and staged is None:
             self._started_offline = False
         self._condition.notify_all()
@@ -247,7 +268,10 @@ class Reloader(Openable, Generic[Model]):
     async def _read_rollout(self, state: State) -> LoadedConfig[Model] | None:
         """Return the canary rollout if it is valid and targets this instance."""
         item = state.get(self._staged_key)
-        if item is None or item.mod_revision == self._rejected_rollout:
+        if item is not None and item.mod_revision == self._rejected_rollout:
+            return None
+        self._problems.rollout.clear()
+        if item is None:
             return None
         try:
             release = decode_staged(item.value, item.mod_revision)
@@ -259,6 +283,7 @@ class Reloader(Openable, Generic[Model]):
             reason = error.reason if isinstance(error, ConfigInvalidError) else str(error)
             unchanged = ModRevision(self._key + STAGED) == item.mod_revision
             self._reports.refuse(item.mod_revision, reason, unchanged, None, None)
+            self._problems.reject_rollout(item.mod_revision, reason)
             message = f"the canary rollout of {self._key} is invalid: {reason}"
             self._reject(ConfigInvalidError(message, reason=reason, mod_revision=item.mod_revision))
             return None
@@ -291,18 +316,17 @@ class Reloader(Openable, Generic[Model]):
                     found = await call_user_code(self._binding.load, raw, version)
         return found
 
-    async def _fall_back(self, cached: Snapshot | None = None) -> bool:
+    async def _fall_back(self, cached: Snapshot | None = None, *, leaves_rollout: bool = False) -> bool:
         """Activate the last good version, or else the default. Return whether a configuration is available."""
         found = await self._last_good(cached)
         if found is None and self._default is not None:
             found = LoadedConfig(self._default, {}, 0)
-        has_config = self._current is not None
+        has_config = self._applied is not None
         if found is None:
             return has_config
-        if has_config and found.version <= self._version:
+        if has_config and found.version <= self._active.version and not leaves_rollout:
             return True
-        what = f"version {found.version}" if found.version else "the default"
-        logger.warning("configuration %s: falling back to %s", self._key, what)
+        logger.info("configuration %s: falling back to %s", self._key, describe_version(found.version))
         error = self.last_error
         kept = {
             self._prefix + key: kv_pb2.KeyValue(key=self._prefix + key, value=value, mod_revision=found.version)
@@ -357,9 +381,11 @@ class Reloader(Openable, Generic[Model]):
                 'configuration %s was deleted: using the default; on_deleted="keep" keeps the last good one',
                 self._key,
             )
-        self._current = new.model
-        self._version = new.version
-        self._is_staged = staged
+        current = self._active.model
+        is_unchanged = old is not None and old.model is new.model and current == new.model
+        if current is None or not is_unchanged:
+            current = editable_copy(new.model)
+        self._active = _Active(current, new.version, staged)
         if staged:
             self._reports.confirm(new.version)
         self.unknown_fields = new.unknown_fields
@@ -371,7 +397,7 @@ class Reloader(Openable, Generic[Model]):
         if old is not None and old.model != new.model:
             suffix = " (staged)" if staged else ""
             logger.info("configuration %s: version %d is active%s", self._key, new.version, suffix)
-            self._callbacks.tell(old.model, new.model)
+            self._callbacks.tell(editable_copy(old.model), current)
 
     def _log_mistakes(self, new: LoadedConfig[Model], old: LoadedConfig[Model] | None) -> None:
         """Warn about content that is valid but probably unintended."""
@@ -403,17 +429,17 @@ class Reloader(Openable, Generic[Model]):
 
     def _report_document(self, error: ConfigInvalidError) -> None:
         """Store the rejection of the active version and the version used instead, for editors and new processes."""
+        self._problems.reject_document(error, self._active.version)
         used = self._applied
-        is_shared = used is not None and not self._is_staged and 0 < used.version <= self._mirror.revision
+        is_shared = used is not None and not self._active.is_staged and 0 < used.version <= self._mirror.revision
         kept = (used.raw, used.version) if used is not None and is_shared else None
         if version := error.mod_revision:
-            self._reports.refuse(version, error.reason, self._unchanged(version), self._version, kept)
+            self._reports.refuse(version, error.reason, self._unchanged(version), self._active.version, kept)
 
     def _reject(self, error: ConfigInvalidError) -> None:
         """Keep the current configuration and notify the application."""
         self.refused += 1
         self.last_error = error
-        logger.error("configuration rejected: %s; keeping the last good one", error)
         for callback in list(self._invalid_callbacks):
             call_listener(f"configuration {self._key}: an on_invalid callback", callback, error)
 
@@ -452,17 +478,17 @@ class Reloader(Openable, Generic[Model]):
             except ConfigInvalidError as error:
                 if not await self._fall_back(cached):
                     if self._mirror.state:
-                        namespace = to_text(self._client.namespace)
-                        options = f"--namespace {namespace} " if namespace else ""
                         error.add_note(
-                            f"Store a valid one first: `kvctl config history {options}{self._key}` lists the versions, "
-                            f"`kvctl config rollback {options}{self._key} VERSION` goes back to one."
+                            f"Store a valid one first: `{self._problems.command('history')}` lists the versions, "
+                            f"`{self._problems.command('rollback')} VERSION` goes back to one."
                         )
                     raise
                 self._reject_document(error)
         except BaseException:
             await shielded(self._stop())
             raise
+        if not self._mirror.revision:
+            self._problems.start_offline(self._active.version)
         self._start_tasks()
         if self._is_outdated:
             self._catching_up = start_detached(self._catch_up())
@@ -477,7 +503,7 @@ class Reloader(Openable, Generic[Model]):
         except (UnavailableError, DeadlineExceededError) as error:
             if self._default is None:
                 raise
-            logger.warning("configuration %s: %s; starting with the default", self._key, error)
+            logger.info("configuration %s: %s; starting with the default", self._key, error)
             cached = Snapshot({}, 0.0)
             await mirror.start(cached, wait=False)
         return cached
@@ -504,6 +530,7 @@ class Reloader(Openable, Generic[Model]):
         await self._callbacks.close()
         if tasks:
             await asyncio.wait(tasks)
+        self._problems.discard()
         if self._cache is not None:
             await self._cache.close()
 

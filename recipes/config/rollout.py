@@ -83,7 +83,7 @@ def describe_reach(instances: Sequence[str]) -> str:
     if not instances:
         return (
             "no running instance has confirmed the canary rollout: the percentage selects hosts, not users, so raise "
-            "it or check the labels; processes of release 0.3.0 and read-only ones do not confirm"
+            "it or check the labels; processes with read-only access do not confirm"
         )
     names = ", ".join(instances[:10]) + (", ..." if len(instances) > 10 else "")
     return f"the canary rollout reached {len(instances)} running instance{'s' if len(instances) > 1 else ''}: {names}"

@@ -262,7 +262,7 @@ class _SchemaWalker:
         choices = list(self._choices(schema, 0))
         if isinstance(value, dict):
             return {
-                name: self.coerce_scalars(inner, _part(choices, name), (*path, name), notes)
+                str(name): self.coerce_scalars(inner, _part(choices, name), (*path, name), notes)
                 for name, inner in value.items()
             }
         if isinstance(value, list):

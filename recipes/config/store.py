@@ -26,7 +26,7 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.client.types import Json
-from recipes.config.binding import Binding, is_settings, raw_of, to_plain
+from recipes.config.binding import Binding, raw_of, to_plain
 from recipes.config.document import nest, read_document, write_document
 from recipes.config.editing import assign, assignments, for_tree, lost_nulls, misspelled
 from recipes.config.history import Action, ConfigVersion, encode_entry
@@ -34,7 +34,9 @@ from recipes.config.keys import reached_prefix, refusals_prefix, schema_key
 from recipes.config.reader import BOM, ConfigReader, Head
 from recipes.config.rollout import SAME_TXN, Audience, StagedRelease, encode_staged
 from recipes.config.schema import flag_default, problems, rules_at
+from recipes.config.schema_generator import is_settings
 from recipes.config.secret_fields import secret_paths
+from recipes.config.syntax import with_key_style
 from recipes.errors import ConfigConflictError, ConfigInvalidError
 
 logger = get_logger(__name__)
@@ -198,7 +200,7 @@ class ConfigStore(ConfigReader):
             message = f"{name} cannot be parsed ({error}): publish a whole document, or roll back"
             raise ConfigInvalidError(message, reason=str(error)) from None
         try:
-            document = write_document(edit(stored), format)
+            document = write_document(with_key_style(edit(stored), stored), format)
         except (ValueError, ConfigInvalidError) as error:
             reason = error.reason if isinstance(error, ConfigInvalidError) else str(error)
             raise ConfigInvalidError(f"{name} was not updated: {reason}", reason=reason) from None

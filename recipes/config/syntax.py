@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from datetime import date
 from typing import Self
 
 import yaml
+
+from recipes.client.types import Json
 
 _TEXT = re.compile(r'"(?:[^"\\\n]|\\.)*+"?')
 
@@ -19,6 +22,43 @@ _NOT_JSON = (
     (re.compile(r",\s*+[\]}]"), "has a trailing comma, which JSON does not allow: remove it"),
     (re.compile(r"'[^'\n]*+'"), 'has single quotation marks: JSON takes only "'),
 )
+
+
+_COMMENT = re.compile(r"[#;!]")
+_SECTION = re.compile(r"\[[\w .:\"/-]+\]")
+_ASSIGNMENT = re.compile(r"(export\s+)?(?P<name>[\w.\[\]-]+)\s*=")
+
+
+def foreign_format(text: str) -> str:
+    """Name the unsupported format that an invalid document looks like, and say what to do. Return "" if there is none.
+
+    >>> foreign_format("# production\\nPOOL_SIZE=8").partition(",")[0]
+    'it looks like a .env file'
+    """
+    lines = [line for line in map(str.strip, text.splitlines()) if line and not _COMMENT.match(line)]
+    first = _ASSIGNMENT.match(lines[0]) if lines else None
+    has_sections = len(lines) > 1 and any(map(_SECTION.fullmatch, lines if first else lines[:1]))
+    if first is not None and not has_sections and (first[1] or first["name"].isupper()):
+        kind = "a .env file"
+    elif first is None and not has_sections:
+        return ""
+    elif _is_toml(text):
+        kind = "INI" if has_sections else "a properties file"
+        return f"it looks like TOML or {kind}: convert it to the key's format, or use a key that ends in .toml"
+    else:
+        kind = "an INI file" if has_sections else "a properties or .env file"
+    return (
+        f"it looks like {kind}, which is not supported: convert it to the key's format (JSON, YAML or TOML), "
+        "or store its values with `kvctl config set KEY FIELD=VALUE ...`"
+    )
+
+
+def _is_toml(text: str) -> bool:
+    try:
+        tomllib.loads(text)
+    except ValueError:
+        return False
+    return True
 
 
 def json_mistake(text: str) -> str:
@@ -78,6 +118,28 @@ class Ambiguous(str):
         return self.value
 
 
+class PlainKey(str):
+    """An unquoted YAML key such as ``429`` or ``on``. It stays unquoted, because other programs do not read text."""
+
+
+def is_number_key(name: str) -> bool:
+    """Return whether other YAML parsers read a key as a number."""
+    return isinstance(name, PlainKey) and re.fullmatch(r"-?\d+(\.\d+)?", name) is not None
+
+
+def with_key_style(plain: Json, stored: Json) -> Json:
+    """Return edited data whose keys are unquoted where the stored ones were. A new number follows its siblings."""
+    if isinstance(plain, list) and isinstance(stored, list):
+        return [*map(with_key_style, plain, stored), *plain[len(stored) :]]
+    if not (isinstance(plain, dict) and isinstance(stored, dict)):
+        return plain
+    keys: dict[str, str] = {}
+    if any(map(is_number_key, stored)):
+        keys = {key: key for key in map(PlainKey, plain) if is_number_key(key)}
+    keys |= {key: key for key in stored}
+    return {keys.get(name, name): with_key_style(value, stored.get(name)) for name, value in plain.items()}
+
+
 class Loader(yaml.SafeLoader):
     """A YAML loader that leaves :class:`Ambiguous` scalars for the model to resolve."""
 
@@ -95,6 +157,11 @@ def _read_scalar(loader: Loader, node: yaml.ScalarNode) -> object:
     return value if is_plain else Ambiguous.of(node, value)
 
 
+def _write_key(dumper: Dumper, key: PlainKey) -> yaml.ScalarNode:
+    return dumper.represent_scalar(yaml.compose(key, yaml.SafeLoader).tag, str(key))
+
+
 for _kind in ("bool", "int", "float", "timestamp"):
     Loader.add_constructor(f"tag:yaml.org,2002:{_kind}", _read_scalar)
 Dumper.add_representer(Ambiguous, lambda dumper, scalar: dumper.represent_scalar(scalar.tag, str(scalar)))
+Dumper.add_representer(PlainKey, _write_key)

@@ -103,7 +103,13 @@ class Discovery(Openable):
         self._lock = _thread.RLock()  # for _outstanding. Native: an interrupt can leave gevent's held
         self._listeners: list[Listener] = []
         self._mirror = Mirror(
-            client, prefix, on_change=self._changed, on_failed=self._failed, reported_as=("discovery", service)
+            client,
+            prefix,
+            on_change=self._changed,
+            on_failed=self._failed,
+            on_watching=self._watching,
+            subject=f"the view of service {service!r}",
+            reported_as=("discovery", service),
         )
         self._reset()
         register_after_fork(self)
@@ -338,6 +344,9 @@ class Discovery(Openable):
             logger.warning("service %s: skipping the invalid record of %s: %s", self.service, instance_id, error)
             return None
         return instance if self._tags.issubset(instance.tags) else None
+
+    def _watching(self) -> None:
+        self._condition.resume()
 
     def _failed(self, error: ClientError) -> None:
         logger.log(self._mirror.end_level, "service %s: the view stopped updating: %s", self.service, error)

@@ -23,6 +23,7 @@ from recipes.config.document import HIDDEN, HIDDEN_CHANGED, DocumentFormat, form
 from recipes.config.history import recorded_secrets
 from recipes.config.keys import HISTORY, REFUSED, SCHEMA, STAGED
 from recipes.config.redaction import NOT_SHOWN, Redactor
+from recipes.config.url_passwords import hide_url_passwords, url_passwords
 from recipes.errors import ClientError, CompactedError
 
 PROBES_MAX = 64
@@ -92,7 +93,9 @@ class SecretMask:
         owner, mark = _split(name)
         if not value or mark == SCHEMA:
             return value
-        if redactor := self._redactors.get(owner):
+        has_password = bool(self._redactors) and bool(url_passwords(_text(value).replace("\\/", "/")))
+        redactor = self._redactors.get(owner)
+        if redactor is not None and (redactor or has_password):
             if mark:
                 return self._render_record(owner, redactor, value)
             old = None if before is None else _text(before)
@@ -102,6 +105,8 @@ class SecretMask:
                 field = json.dumps(nest({key[len(to_bytes(tree)) + 1 :]: b"value"}))
                 if HIDDEN in redactor.render(field, "json"):
                     return to_bytes(HIDDEN if before in (None, value) else HIDDEN_CHANGED)
+        if has_password and any(tree in self._redactors for tree in _parents(name)):
+            return to_bytes(hide_url_passwords(_text(value)))
         return value
 
     def render_change(self, key: bytes, old: bytes | None, new: bytes | None) -> tuple[bytes | None, bytes | None]:

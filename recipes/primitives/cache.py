@@ -127,7 +127,13 @@ class Cache(Openable):
         self._readers: set[ref[Changes]] = set()  # weak, because breaking out of a loop does not close the reader
         self._condition = Condition()
         self._mirror = Mirror(
-            client, to_bytes(self.prefix), on_change=self._changed, on_failed=self._failed, reported_as=("cache", "")
+            client,
+            to_bytes(self.prefix),
+            on_change=self._changed,
+            on_failed=self._failed,
+            on_watching=self._watching,
+            subject=f"the view of {self.prefix!r}",
+            reported_as=("cache", ""),
         )
 
     # reading
@@ -248,6 +254,9 @@ class Cache(Openable):
             reader = reference()
             if reader is not None:
                 yield reader
+
+    def _watching(self) -> None:
+        self._condition.resume()
 
     def _failed(self, error: ClientError) -> None:
         for reader in self._present_readers():

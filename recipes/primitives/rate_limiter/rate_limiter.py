@@ -330,6 +330,7 @@ class RateLimiter(Openable):
                     f"{RATE_LIMITS}{self.name}/".encode(),
                     on_change=self._keys_changed,
                     on_failed=self._keys_failed,
+                    subject=f"rate limiter {self.name!r}",
                     resumes=False,
                 )
                 try:

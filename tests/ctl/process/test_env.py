@@ -96,7 +96,7 @@ async def test_kvctl_env_keeps_the_last_valid_settings_when_new_ones_are_invalid
     async with kvctl(endpoint, *ENV, "--check=test $size != fatal", "--label=zone=a", *SHOW) as env:
         assert await line_of(env) == "1"
         await kv.put("app", "{")
-        await complaint(env, "keeping the last good one")
+        await complaint(env, "keeping version")
         await kv.delete("app")
         await complaint(env, "was deleted")
         await kv.put("app", '{"size": "fatal"}')

@@ -233,8 +233,6 @@ async def test_hot_config_does_not_treat_an_aborted_rollout_as_a_deletion(kv: Cl
 async def test_config_callbacks_survive_a_stray_cancellation_and_stop_after_close(kv: Client) -> None:
     called: asyncio.Queue[str] = asyncio.Queue()
     async with config_of(kv) as config:
-        with pytest.raises(TypeError, match=r"@config\.on_change\(\)"):
-            config.on_change(print)
 
         @config.on_change()
         async def cancelled(old: Settings, new: Settings) -> None:

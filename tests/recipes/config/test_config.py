@@ -62,7 +62,7 @@ async def test_invalid_update_is_rejected_and_the_last_valid_config_stays(
             assert config.current is good
             assert error.mod_revision == put.revision
         assert errors[0].reason == "pool_size: Input should be greater than or equal to 1"
-        assert "config/app is not a valid Settings: pool_size" in caplog.text
+        assert "(pool_size: Input should be greater" in caplog.text
         assert "many" not in caplog.text  # values may be secrets
         await kv.put("config/app", '{"pool_size": 3}')
         await config.wait_for(lambda settings: settings.pool_size == 3, timeout=SECONDS)

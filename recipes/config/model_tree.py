@@ -1,0 +1,106 @@
+"""Walks and copies instances of the application's model: pydantic models, dataclasses, dictionaries and lists."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, TypeVar, cast
+
+import pydantic
+from pydantic.fields import FieldInfo
+
+T = TypeVar("T")
+
+
+class DeclaredField(NamedTuple):
+    """A field of a model or a dataclass.
+
+    Attributes:
+        key: Its name in documents.
+        is_required: Whether it lacks a default.
+        factory: Its default factory, unless that depends on other fields.
+    """
+
+    key: str
+    is_required: bool
+    factory: Callable[[], object] | None
+
+
+def declared_fields(value: object) -> dict[str, DeclaredField]:
+    """Return the fields that a document can set in a model or a dataclass, by attribute name."""
+    kind = type(value)
+    if issubclass(kind, pydantic.BaseModel):
+        return {name: _declared(name, info) for name, info in kind.model_fields.items()}
+    if not dataclasses.is_dataclass(kind):
+        return {}
+    fields = {}
+    for field in dataclasses.fields(kind):
+        info = getattr(kind, "__pydantic_fields__", {}).get(field.name, field.default)
+        if isinstance(info, FieldInfo):
+            fields[field.name] = _declared(field.name, info)
+        elif field.init:
+            factory = None if field.default_factory is dataclasses.MISSING else field.default_factory
+            fields[field.name] = DeclaredField(field.name, info is dataclasses.MISSING and factory is None, factory)
+    return fields
+
+
+def _declared(name: str, info: FieldInfo) -> DeclaredField:
+    alias = info.validation_alias
+    choices = alias.choices if isinstance(alias, pydantic.AliasChoices) else [alias]
+    key = next((choice for choice in choices if isinstance(choice, str)), name)
+    is_derived = getattr(info, "default_factory_takes_validated_data", False)  # from pydantic 2.10 on
+    factory = cast("Callable[[], object] | None", None if is_derived else info.default_factory)
+    return DeclaredField(key, info.is_required(), factory)
+
+
+def parts_of(value: Any) -> dict[Any, object] | None:
+    """Return the fields or items of a value by attribute name, key or index, or None for a scalar."""
+    if isinstance(value, dict):
+        return value
+    if type(value) in (list, tuple):
+        return dict(enumerate(value))
+    if isinstance(value, pydantic.BaseModel):
+        return dict(pydantic.BaseModel.__iter__(value))  # root models often override it
+    if dataclasses.is_dataclass(type(value)):
+        return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    return None
+
+
+def with_parts(value: T, parts: Mapping[Any, object]) -> T:
+    """Return a shallow copy with some fields or items replaced. No validator runs."""
+    if isinstance(value, list | tuple):
+        return cast(T, type(value)(parts.get(index, item) for index, item in enumerate(value)))
+    result = copy.copy(value)
+    items = result if isinstance(result, dict) else getattr(result, "__pydantic_extra__", None) or {}
+    for name, part in parts.items():
+        if name in items:
+            items[name] = part
+        else:
+            object.__setattr__(result, name, part)  # the model may be frozen
+    return result
+
+
+def editable_copy(value: T, _inside: tuple[int, ...] = ()) -> T:
+    """Copy the models and containers in a value. Other objects are shared: they may be clients, files or locks.
+
+    >>> original = {"hosts": ["a"]}
+    >>> editable_copy(original)["hosts"].append("b")
+    >>> original
+    {'hosts': ['a']}
+    """
+    parts = parts_of(value)
+    is_compared_by_identity = type(value).__eq__ is object.__eq__
+    if parts is None or is_compared_by_identity or id(value) in _inside:
+        return copy.copy(value) if isinstance(value, set) else value
+    inside = (*_inside, id(value))
+    copies = {name: new for name, old in parts.items() if (new := editable_copy(old, inside)) is not old}
+    return with_parts(value, copies)
+
+
+def is_volatile(field: DeclaredField) -> bool:
+    """Return whether a field's default factory returns another value at each call."""
+    try:
+        return field.factory is not None and bool(field.factory() != field.factory())
+    except Exception:  # the application passed a value instead, for example for a missing environment variable
+        return False

@@ -1,0 +1,102 @@
+"""Generates a model's JSON schema, with the marks that tools need to edit documents without the model."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping
+from typing import Any, cast
+
+from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
+from pydantic_core import CoreSchema, core_schema
+
+from recipes.config.secret_fields import ALIASES_MARK
+from recipes.config.string_formats import FORMAT_MARK, SCHEMES_MARK
+
+
+def is_settings(kind: type) -> bool:
+    """Return whether a class is a pydantic-settings model, without importing that optional package."""
+    module = sys.modules.get("pydantic_settings")
+    return module is not None and issubclass(kind, module.BaseSettings)
+
+
+class LenientSchemaGenerator(GenerateJsonSchema):
+    """Accepts any value for types that JSON Schema cannot describe, instead of raising."""
+
+    met_settings = False
+    met_factory = False
+    met_parser = False
+    """Whether a validator of the application sees a value before pydantic does."""
+
+    def generate_inner(self, schema: Any) -> JsonSchemaValue:
+        if schema["type"] in ("function-before", "function-wrap", "function-plain"):
+            module = getattr(schema["function"]["function"], "__module__", None) or ""
+            self.met_parser |= not module.startswith(("pydantic.", "recipes.config."))
+        return super().generate_inner(schema)
+
+    def default_schema(self, schema: core_schema.WithDefaultSchema) -> JsonSchemaValue:
+        self.met_factory |= schema.get("default_factory") not in (None, list, dict, set)
+        return super().default_schema(schema)
+
+    def model_schema(self, schema: core_schema.ModelSchema) -> JsonSchemaValue:
+        self.met_settings |= is_settings(schema["cls"])
+        return super().model_schema(schema)
+
+    def decimal_schema(self, schema: core_schema.DecimalSchema) -> JsonSchemaValue:
+        rules = super().decimal_schema(schema)
+        for choice in rules.get("anyOf", [rules]):
+            if choice.get("type") == "string":
+                choice[FORMAT_MARK] = "decimal"
+        return rules
+
+    def datetime_schema(self, schema: core_schema.DatetimeSchema) -> JsonSchemaValue:
+        rules = super().datetime_schema(schema)
+        return {**rules, FORMAT_MARK: "aware-date-time"} if schema.get("tz_constraint") == "aware" else rules
+
+    def url_schema(self, schema: core_schema.UrlSchema) -> JsonSchemaValue:
+        return _with_schemes(super().url_schema(schema), schema.get("allowed_schemes"))
+
+    def multi_host_url_schema(self, schema: core_schema.MultiHostUrlSchema) -> JsonSchemaValue:
+        return _with_schemes(super().multi_host_url_schema(schema), schema.get("allowed_schemes"))
+
+    def model_fields_schema(self, schema: core_schema.ModelFieldsSchema) -> JsonSchemaValue:
+        return _with_aliases(super().model_fields_schema(schema), schema["fields"])
+
+    def typed_dict_schema(self, schema: core_schema.TypedDictSchema) -> JsonSchemaValue:
+        return _with_aliases(super().typed_dict_schema(schema), schema["fields"])
+
+    def dataclass_args_schema(self, schema: core_schema.DataclassArgsSchema) -> JsonSchemaValue:
+        return _with_aliases(super().dataclass_args_schema(schema), {one["name"]: one for one in schema["fields"]})
+
+    def json_or_python_schema(self, schema: core_schema.JsonOrPythonSchema) -> JsonSchemaValue:
+        rules = super().json_or_python_schema(schema)
+        # Unlike SecretStr, the generic pydantic.Secret leaves no mark in a schema; only its validator identifies it.
+        validator = cast("dict[str, Any]", schema["python_schema"]).get("function", {}).get("function")
+        is_secret = getattr(validator, "__qualname__", "").startswith("Secret.")
+        return {**rules, "writeOnly": True} if is_secret else rules
+
+    def handle_invalid_for_json_schema(self, schema: CoreSchema, error_info: str) -> JsonSchemaValue:
+        return {}
+
+
+def _with_schemes(rules: JsonSchemaValue, schemes: list[str] | None) -> JsonSchemaValue:
+    return {**rules, SCHEMES_MARK: list(schemes)} if schemes else rules
+
+
+def _with_aliases(group: JsonSchemaValue, fields: Mapping[str, Mapping[str, Any]]) -> JsonSchemaValue:
+    """Add to each aliased field of a schema the other paths that a document may use for it."""
+    properties = group.get("properties", {})
+    for name, rules in fields.items():
+        alias = rules.get("validation_alias")
+        if not alias:
+            continue
+        if isinstance(alias, str):
+            choices = [[alias]]
+        elif isinstance(alias[0], list):  # AliasChoices
+            choices = alias
+        else:  # AliasPath
+            choices = [alias]
+        paths = [["*" if isinstance(step, int) else step for step in path] for path in (*choices, [name])]
+        listed = next((path for path in paths if len(path) == 1 and path[0] in properties), None)
+        if listed is not None and (others := [path for path in paths if path != listed]):
+            properties[listed[0]] = {**properties[listed[0]], ALIASES_MARK: others}
+    return group
