@@ -8,7 +8,9 @@
   application's model; ``merging`` preserves fields used by other versions of the model;
 - ``editing``: changes and comparisons by field; ``flags``: :class:`~recipes.config.flags.Flag`, per-user feature flags;
 - ``redaction``, ``secret_fields``: which fields are secret, and the one way to show a document to people;
-- ``reports``, ``schema``, ``fields``: the schema and rejections that applications report, and schema validation.
+- ``reports``, ``schema``, ``fields``: the schema and rejections that applications report, and schema validation;
+  ``stored_schema`` follows deploys, and ``schema_editor`` and ``presets`` change fields without the model;
+- ``reader_record``, ``status``: which version each process uses.
 
 Keys, under the client's namespace:
 
@@ -23,6 +25,8 @@ Keys, under the client's namespace:
 ``<key>@refused/@last-good``    the version those processes use instead, for newly started ones; writable by
                                 any process that may report a rejection
 ``<key>@refused/@reached/…``    one key per instance that applied the canary rollout
+``<key>@readers/processes/…``   one key per process of a service: the version that it uses
+``<key>@readers/models/…``      the schema of each model that those processes run
 ==============================  ========================================================================================
 
 A *version* is the revision at which a document was written. Versions only grow: a rollback stores an old document as a

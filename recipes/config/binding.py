@@ -38,9 +38,11 @@ from recipes.config.field_names import field_at
 from recipes.config.flags import with_flag_paths
 from recipes.config.generated_defaults import GeneratedDefaults
 from recipes.config.merging import carry_over, with_field
+from recipes.config.presets import describe_default
 from recipes.config.redaction import Redactor
 from recipes.config.schema import (
     FLAG_MARK,
+    PRESETS_MARK,
     STANDARD_FORMATS_MARK,
     ScalarNotes,
     coerce_scalars,
@@ -49,7 +51,7 @@ from recipes.config.schema import (
     unknown_fields,
     without_values,
 )
-from recipes.config.schema_generator import LenientSchemaGenerator
+from recipes.config.schema_generator import LenientSchemaGenerator, SharedSchemaGenerator
 from recipes.config.secret_fields import secret_paths
 from recipes.config.string_formats import FORMAT_MARK
 from recipes.config.syntax import foreign_format, is_number_key, json_mistake, with_key_style
@@ -254,13 +256,16 @@ class Binding(Generic[Model]):
             raise ConfigInvalidError(f"{self._key} cannot be written: {reason}", reason=reason)
         return document
 
-    def edit(self, stored: Json, changes: Mapping[str, object], default: Model | None) -> Json:
+    def edit(
+        self, stored: Json, changes: Mapping[str, object], default: Model | None, *, is_canary: bool = False
+    ) -> Json:
         """Return a stored configuration with some fields changed, after validating the result.
 
         Args:
             stored: The stored configuration as plain data, or None if there is none.
             changes: The new values by dotted attribute name.
             default: The configuration in use while none is stored.
+            is_canary: Whether it is the canary version. If that is invalid already, it does not block the change.
 
         Raises:
             ValueError: A field does not exist, or the format cannot represent its value.
@@ -282,6 +287,8 @@ class Binding(Generic[Model]):
         plain = assign(self._without_environment(plain, stored), named, current)
         replaced = [one for one in unknown_fields(stored, self._schema) if any(one[: len(p)] == p for p in named)]
         plain = carry_over(plain, stored, effective, replaced)  # another version of the model may use these
+        if is_canary and before is None:
+            return plain
         after = self._dump(self.read(self._raw(plain)))
         for path, value in named.items():
             with suppress(KeyError):  # the model excludes the field from dumps
@@ -391,10 +398,12 @@ class Binding(Generic[Model]):
             "dict[str, Json]", self._adapter.json_schema(by_alias=True, schema_generator=LenientSchemaGenerator)
         )
 
-    def shared_schema(self) -> dict[str, Json]:
+    def shared_schema(self, default: Model | None = None) -> dict[str, Json]:
         """Return the schema to store for editors. No field is required if the environment can supply values."""
         omitted = ("default", "examples", *(["required"] if self._reads_environment else []))
-        shared = without_values(self._schema, omitted)
+        classes = self._survey.classes
+        shared = without_values(SharedSchemaGenerator(classes).generate(self._adapter.core_schema), omitted)
+        shared[PRESETS_MARK] = [] if default is None else [describe_default(default, classes)]
         if not self._survey.met_parser and any(f"{rule!r}:" in repr(shared) for rule in ("format", FORMAT_MARK)):
             shared[STANDARD_FORMATS_MARK] = True
         return shared

@@ -17,6 +17,7 @@ from typing import Literal, TypeAlias
 import yaml
 
 from kvserver.system.textfile import decode_text, typographic_hint
+from recipes._base import url_passwords
 from recipes.client.key_ranges import to_text
 from recipes.client.types import Json
 from recipes.config.syntax import Ambiguous, Dumper, Loader, PlainKey, fence_mistake, foreign_format, json_mistake
@@ -28,7 +29,7 @@ Raw: TypeAlias = dict[bytes, bytes]
 Path: TypeAlias = tuple[str, ...]
 """The path of a field. ``*`` matches any name or list index; a leading ``**`` matches any depth."""
 
-HIDDEN = "<secret>"
+HIDDEN = url_passwords.HIDDEN
 HIDDEN_CHANGED = "<secret, changed>"
 
 _QUOTED_TEXT = re.compile(r"(?:(?<=alias)|(?<=anchor)|(?<=tag)|(?<=handle)) ['\"].*")

@@ -80,6 +80,15 @@ def misspelled(plain: Json, changed: Iterable[Path], schema: Schema) -> list[str
     ]
 
 
+def is_about(errors: str, names: Iterable[str]) -> bool:
+    """Return whether validation errors concern one of these dotted fields, or something inside it.
+
+    >>> is_about("size: too low; db.port: too high", ["db"]), is_about("db.port: too high", ["db.host"])
+    (True, False)
+    """
+    return any(re.search(rf"(^|; ){re.escape(name)}[.:]", errors) for name in names)
+
+
 def is_dropped(value: Json, format: DocumentFormat | None) -> bool:
     """Return whether a format cannot store a value, so that the field's default applies. None is a tree of keys."""
     return value in (None, [], {}) if format is None else format == "toml" and value is None

@@ -22,6 +22,15 @@ def field_at(plain: Json, path: Path) -> Json:
     return plain
 
 
+def has_field(plain: Json, path: Path) -> bool:
+    """Return whether a document sets a field, if only to null. The empty path means the document itself."""
+    try:
+        field_at(plain, path)
+    except KeyError:
+        return False
+    return plain is not None
+
+
 def path_of(name: str, plain: Json, schema: Schema) -> Path:
     """Return the path that a dotted name means. The stored keys decide first, and then the schema.
 

@@ -10,11 +10,12 @@ import logging
 import socket
 from collections.abc import Callable, Mapping
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Generic, Literal, overload
 
 from recipes._base.callables import call_inline, check_callback
-from recipes._base.lifecycle import start_detached
+from recipes._base.lifecycle import any_thread, start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.event_loops.background import call_user_code
@@ -25,7 +26,7 @@ from recipes.config.document import DocumentFormat, format_of
 from recipes.config.fields import check_field
 from recipes.config.reloader import Reloader, newest_revision
 from recipes.config.rollout import describe_reach
-from recipes.config.store import ConfigStore
+from recipes.config.store import ConfigStore, FieldUpdate
 from recipes.errors import ClientError, ConfigConflictError, ConfigInvalidError
 
 logger = get_logger(__name__)
@@ -57,7 +58,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         debounce_max: Maximum seconds that debouncing can delay a change.
         resync: Seconds between full reloads, with 50% jitter so that instances do not all read at once.
         store_schema: Store the model's JSON schema at ``<key>@schema``, so that ``kvctl config publish`` rejects
-            documents that this application would reject. A stored schema with more fields is kept.
+            documents that this application would reject. Fields of other models stay in it.
         on_deleted: What to use if the configuration is deleted. ``"default"`` switches to the default and logs a
             warning. ``"keep"`` keeps the last good version and sets ``last_error``; new processes load it from the
             history or the cache. Without a default, a running process always keeps the last good version.
@@ -143,11 +144,13 @@ class HotConfig(Reloader[Model], Generic[Model]):
     @property
     def version(self) -> int:
         """The revision at which the active configuration was written, or 0 for the default."""
+        self._mirror.wake()
         return self._active.version
 
     @property
     def is_staged(self) -> bool:
         """Whether this instance is using a canary rollout."""
+        self._mirror.wake()
         return self._active.is_staged
 
     @property
@@ -155,6 +158,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         """Seconds since contact with the cluster was lost, or 0 while connected."""
         return max(self._mirror.stale_seconds, self._release.stale_seconds)
 
+    @any_thread
     def schema(self) -> dict[str, Json]:
         """Return the model's JSON schema, for use in editors and external validation."""
         return self._binding.schema()
@@ -282,9 +286,9 @@ class HotConfig(Reloader[Model], Generic[Model]):
         is_kept = self._keeps or self._default is None  # then the last good version outlives a deletion
         applied = self._applied
         default = applied.model if is_kept and applied is not None and not self.is_staged else self._default
-        return await self.store._update(
-            lambda stored: self._binding.edit(stored, named, default), why or f"set {', '.join(named)}", who, None
-        )
+        edit = partial(self._binding.edit, changes=named, default=default)
+        update = FieldUpdate(tuple(named), edit, partial(edit, is_canary=True))
+        return await self.store._update(update, why or f"set {', '.join(named)}", who, None)
 
     async def stage(
         self,

@@ -1,11 +1,18 @@
-"""The internal API of a configuration store: what ``kvctl`` and the console need, and applications do not."""
+"""The internal API of configurations: what ``Service``, ``kvctl`` and the console need, and applications do not."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from typing import Any
+
+from recipes.client.client import Client
 from recipes.client.types import Json
+from recipes.config.binding import Model
 from recipes.config.document import DocumentFormat
 from recipes.config.history import ConfigVersion
+from recipes.config.hot_config import HotConfig
 from recipes.config.reader import ConfigReader
+from recipes.config.status import ReaderStatus
 
 
 def document_format(store: ConfigReader) -> DocumentFormat | None:
@@ -30,3 +37,17 @@ async def usable_schema(store: ConfigReader) -> dict[str, Json]:
 async def kept_version(store: ConfigReader, version: int) -> ConfigVersion | None:
     """Return a version that processes still run, from the history or the last-good key. None if neither has it."""
     return await store._kept(version)
+
+
+async def readers_of(store: ConfigReader) -> list[ReaderStatus]:
+    """Return the processes that are known to read a configuration."""
+    return await store._readers(await store._read(None), None)
+
+
+def service_config(
+    service: str, client: Client, key: str, model: type[Model], options: Mapping[str, Any]
+) -> HotConfig[Model]:
+    """Return a configuration that reports under a service's name."""
+    config = HotConfig(client, key, model=model, wait=False, **options)
+    config._service = service
+    return config

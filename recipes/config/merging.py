@@ -1,4 +1,4 @@
-"""Merge operations that let several versions of an application share one document and one schema."""
+"""Merge operations that let several versions of an application share one document."""
 
 from __future__ import annotations
 
@@ -82,21 +82,4 @@ def _carry_over_items(
     lost = [".".join(one) for one in foreign if int(one[len(path)]) in unmatched]
     if lost and has_new_item:
         raise ValueError(f"it would drop {', '.join(lost)}, which this model does not know")
-    return merged
-
-
-def merged_schema(own: dict[str, Json], stored: dict[str, Json]) -> dict[str, Json]:
-    """Return a model's schema with the fields that only the stored schema has, as optional ones.
-
-    >>> merged_schema({"properties": {"a": {}}}, {"properties": {"b": {}}, "required": ["b"]})
-    {'properties': {'b': {}, 'a': {}}}
-    """
-    merged = dict(own)
-    for section in ("properties", "$defs"):
-        ours, theirs = own.get(section, {}), stored.get(section)
-        if isinstance(ours, dict) and isinstance(theirs, dict):
-            merged[section] = both = theirs | ours
-            for name, definition in ours.items() if section == "$defs" else ():
-                if isinstance(definition, dict) and isinstance(other := theirs.get(name), dict):
-                    both[name] = merged_schema(definition, other)
     return merged

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
+from typing import Any
 
 from kvserver.errors import Code
 from kvserver.system.textfile import decode_text
@@ -33,11 +34,20 @@ from recipes.config.document import (
     write_document,
 )
 from recipes.config.history import Action, ConfigVersion, decode_entry, recorded_secrets
-from recipes.config.keys import HISTORY, STAGED, last_good_key, reached_prefix, refusals_prefix, schema_key
+from recipes.config.keys import (
+    HISTORY,
+    STAGED,
+    last_good_key,
+    reached_prefix,
+    readers_prefix,
+    refusals_prefix,
+    schema_key,
+)
 from recipes.config.redaction import Redactor
 from recipes.config.reports import ConfigRefusal, read_last_good, read_refusal
 from recipes.config.rollout import StagedRelease, decode_staged
 from recipes.config.schema import SchemaReport, problems, unknown_fields
+from recipes.config.status import ReaderStatus, reader_statuses
 from recipes.errors import ClientError, CompactedError, ConfigInvalidError, WaitTimeoutError
 
 logger = get_logger(__name__)
@@ -78,6 +88,10 @@ class Head:
     @property
     def version(self) -> int:
         return max((item.mod_revision for item in self.items), default=0)
+
+    @property
+    def staged_version(self) -> int:
+        return 0 if self.staged is None else self.staged.version
 
 
 class ConfigReader:
@@ -249,8 +263,23 @@ class ConfigReader:
 
     async def refusals(self, *, timeout: float | timedelta | None = None) -> list[ConfigRefusal]:
         """Return the instances that rejected the active version or the canary rollout, with their reasons."""
-        head = await self._read(timeout)
-        current = {head.version, 0 if head.staged is None else head.staged.version}
+        return await self._refusals(await self._read(timeout), timeout)
+
+    async def _readers(self, head: Head, timeout: float | timedelta | None) -> list[ReaderStatus]:
+        records = await self._if_permitted(readers_prefix(self.key), timeout=timeout)
+        return reader_statuses(records, await self._refusals(head, timeout), head.version, head.staged_version)
+
+    async def _if_permitted(self, prefix: str, **options: Any) -> list[KeyValue]:
+        """Read reports. A role that lists single keys may not cover them."""
+        try:
+            return list(await self._client.range(prefix, prefix=True, **options))
+        except ClientError as error:
+            if error.code != Code.PERMISSION_DENIED:
+                raise
+            return []
+
+    async def _refusals(self, head: Head, timeout: float | timedelta | None) -> list[ConfigRefusal]:
+        current = {head.version, head.staged_version}
         items = await self._client.range(refusals_prefix(self.key), prefix=True, timeout=timeout)
         found = [refusal for item in items if (refusal := read_refusal(self.key, item)) is not None]
         found = [refusal for refusal in found if refusal.version in current]

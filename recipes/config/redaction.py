@@ -22,6 +22,7 @@ from dataclasses import dataclass, field, replace
 
 import yaml
 
+from recipes._base.url_passwords import hide_url_passwords, url_passwords
 from recipes.client.types import Json
 from recipes.config.document import (
     HIDDEN,
@@ -36,7 +37,6 @@ from recipes.config.document import (
 )
 from recipes.config.schema import Schema, unknown_fields
 from recipes.config.secret_fields import field_name, secret_paths
-from recipes.config.url_passwords import hide_url_passwords, url_passwords
 
 NOT_SHOWN = "(not shown: the document has secrets and cannot be parsed to redact them)\n"
 

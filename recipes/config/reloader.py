@@ -42,7 +42,6 @@ from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, ModRevision
-from recipes.client.types import Json
 from recipes.config.binding import Binding, LoadedConfig, Model, raw_of
 from recipes.config.callbacks import Callbacks
 from recipes.config.document import DocumentFormat, Raw
@@ -52,7 +51,7 @@ from recipes.config.model_tree import editable_copy
 from recipes.config.reload_problems import ReloadProblems, describe_version
 from recipes.config.reports import Reports
 from recipes.config.rollout import decode_staged
-from recipes.config.schema import problems
+from recipes.config.status import Progress
 from recipes.config.store import ConfigStore
 from recipes.errors import ClientError, ConfigInvalidError, DeadlineExceededError, UnavailableError
 
@@ -69,6 +68,9 @@ class _Active(NamedTuple, Generic[Model]):
 
 class Reloader(Openable, Generic[Model]):
     """The reload logic of :class:`~recipes.config.hot_config.HotConfig`, which documents the arguments."""
+
+    _service = ""
+    """The name under which rejections are reported."""
 
     def __init__(
         self,
@@ -108,7 +110,7 @@ class Reloader(Openable, Generic[Model]):
         self._problems = ReloadProblems(client, logger, key, is_tree=format is None)
         self._labels = labels
         self._instance = instance
-        self._shared_schema = binding.shared_schema() if store_schema else None
+        self._stores_schema = store_schema
         self._rng = random.Random()
         self._callbacks: Callbacks[Model] = Callbacks(key)
         self._invalid_callbacks: list[Callable[[ConfigInvalidError], object]] = []
@@ -148,7 +150,7 @@ class Reloader(Openable, Generic[Model]):
         self.refused = 0
         self.last_error = None
         self.unknown_fields = {}
-        self._reports = Reports(self._client, self._key, self._instance, self._shared_schema)
+        self._seen = (0, 0)  # the active and the canary version that were last applied or rejected
         self._active: _Active[Model] = _Active()
         self._applied: LoadedConfig[Model] | None = None  # the application gets a copy, which it may edit
         self._is_outdated = False  # the mirrors have changed since they were last read
@@ -246,6 +248,7 @@ class Reloader(Openable, Generic[Model]):
         document = dict(self._mirror.state)
         release = dict(self._release.state)
         revision = self._mirror.revision
+        seen = (newest_revision(document), newest_revision(release))
         self._was_stored |= bool(document)
         staged = await self._read_rollout(release)
         try:
@@ -253,6 +256,7 @@ class Reloader(Openable, Generic[Model]):
         except ConfigInvalidError as error:
             error.mod_revision = newest_revision(document)
             if self._applied is None:
+                self._seen = seen
                 raise
             if self._active.is_staged:  # the rollout has ended, so its version must not stay in use
                 await self._fall_back(leaves_rollout=True)
@@ -263,6 +267,7 @@ class Reloader(Openable, Generic[Model]):
             self._problems.document.clear()
         if revision and staged is None:
             self._started_offline = False
+        self._seen = seen
         self._condition.notify_all()
 
     async def _read_rollout(self, state: State) -> LoadedConfig[Model] | None:
@@ -411,12 +416,6 @@ class Reloader(Openable, Generic[Model]):
             if old is None or note not in old.notes.warnings:
                 logger.warning("configuration %s uses an ambiguous value: %s", self._key, note)
 
-    def _fits(self, schema: Mapping[str, Json]) -> bool:
-        """Return whether a schema accepts the active configuration."""
-        if self._applied is None or not self._applied.raw:
-            return True
-        return not problems(self._binding.plain(self._applied.raw), schema, is_yaml=self._format == "yaml")
-
     def _unchanged(self, version: int) -> Compare:
         """Return a txn comparison that holds while this version is still active."""
         if self._format is None:
@@ -452,6 +451,20 @@ class Reloader(Openable, Generic[Model]):
             except ClientError as error:
                 logger.info("configuration %s: %s", self._key, error)
 
+    # for the reader record
+
+    def _progress(self) -> Progress:
+        return Progress(*self._seen, self._active.version, self._active.is_staged, self.last_error is not None)
+
+    async def _settled_progress(self) -> Progress:
+        """Return the progress once the callbacks have seen it."""
+        await self._callbacks.wait_until_idle()
+        return self._progress()
+
+    async def _wait_for_progress(self, known: Progress) -> None:
+        while self._progress() == known:
+            await self._condition.wait()
+
     # lifecycle
 
     async def open(self) -> Self:
@@ -463,6 +476,8 @@ class Reloader(Openable, Generic[Model]):
         """
         if self._mirror.closed:
             self._reset()
+        schema = await call_user_code(self._binding.shared_schema, self._default) if self._stores_schema else None
+        self._reports = Reports(self._client, self._key, self._instance, schema, self._service)
         cached = None if self._cache is None else self._cache.load()
         if cached is None and not self._wait_for_cluster and self._default is not None:
             cached = Snapshot({}, 0.0)
@@ -510,7 +525,7 @@ class Reloader(Openable, Generic[Model]):
 
     def _start_tasks(self) -> None:
         self._callbacks.start()
-        self._tasks = [start_detached(run) for run in (self._resync_loop(), self._reports.run(self._fits))]
+        self._tasks = [start_detached(run) for run in (self._resync_loop(), self._reports.run())]
 
     async def close(self) -> None:
         """Stop watching. ``current`` keeps its last value. Closing completes even if cancelled."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -26,10 +26,8 @@ from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, Get, ModRevision, Put
 from recipes.client.types import Json, KeyValue
 from recipes.config.document import Raw
-from recipes.config.keys import STAGED, last_good_key, reached_prefix, refusals_prefix, schema_key
-from recipes.config.merging import merged_schema
-from recipes.config.schema import field_paths
-from recipes.config.secret_fields import with_secrets_of
+from recipes.config.keys import STAGED, last_good_key, reached_prefix, refusals_prefix
+from recipes.config.stored_schema import is_still, store_schema
 from recipes.errors import ClientError
 
 logger = get_logger(__name__)
@@ -60,6 +58,8 @@ class ConfigRefusal:
         when: The time of the rejection by the instance's clock.
         using: The version in use instead of the active one, or 0 for the default. None for a canary rollout, or if
             the process did not report it.
+        service: The name of the process's service, or "" if it has none or did not report it.
+        pid: The process ID, or 0 if unknown.
     """
 
     instance: str
@@ -67,10 +67,13 @@ class ConfigRefusal:
     reason: str
     when: datetime
     using: int | None = None
+    service: str = ""
+    pid: int = 0
 
 
 def read_refusal(key: str, item: KeyValue) -> ConfigRefusal | None:
     """Decode a rejection. Return None if the value is not one."""
+    pid = item.key.rpartition("/")[2]
     try:
         record = orjson.loads(item.value)
         return ConfigRefusal(
@@ -79,6 +82,8 @@ def read_refusal(key: str, item: KeyValue) -> ConfigRefusal | None:
             str(record["reason"]),
             datetime.fromisoformat(record["when"]),
             None if record.get("using") is None else int(record["using"]),
+            str(record.get("service", "")),
+            int(record.get("pid", pid if pid.isdecimal() else 0)),
         )
     except (ValueError, KeyError, TypeError):
         return None
@@ -92,17 +97,27 @@ class Reports:
         key: The configuration key.
         instance: The name of this instance.
         schema: The model's schema, or None to leave the stored schema unchanged.
+        service: The name of the service, if there is one.
     """
 
-    def __init__(self, client: Client, key: str, instance: str, schema: dict[str, Json] | None) -> None:
+    def __init__(
+        self, client: Client, key: str, instance: str, schema: dict[str, Json] | None, service: str = ""
+    ) -> None:
         self._client = client
         self._key = key
         self._instance = instance
-        self._schema = schema
+        self._service = service
+        self.schema = schema
+        self._is_schema_pending = True
         self._refused: tuple[ConfigRefusal, Compare, tuple[Raw, int] | None] | None = None
         self._reached = 0
         self._confirmed = 0
         self._condition = Condition()
+
+    @property
+    def refusal_name(self) -> str:
+        """The last part of the key of this process's rejection."""
+        return f"{self._instance}/{os.getpid()}" + (f"/{self._service}" if self._service else "")
 
     def confirm(self, version: int) -> None:
         """Queue a report that this instance uses a canary rollout. It is written once per version."""
@@ -124,14 +139,17 @@ class Reports:
         self._refused = ConfigRefusal(self._instance, version, reason, datetime.now(UTC), using), unchanged, kept
         self._condition.notify_all()
 
-    async def run(self, fits: Callable[[Mapping[str, Json]], bool]) -> None:
-        """Report until cancelled.
+    async def wait_for_schema(self) -> None:
+        """Wait until the schema is stored, or cannot be."""
+        while self._is_schema_pending:
+            await self._condition.wait()
 
-        Args:
-            fits: Returns whether a schema accepts the configuration that this instance uses.
-        """
-        if self._schema is not None:
-            await self._persist(partial(self._store_schema, self._schema, fits))
+    async def run(self) -> None:
+        """Report until cancelled."""
+        if self.schema is not None:
+            await self._persist(partial(store_schema, self._client, self._key, self.schema))
+        self._is_schema_pending = False
+        self._condition.notify_all()
         while True:
             while self._refused is None and self._reached == self._confirmed:
                 await self._condition.wait()
@@ -155,18 +173,6 @@ class Reports:
             if not is_client_closed(self._client):  # a closed channel means the process is exiting
                 raise
 
-    async def _store_schema(self, own: dict[str, Json], fits: Callable[[Mapping[str, Json]], bool]) -> None:
-        key = schema_key(self._key)
-        while True:
-            item = await self._client.get(key)
-            schema = _schema_to_store(own, item, fits)
-            text = orjson.dumps(schema, option=orjson.OPT_INDENT_2)
-            is_stored = item is not None and item.value == text
-            if schema is None or is_stored:
-                return
-            if await self._client.txn(when=[_is_still(key, item)], then=[Put(key, text)]):
-                return
-
     async def _store_last_good(self, raw: Raw, version: int, unchanged: Compare) -> None:
         key = last_good_key(self._key)
         record = {"kept": version, "keys": {to_text(name): to_text(value) for name, value in raw.items()}}
@@ -176,7 +182,7 @@ class Reports:
             if stored is not None and stored[1] >= version:
                 return
             result = await self._client.txn(
-                when=[unchanged, _is_still(key, item)], then=[Put(key, json.dumps(record))], otherwise=[Get(key)]
+                when=[unchanged, is_still(key, item)], then=[Put(key, json.dumps(record))], otherwise=[Get(key)]
             )
             if result or result.range(0).first == item:  # written, or the rejected version was replaced
                 return
@@ -188,9 +194,11 @@ class Reports:
             "when": refusal.when.isoformat(timespec="seconds"),
             "instance": refusal.instance,
             "using": refusal.using,
+            "service": self._service,
+            "pid": os.getpid(),
         }
         prefix = refusals_prefix(self._key)
-        await self._store_capped(prefix, f"{refusal.instance}/{os.getpid()}", orjson.dumps(record), unchanged)
+        await self._store_capped(prefix, self.refusal_name, orjson.dumps(record), unchanged)
 
     async def _store_confirmation(self, version: int) -> None:
         unchanged = ModRevision(self._key + STAGED) == version
@@ -202,32 +210,3 @@ class Reports:
         others = [item.key for item in oldest if item.key not in (key, last_good_key(self._key))]
         surplus = others[: max(0, oldest.count + 1 - REFUSALS_MAX)]
         await self._client.txn(when=[unchanged], then=[Put(key, value), *map(Delete, surplus)])
-
-
-def _is_still(key: str, item: KeyValue | None) -> Compare:
-    return ModRevision(key) == (0 if item is None else item.mod_revision)
-
-
-def _schema_to_store(
-    own: dict[str, Json], item: KeyValue | None, fits: Callable[[Mapping[str, Json]], bool]
-) -> dict[str, Json] | None:
-    """Return the schema to store, or None to keep the stored one.
-
-    A model with a subset of the stored fields is assumed to be older. It may instead be a newer model that removed
-    them, so its schema is stored once the stored schema no longer accepts the configuration in use.
-    """
-    try:
-        stored = orjson.loads(item.value) if item is not None else None
-    except ValueError:
-        stored = None
-    if not isinstance(stored, dict):
-        return own
-    ours = field_paths(own).keys()
-    theirs = field_paths(stored).keys()
-    if theirs <= ours:
-        return with_secrets_of(own, stored)
-    if ours < theirs and fits(stored):
-        # The stored schema stays, but it must mark what only this model treats as secret.
-        marked = with_secrets_of(stored, own)
-        return None if marked == stored else marked
-    return with_secrets_of(merged_schema(own, stored), stored)

@@ -74,6 +74,20 @@ class StagedRelease:
     secrets: tuple[Path, ...] = ()
 
 
+def omitted_criteria(old: Audience, new: Audience, *, has_labels: bool) -> list[str]:
+    """Describe what the default arguments of ``widen`` changed.
+
+    >>> omitted_criteria(Audience(20, {"zone": "a"}), Audience(50), has_labels=False)
+    ['drops the labels zone=a: pass labels= to keep them']
+    """
+    changes = []
+    if old.labels and not has_labels:
+        changes.append(f"drops the labels {Audience(labels=old.labels)}: pass labels= to keep them")
+    if old.percent < new.percent == 100:
+        changes.append(f"raises the percentage from {old.percent:g} to 100, its default: pass percent= to keep it")
+    return changes
+
+
 def describe_reach(instances: Sequence[str]) -> str:
     """Describe which instances confirmed a canary rollout.
 
@@ -85,8 +99,21 @@ def describe_reach(instances: Sequence[str]) -> str:
             "no running instance has confirmed the canary rollout: the percentage selects hosts, not users, so raise "
             "it or check the labels; processes with read-only access do not confirm"
         )
-    names = ", ".join(instances[:10]) + (", ..." if len(instances) > 10 else "")
-    return f"the canary rollout reached {len(instances)} running instance{'s' if len(instances) > 1 else ''}: {names}"
+    count = f"{len(instances)} running instance{'s' if len(instances) > 1 else ''}"
+    return f"the canary rollout reached {count}: {_names(instances)}"
+
+
+def describe_bypassed(staged: StagedRelease, instances: Sequence[str]) -> str:
+    """Describe which instances a new active version does not reach."""
+    names = f" ({_names(instances)})" if instances else ""
+    return (
+        f"a canary rollout is running ({staged.audience}): its instances{names} keep version {staged.version}, "
+        "and get this one only when you abort the rollout"
+    )
+
+
+def _names(instances: Sequence[str]) -> str:
+    return ", ".join(instances[:10]) + (", ..." if len(instances) > 10 else "")
 
 
 def encode_staged(staged: StagedRelease) -> bytes:

@@ -35,6 +35,12 @@ STANDARD_FORMATS_MARK = "x-standard-formats"
 NON_NULL_DEFAULT_MARK = "x-non-null-default"
 """Marks a nullable field whose default is not null. The stored schema omits the default itself."""
 
+PRESETS_MARK = "x-presets"
+"""Describes the default of a group or of the document; see :mod:`recipes.config.presets`."""
+
+PARSED_MARK = "x-parsed"
+"""Marks a field that a validator of the application sees first, so text may stand for a list or a number."""
+
 _FLAG_IDS: Schema = {"items": {"type": "string"}}
 """The IDs in a flag's lists are compared as strings, so YAML must not read ``0123`` as a number."""
 
@@ -73,6 +79,8 @@ def without_values(schema: Schema, rules: tuple[str, ...] = ("default", "example
     for rule, value in schema.items():
         if rule in ("properties", "$defs") and isinstance(value, dict):
             bare[rule] = {name: without_values(_object(inner), rules) for name, inner in value.items()}
+        elif rule == PRESETS_MARK:
+            bare[rule] = [] if schema.get("writeOnly") and schema.get(FLAG_MARK) else value
         elif rule not in rules:
             bare[rule] = _bare(value, rules)
     if schema.get("default") is not None and {"type": "null"} in _list(schema.get("anyOf")):
@@ -95,7 +103,9 @@ def problems(document: Json, schema: Schema, *, is_yaml: bool = False) -> list[s
     """
     notes = ScalarNotes()
     meant = coerce_scalars(document, schema, notes) if is_yaml else document
-    return notes.errors or list(_SchemaWalker(schema).visit(meant, schema, ()))
+    ambiguous = tuple(note.partition(": ")[0] + ": " for note in notes.errors)
+    invalid = _SchemaWalker(schema).visit(meant, schema, ())
+    return notes.errors + [error for error in invalid if not error.startswith(ambiguous)]
 
 
 def unknown_fields(document: Json, schema: Schema) -> dict[tuple[str, ...], str]:
@@ -128,6 +138,12 @@ def rules_at(schema: Schema, path: tuple[str, ...]) -> list[Schema]:
         is_index = name.isdecimal() and any("items" in one or "prefixItems" in one for one in choices)
         choices = list(walker._choices(_part(choices, int(name) if is_index else name), 0))
     return [rules for rules in choices if rules]
+
+
+def properties_at(schema: Schema, path: tuple[str, ...]) -> list[dict[str, Json]]:
+    """Return the declared fields of a group, once per branch of a union. ``*`` also matches the items of a list."""
+    choices = rules_at(schema, tuple("0" if name == "*" else name for name in path))
+    return [_object(rules["properties"]) for rules in choices if "properties" in rules]
 
 
 def flag_default(schema: Schema, path: tuple[str, ...]) -> Json:
@@ -178,6 +194,8 @@ class _SchemaWalker:
     def visit(self, value: Json, schema: object, path: tuple[str, ...]) -> Iterator[str]:
         """Yield the validation errors of a value."""
         if len(path) > DEPTH_MAX:
+            return
+        if isinstance(value, str) and isinstance(schema, dict) and schema.get(PARSED_MARK):
             return
         rules = self._resolved(schema)
         for choice in _list(rules.get("allOf")):

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from functools import cached_property
 from typing import Any, cast
 
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import CoreSchema, core_schema
 
+from recipes.config.presets import WHOLE, describe_default
+from recipes.config.schema import PARSED_MARK, PRESETS_MARK
 from recipes.config.secret_fields import ALIASES_MARK
 from recipes.config.string_formats import FORMAT_MARK, SCHEMES_MARK
 
@@ -27,10 +30,15 @@ class LenientSchemaGenerator(GenerateJsonSchema):
     met_parser = False
     """Whether a validator of the application sees a value before pydantic does."""
 
+    @cached_property
+    def classes(self) -> set[type]:
+        """The models and dataclasses that it has visited."""
+        return set()
+
     def generate_inner(self, schema: Any) -> JsonSchemaValue:
-        if schema["type"] in ("function-before", "function-wrap", "function-plain"):
-            module = getattr(schema["function"]["function"], "__module__", None) or ""
-            self.met_parser |= not module.startswith(("pydantic.", "recipes.config."))
+        self.met_parser |= _is_parser(schema)
+        if schema["type"] in ("model", "dataclass"):
+            self.classes.add(schema["cls"])
         return super().generate_inner(schema)
 
     def default_schema(self, schema: core_schema.WithDefaultSchema) -> JsonSchemaValue:
@@ -76,6 +84,42 @@ class LenientSchemaGenerator(GenerateJsonSchema):
 
     def handle_invalid_for_json_schema(self, schema: CoreSchema, error_info: str) -> JsonSchemaValue:
         return {}
+
+
+class SharedSchemaGenerator(LenientSchemaGenerator):
+    """Also marks presets and parsed fields. It calls default factories and validators.
+
+    Args:
+        declared: All models and dataclasses of the configuration.
+    """
+
+    def __init__(self, declared: Collection[type]) -> None:
+        super().__init__()
+        self._declared = declared
+
+    def generate_inner(self, schema: Any) -> JsonSchemaValue:
+        rules = super().generate_inner(schema)
+        is_field_parser = _is_parser(schema) and "ref" not in schema and "properties" not in rules
+        return {**rules, PARSED_MARK: True} if is_field_parser else rules
+
+    def default_schema(self, schema: core_schema.WithDefaultSchema) -> JsonSchemaValue:
+        rules = super().default_schema(schema)
+        if rules.get("type") in ("string", "integer", "number", "boolean"):
+            return rules
+        factory: Any = schema.get("default_factory")
+        try:
+            default = schema.get("default") if factory is None else factory()
+        except Exception:  # it needs the other fields, or something that this process lacks
+            return {**rules, PRESETS_MARK: [WHOLE]}
+        description = describe_default(default, self._declared)
+        return {**rules, PRESETS_MARK: [description]} if description else rules
+
+
+def _is_parser(schema: Any) -> bool:
+    if schema["type"] not in ("function-before", "function-wrap", "function-plain"):
+        return False
+    module = getattr(schema["function"]["function"], "__module__", None) or ""
+    return not module.startswith(("pydantic.", "recipes.config."))
 
 
 def _with_schemes(rules: JsonSchemaValue, schemes: list[str] | None) -> JsonSchemaValue:

@@ -15,7 +15,8 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import cache, partial
+from typing import NamedTuple
 
 from kvserver.system.textfile import decode_text
 from recipes._base.arguments import author
@@ -26,18 +27,21 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.client.types import Json
-from recipes.config.binding import Binding, raw_of, to_plain
+from recipes.config.binding import Binding, raw_of
 from recipes.config.document import nest, read_document, write_document
-from recipes.config.editing import assign, assignments, for_tree, lost_nulls, misspelled
+from recipes.config.editing import assignments
 from recipes.config.history import Action, ConfigVersion, encode_entry
-from recipes.config.keys import reached_prefix, refusals_prefix, schema_key
+from recipes.config.keys import reached_prefix, readers_prefix, refusals_prefix
 from recipes.config.reader import BOM, ConfigReader, Head
-from recipes.config.rollout import SAME_TXN, Audience, StagedRelease, encode_staged
-from recipes.config.schema import flag_default, problems, rules_at
+from recipes.config.reload_problems import describe_version
+from recipes.config.rollout import SAME_TXN, Audience, StagedRelease, describe_bypassed, encode_staged, omitted_criteria
+from recipes.config.schema import problems
+from recipes.config.schema_editor import SchemaEditor
 from recipes.config.schema_generator import is_settings
 from recipes.config.secret_fields import secret_paths
+from recipes.config.status import commonly_kept
 from recipes.config.syntax import with_key_style
-from recipes.errors import ConfigConflictError, ConfigInvalidError
+from recipes.errors import ClientError, ConfigConflictError, ConfigInvalidError
 
 logger = get_logger(__name__)
 
@@ -52,6 +56,19 @@ UPDATE_ATTEMPTS_MAX = 100
 
 UPDATE_BACKOFF_SECONDS_MAX = 0.25
 """The longest backoff after a conflict. A competing change takes milliseconds."""
+
+SILENT_READER_SECONDS = 600
+"""A change forgets the processes that have not confirmed the previous one, if that is at least this old."""
+
+FORGOTTEN_READERS_MAX = 100
+
+
+class FieldUpdate(NamedTuple):
+    """A change of some fields: their dotted names, and the functions that edit the active and the canary document."""
+
+    names: tuple[str, ...]
+    edit: Callable[[Json], Json]
+    edit_canary: Callable[[Json], Json]
 
 
 class ConfigStore(ConfigReader):
@@ -84,7 +101,7 @@ class ConfigStore(ConfigReader):
         expect_version: int | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Store a new document and return its version.
+        """Store a new document and return its version. It warns if the instances of a canary rollout will not get it.
 
         Args:
             document: The document. A dict, dataclass or pydantic model is serialized in the configuration's format.
@@ -120,7 +137,7 @@ class ConfigStore(ConfigReader):
             changes: The new values by dotted field name, such as ``{"db.pool_size": 8}``.
             why: The reason to record in the history. Defaults to the names of the fields.
             who: The author. Defaults to the current user and host.
-            check: Validate the result against the stored schema, if there is one.
+            check: Validate the change against the stored schema, if there is one, and refuse to reset other fields.
             timeout: Timeout of each request in seconds. Defaults to the client's timeout.
 
         Raises:
@@ -128,60 +145,82 @@ class ConfigStore(ConfigReader):
             ConfigConflictError: Other clients won 100 attempts in a row.
             OutcomeUnknownError: The call timed out, and the change may or may not have been stored.
         """
-        schema = await self._usable_schema(timeout) or {}
-        assignments(changes, schema)  # a malformed name is a ValueError, whatever is stored
+        editor = await self._editor(check, timeout)
+        assignments(changes, editor.schema)  # a malformed name is a ValueError, whatever is stored
+        edit = partial(editor.set, changes)
+        update = FieldUpdate(tuple(changes), edit, edit)
+        return await self._update(update, why or f"set {', '.join(changes)}", who, timeout)
 
-        def edit(stored: Json) -> Json:
-            named = {path: to_plain(value) for path, value in assignments(changes, schema, stored).items()}
-            if self._format is None:
-                named = {path: for_tree(value, rules_at(schema, path)) for path, value in named.items()}
-            plain = assign(stored, named, partial(flag_default, schema))
-            errors = (
-                misspelled(plain, named, schema)
-                or problems(plain, schema, is_yaml=self._format == "yaml")
-                or lost_nulls(named, schema, self._format)
-            )
-            if check and errors:
-                format = self._format or "json"
-                errors = self._redactor.with_schema(schema).scrub(errors, write_document(plain, format), format)
-                raise ValueError(f"{'; '.join(errors)} (according to {schema_key(self.key)})")
-            return plain
+    async def _editor(self, check: bool, timeout: float | timedelta | None) -> SchemaEditor:
+        return SchemaEditor(self.key, await self._usable_schema(timeout) or {}, self._format, self._redactor, check)
 
-        return await self._update(edit, why or f"set {', '.join(changes)}", who, timeout)
+    def _warn(self, message: str) -> None:
+        """Warn of the write that follows."""
+        logger.warning("configuration %s: %s", self.key, message)
 
-    async def _update(
-        self,
-        edit: Callable[[Json], Json],
-        why: str,
-        who: str | None,
-        timeout: float | timedelta | None,
-    ) -> int:
-        """Apply ``edit`` to the active document and the canary rollout with compare-and-swap."""
+    async def _update(self, update: FieldUpdate, why: str, who: str | None, timeout: float | timedelta | None) -> int:
+        """Edit the active document and the canary rollout with compare-and-swap."""
+        warn_once = cache(self._warn)
         conflicts = Retry(logger, f"update of {self.key}", max_backoff=UPDATE_BACKOFF_SECONDS_MAX)
         for _ in range(UPDATE_ATTEMPTS_MAX):
             head = await self._read(timeout)
-            document, is_changed = await call_user_code(self._edited, self.key, partial(self._stored, head), edit)
+            kept = await self._used_instead(head, update.names, timeout)
+            parse = partial(self._stored, head, kept)
+            document, is_changed = await call_user_code(self._edited, self.key, parse, update.edit)
             entry = self._entry(Action.PUBLISH, document, 0, why, who, head)
             known = () if head.latest is None else head.latest.secrets  # other versions of the model may have more
             entry = replace(entry, secrets=tuple(sorted({*entry.secrets, *known})))
             operations = self._writes(document, head)
             if (staged := head.staged) is not None:
                 parse = partial(read_document, staged.document, self._format or "json")
-                canary, differs = await call_user_code(self._edited, f"the canary rollout of {self.key}", parse, edit)
+                name = f"the canary rollout of {self.key}"
+                canary, differs = await call_user_code(self._edited, name, parse, update.edit_canary)
                 self._raw(canary)
                 base = SAME_TXN if staged.base == head.version else staged.base
                 operations.append(Put(self._staged, encode_staged(replace(staged, document=canary, base=base))))
                 is_changed |= differs
-            if not is_changed:
+            if kept is not None:
+                cause = f"no process accepted version {head.version}" if head.items else "it was deleted"
+                warn_once(f"{cause}, so this change starts from {describe_version(kept.version)}, which is in use")
+            elif not is_changed:
                 return head.version
-            when = (*self._unchanged(head.version), ModRevision(self._staged) == (staged.version if staged else 0))
+            if staged is not None:
+                warn_once(f"a canary rollout is running ({staged.audience}); its version gets this change too")
+            when = (*self._unchanged(head.version), ModRevision(self._staged) == head.staged_version)
             if (version := await self._commit(entry, head, when, operations, timeout)) is not None:
                 return version
             await conflicts.backoff()
         raise ConfigConflictError(f"{self.key} was not updated: other clients keep changing it; try again")
 
-    def _stored(self, head: Head) -> Json:
-        """Return the active document as plain data, or None if there is none."""
+    async def _used_instead(
+        self, head: Head, names: Sequence[str], timeout: float | timedelta | None
+    ) -> ConfigVersion | None:
+        """Return the version that all processes use, if they rejected the active one for other fields than these.
+
+        They would reject an edit of the active version too, so a kill switch would not reach them.
+        """
+        reports = refusals_prefix(self.key) if head.items else readers_prefix(self.key)
+        if not await self._if_permitted(reports, keys_only=True, limit=1, timeout=timeout):
+            return None
+        version = commonly_kept(await self._readers(head, timeout), names)
+        if version is None or version == head.version or not await self._is_rejected_by_all(head, timeout):
+            return None
+        return await self._kept(version) if version else ConfigVersion(0, Action.PUT, "")
+
+    async def _is_rejected_by_all(self, head: Head, timeout: float | timedelta | None) -> bool:
+        """Rejections alone do not show that, since only services report a version that they accept."""
+        if await self._if_permitted(readers_prefix(self.key), keys_only=True, limit=1, timeout=timeout):
+            return True
+        schema = await self._usable_schema(timeout) or {}
+        try:
+            return bool(problems(self._stored(head), schema, is_yaml=self._format == "yaml"))
+        except ValueError:
+            return True
+
+    def _stored(self, head: Head, kept: ConfigVersion | None = None) -> Json:
+        """Return the active document, or else the kept one, as plain data. None if there is none."""
+        if kept is not None:
+            return read_document(kept.document, self._format or "json") if kept.version else None
         raw = self._raw_of(head)
         if not raw:
             return None
@@ -215,7 +254,7 @@ class ConfigStore(ConfigReader):
         expect_version: int | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Publish the document of an earlier version again, and return the new version.
+        """Publish the document of an earlier version again, end any canary rollout, and return the new version.
 
         Args:
             version: The version to roll back to.
@@ -250,6 +289,16 @@ class ConfigStore(ConfigReader):
             raise self._conflict(expected)
         entry = self._entry(action, document, source, why, who, head)
         operations = self._writes(document, head)
+        if action is Action.ROLLBACK:
+            when = [ModRevision(self._staged) == head.staged_version]
+            if head.staged is not None:
+                self._warn(f"the rollback also ends the canary rollout of version {head.staged.version}")
+                operations.append(Delete(self._staged))
+        elif action is Action.PUBLISH and head.staged is not None:
+            reached = await self._if_permitted(reached_prefix(self.key), keys_only=True, timeout=timeout)
+            self._warn(
+                describe_bypassed(head.staged, [one.key.removeprefix(reached_prefix(self.key)) for one in reached])
+            )
         version = await self._commit(entry, head, (*self._unchanged(expected), *when), (*operations, *also), timeout)
         if version is None:
             raise self._conflict(expected)
@@ -270,6 +319,7 @@ class ConfigStore(ConfigReader):
         then: Sequence[Operation],
         timeout: float | timedelta | None,
     ) -> int | None:
+        await self._forget_silent_readers(head, timeout)
         # The entry outlives the schema, which can be deleted or replaced.
         declared = secret_paths(await self._usable_schema(timeout) or {})
         entry = replace(entry, secrets=tuple(dict.fromkeys((*entry.secrets, *declared))))
@@ -281,6 +331,21 @@ class ConfigStore(ConfigReader):
             *(Delete(key) for key in head.surplus),
         ]
         return await commit_once(self._client, marker, operations, when=when, timeout=timeout)
+
+    async def _forget_silent_readers(self, head: Head, timeout: float | timedelta | None) -> None:
+        """Delete the records of killed processes. One that is only unreachable writes its record again."""
+        latest = head.latest
+        if latest is None or latest.when is None or time.time() - latest.when.timestamp() < SILENT_READER_SECONDS:
+            return
+        silent = await self._if_permitted(
+            readers_prefix(self.key), max_mod_revision=latest.version, limit=FORGOTTEN_READERS_MAX, timeout=timeout
+        )
+        if unleased := [item for item in silent if not item.lease_id]:
+            unchanged = [ModRevision(item.raw_key) == item.mod_revision for item in unleased]
+            try:
+                await self._client.txn(when=unchanged, then=[Delete(one.raw_key) for one in unleased], timeout=timeout)
+            except ClientError as error:  # housekeeping must not block the change
+                logger.info("configuration %s: old reader records were not deleted: %s", self.key, error)
 
     def _unchanged(self, version: int) -> tuple[Compare, ...]:
         if self._format is None:
@@ -374,12 +439,16 @@ class ConfigStore(ConfigReader):
     ) -> int:
         """Change the audience of the canary rollout and return its new version. Arguments are as in :meth:`stage`.
 
+        Both criteria are replaced, so pass both. It warns if a default drops the labels or raises the percentage.
+
         Raises:
             LookupError: There is no rollout.
             ConfigConflictError: Another client staged, promoted or aborted a rollout concurrently.
         """
         audience = Audience(percent, dict(labels or {}))
         head, staged = await self._require_rollout(timeout)
+        for change in omitted_criteria(staged.audience, audience, has_labels=labels is not None):
+            self._warn(f"widen() {change}")
         entry = self._entry(Action.STAGE, staged.document, staged.version, f"now for {audience}", who, head)
         changed = replace(staged, audience=audience)
         return await self._change_rollout(entry, head, Put(self._staged, encode_staged(changed)), timeout)
@@ -419,9 +488,10 @@ class ConfigStore(ConfigReader):
         self, entry: ConfigVersion, head: Head, change: Operation, timeout: float | timedelta | None
     ) -> int:
         """Change the canary rollout, provided it has not changed since it was read."""
-        seen = 0 if head.staged is None else head.staged.version
         operations = [change, Delete(reached_prefix(self.key), prefix=True)]
-        version = await self._commit(entry, head, [ModRevision(self._staged) == seen], operations, timeout)
+        version = await self._commit(
+            entry, head, [ModRevision(self._staged) == head.staged_version], operations, timeout
+        )
         if version is None:
             raise ConfigConflictError(f"another client changed the canary rollout of {self.key}; read it and try again")
         return version

@@ -9,7 +9,7 @@ from __future__ import annotations
 from kvserver.proto.conventions import prefix_end
 from recipes.client.auth import Access, Permission
 from recipes.client.key_ranges import to_bytes
-from recipes.config.keys import REFUSED, SCHEMA, STAGED
+from recipes.config.keys import READERS, REFUSED, SCHEMA, STAGED
 from recipes.discovery.keys import SERVICES, WORKERS
 from recipes.jobs.cron.keys import BEAT_ENTRIES, CRON_WORKERS, LAST_RUN, OPEN_RUNS, RUN_CLAIMS, RUNS, SCHEDULES
 from recipes.jobs.once.keys import ONCE
@@ -68,7 +68,14 @@ RECIPES: dict[str, tuple[tuple[Access, str], ...]] = {
     "partitioner": ((ALL, partitioner_base("{}")),),
     "ratelimiter": ((ALL, RATE_LIMITS + "{}/"),),
     "limit": ((ALL, LIMIT_WINDOWS + "{}/"),),
-    "config": ((READ, "{}"), (READ, "{}/"), (READ, "{}" + STAGED), (ALL, "{}" + SCHEMA), (ALL, "{}" + REFUSED)),
+    "config": (
+        (READ, "{}"),
+        (READ, "{}/"),
+        (READ, "{}" + STAGED),
+        (ALL, "{}" + SCHEMA),
+        (ALL, "{}" + REFUSED),
+        (ALL, "{}" + READERS),
+    ),
     "config-editor": ((ALL, "{}"), (ALL, "{}/"), (ALL, "{}@")),
 }
 """By recipe: access and key pattern, where ``{}`` is the name. A pattern that ends in ``/`` or ``@`` is a prefix."""

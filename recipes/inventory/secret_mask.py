@@ -14,6 +14,7 @@ from itertools import islice
 from kvserver.errors import Code
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.system.textfile import decode_text
+from recipes._base.url_passwords import hide_url_passwords, url_passwords
 from recipes.client.client import Client
 from recipes.client.key_ranges import resolve, to_bytes, to_text
 from recipes.client.pagination import list_range
@@ -23,7 +24,6 @@ from recipes.config.document import HIDDEN, HIDDEN_CHANGED, DocumentFormat, form
 from recipes.config.history import recorded_secrets
 from recipes.config.keys import HISTORY, REFUSED, SCHEMA, STAGED
 from recipes.config.redaction import NOT_SHOWN, Redactor
-from recipes.config.url_passwords import hide_url_passwords, url_passwords
 from recipes.errors import ClientError, CompactedError
 
 PROBES_MAX = 64

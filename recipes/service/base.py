@@ -15,6 +15,7 @@ from recipes._base.arguments import as_tuple, duration, plain_name, whole_number
 from recipes.config.binding import Model
 from recipes.config.document import DocumentFormat
 from recipes.config.hot_config import HotConfig
+from recipes.config.internals import service_config
 from recipes.discovery.discovery import Discovery
 from recipes.discovery.health_check import Check
 from recipes.discovery.own_address import LOOPBACK, PORT_MAX, is_bare_host, join_host_port
@@ -574,7 +575,7 @@ class BaseService(Generic[Enqueued]):
 
     def _config(self, key: str, model: type[Model], options: Mapping[str, Any]) -> HotConfig[Model]:
         self._runtime.check_not_running("config")
-        config = HotConfig(self._runtime.client, key, model=model, wait=False, **options)
+        config = service_config(self._runtime.name, self._runtime.client, key, model, options)
         self._runtime.resources.append(config)
         self._runtime.uses.add(RecipeUse("config", key))
         return config

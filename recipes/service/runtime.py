@@ -26,6 +26,8 @@ from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.internals import problems_of
 from recipes.client.lease_clock import now
+from recipes.config.hot_config import HotConfig
+from recipes.config.reader_record import ReaderRecord
 from recipes.locks.election import Leadership
 from recipes.service.app_resources import AppResource, EnteredResources
 from recipes.service.connection import Connection
@@ -73,6 +75,7 @@ class _Run:
     supervisor: Supervisor | None = None
     problem_record: ProblemRecord | None = None
     leaderships: dict[str, Leadership] = field(default_factory=dict)
+    reader_records: list[ReaderRecord] = field(default_factory=list)
     starting: asyncio.Lock = field(default_factory=asyncio.Lock)  # a stop waits for it
     hurried: asyncio.Event = field(default_factory=asyncio.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
@@ -312,6 +315,9 @@ class Runtime:
                 run.announcer.start(self.client)
             if run.loops is not None:
                 run.loops.start()
+            shared = self.host.shared_session if run.loops is not None and run.loops.has_handlers else None
+            configs = [one for one in self.resources if isinstance(one, HotConfig)]
+            run.reader_records = [ReaderRecord(config, self.name, shared) for config in configs]
 
     async def _stop_with_loop(self, run: _Run) -> None:
         """Stop the service if ``asyncio.run`` ends without ``stop()``. The exit hooks would find its loop closed."""
@@ -396,6 +402,8 @@ class Runtime:
             steps.push_async_callback(self._close, run)
             if run.loops is not None:
                 steps.push_async_callback(run.loops.close)
+            for record in run.reader_records:
+                steps.push_async_callback(record.close)
             await self.finish()
 
     async def _close(self, run: _Run) -> None:

@@ -10,9 +10,10 @@ from dataclasses import replace
 
 from recipes._base.arguments import author
 from recipes.config.document import format_of
-from recipes.config.internals import kept_version
+from recipes.config.internals import kept_version, readers_of
 from recipes.config.reports import ConfigRefusal
 from recipes.config.rollout import describe_reach
+from recipes.config.status import PENDING_NOTE, UNLISTED_NOTE
 from recipes.config.store import ConfigStore
 from recipes.console.confirmation import ask
 from recipes.console.diff import compare
@@ -47,6 +48,8 @@ async def show(ctx: RequestContext) -> Page:
     current, history, staged, refusals = await asyncio.gather(
         store.current(), store.history(limit=VERSIONS), store.staged(), store.refusals()
     )
+    readers = sorted(await readers_of(store), key=lambda one: one.state in ("current", "canary"))
+    listed_readers, pager = paged(ctx, readers)
     details: dict[str, object] = {
         "key": key,
         "is_tree": ctx.query.text("tree"),
@@ -57,6 +60,11 @@ async def show(ctx: RequestContext) -> Page:
         "rejections": _rejections(refusals),
         "rejecting": sum(current is not None and one.version == current.version for one in refusals),
         "in_use": await _in_use(store, refusals),
+        "readers": listed_readers,
+        "pager": pager,
+        "states": Counter(one.state for one in readers),
+        "pending_note": PENDING_NOTE,
+        "unlisted_note": UNLISTED_NOTE,
         "lines": None,
         "flags": await read_flags(store, current),
         "reach": "" if staged is None else describe_reach(await store.reached()),
@@ -80,7 +88,8 @@ def _rejections(refusals: Sequence[ConfigRefusal]) -> dict[tuple[int, int | None
     """Count the processes of each instance by the rejected version, the version in use and the reason."""
     grouped: defaultdict[tuple[int, int | None, str], Counter[str]] = defaultdict(Counter)
     for one in refusals:
-        grouped[one.version, one.using, one.reason.rstrip(".")][one.instance] += 1
+        place = f"{one.instance}, service {one.service}" if one.service else one.instance
+        grouped[one.version, one.using, one.reason.rstrip(".")][place] += 1
     return grouped
 
 

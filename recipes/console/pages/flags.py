@@ -10,7 +10,8 @@ from recipes.config.document import Path
 from recipes.config.flags import Flag, flag_from_fields
 from recipes.config.history import ConfigVersion
 from recipes.config.internals import parse_document, usable_schema
-from recipes.config.schema import FLAG_MARK, Schema, coerce_scalars, field_paths, flag_default, rules_at
+from recipes.config.presets import shared_default
+from recipes.config.schema import FLAG_MARK, Schema, coerce_scalars, field_paths, rules_at
 from recipes.config.store import ConfigStore
 from recipes.console.urls import Query, RequestError
 from recipes.errors import ConfigInvalidError
@@ -26,7 +27,9 @@ async def read_flags(store: ConfigStore, current: ConfigVersion | None) -> dict[
     flags: dict[str, Flag] = {}
     for pattern in (path[:-1] for path in field_paths(schema) if path[-1] == "enabled"):
         for path, stored in _matches(plain, pattern, ()):
-            fields = flag_default(schema, path) or {} if stored is None else stored
+            fields = (
+                shared_default(schema, None if current is None else plain, path) or {} if stored is None else stored
+            )
             if _is_flag(schema, path) and isinstance(fields, dict):
                 with suppress(ValueError):  # the page shows the rejection of an invalid flag
                     flags[".".join(path)] = flag_from_fields(fields)

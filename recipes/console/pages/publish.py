@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from recipes.client.key_ranges import to_bytes
 from recipes.config.document import format_of
 from recipes.config.history import Action, ConfigVersion
+from recipes.config.rollout import describe_bypassed
 from recipes.config.schema import SchemaReport
 from recipes.config.store import ConfigStore
 from recipes.console.diff import compare
@@ -35,6 +36,7 @@ class Draft:
         percent: The percentage of instances in the canary rollout, or "" for all.
         labels: ``name=value`` labels that select the instances, or "" for any.
         source: The version whose secrets the placeholders in the text stand for, or 0 if the text has the real ones.
+        back: The version to roll back to, or 0. Editing the text makes it an ordinary change.
     """
 
     text: str
@@ -44,13 +46,23 @@ class Draft:
     percent: str = ""
     labels: str = ""
     source: int = 0
+    back: int = 0
 
     @classmethod
     def read(cls, form: Query) -> Draft:
         """Parse the submitted form."""
         text = form.text("document").replace("\r\n", "\n")
         why, percent, labels = (form.text(name).strip() for name in ("why", "percent", "labels"))
-        return cls(text, form.text("style"), form.number("seen"), why, percent, labels, form.number("source"))
+        return cls(
+            text,
+            form.text("style"),
+            form.number("seen"),
+            why,
+            percent,
+            labels,
+            form.number("source"),
+            form.number("back"),
+        )
 
     @property
     def document(self) -> str:
@@ -76,7 +88,9 @@ async def show(ctx: RequestContext) -> Page:
             raise RequestError(str(error.args[0]), 404) from None
     document = "" if chosen is None else chosen.document
     seen = 0 if current is None else current.version
-    draft = Draft(pretty_print(document), style_of(document), seen, why=f"back to version {back}" if back else "")
+    draft = Draft(
+        pretty_print(document), style_of(document), seen, why=f"back to version {back}" if back else "", back=back
+    )
     if chosen is not None and not ctx.reveals_secrets and (shown := store.show(chosen)) != document:
         draft = replace(draft, text=shown, source=chosen.version)
     return await _review(ctx, store, draft, current) if back else _form(ctx, draft)
@@ -116,6 +130,9 @@ async def change(ctx: RequestContext) -> Page | Done:
     if ctx.form.text("step") != "publish" or draft.seen != (0 if current is None else current.version):
         return await _review(ctx, store, draft, current)
     try:
+        if draft.back:
+            version = await store.rollback(draft.back, why=draft.why, who=who(ctx), expect_version=draft.seen)
+            return await publish_result(ctx, version, "Rolled back.")
         document = await _document(ctx, store, draft)
         if draft.is_staged:
             percent, labels = _audience(draft)
@@ -125,7 +142,7 @@ async def change(ctx: RequestContext) -> Page | Done:
         return await publish_result(ctx, version, "Published.")
     except ConfigConflictError:
         return await _review(ctx, store, draft, await store.current())
-    except ConfigInvalidError as error:
+    except (ConfigInvalidError, LookupError) as error:
         return _form(ctx, draft, str(error))
 
 
@@ -171,6 +188,7 @@ async def _review(ctx: RequestContext, store: ConfigStore, draft: Draft, current
         "has_changed": draft.seen != now_at,
         "lines": compare(pretty_print(before), pretty_print(after)),
         "warnings": _schema_warnings(report),
+        "rollout": await _effect_on_rollout(store, draft),
         "has_schema": report.has_schema,
         "cancel": address_of(ctx),
     }
@@ -178,6 +196,15 @@ async def _review(ctx: RequestContext, store: ConfigStore, draft: Draft, current
     return Page(
         "publish_review.html", f"Publish {readable(store.key)}?", details, follows(ctx, store.key), status=status
     )
+
+
+async def _effect_on_rollout(store: ConfigStore, draft: Draft) -> str:
+    staged = await store.staged()
+    if staged is None:
+        return ""
+    if draft.back or draft.is_staged:
+        return f"This ends the canary rollout of version {staged.version}."
+    return f"But {describe_bypassed(staged, await store.reached())}."
 
 
 def _schema_warnings(report: SchemaReport) -> list[str]:

@@ -1,4 +1,4 @@
-"""``config``: get, set, history, diff, publish, rollback and canary rollouts."""
+"""``config``: get, set, unset, status, history, diff, publish, rollback and canary rollouts."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import TypeVar, cast
 
 from kvserver.errors import Code
@@ -14,16 +14,19 @@ from kvserver.system.bounded_input import InputTooLargeError, read_file, read_st
 from kvserver.system.textfile import decode_text, readable
 from recipes.client.client import Client
 from recipes.client.types import Json
+from recipes.config.command_store import CommandStore
 from recipes.config.document import HIDDEN, DocumentFormat, Path, flatten, format_of, nest, read_document
 from recipes.config.editing import assignments, describe_changes, is_dropped, parse_value
 from recipes.config.field_names import field_at, path_of
-from recipes.config.history import ConfigVersion
-from recipes.config.internals import document_format, usable_schema
+from recipes.config.history import Action, ConfigVersion
+from recipes.config.internals import document_format, readers_of, usable_schema
 from recipes.config.keys import schema_key
+from recipes.config.presets import unknown_defaults
 from recipes.config.reader import BOM
 from recipes.config.reports import ConfigRefusal
 from recipes.config.rollout import describe_reach
-from recipes.config.schema import Schema, coerce_scalars, flag_default, rules_at
+from recipes.config.schema import coerce_scalars, rules_at
+from recipes.config.status import PENDING_NOTE, UNLISTED_NOTE, ReaderStatus
 from recipes.config.store import DOCUMENT_BYTES_MAX, ConfigStore
 from recipes.ctl.core.application import connected, show
 from recipes.ctl.core.arguments import pairs_of
@@ -81,7 +84,7 @@ def set_fields(invocation: Invocation) -> None:
         raise bad_args("config set takes a key and one or more FIELD=VALUE, such as db.pool_size=8")
     why, who = _reason(invocation)
 
-    async def change(store: ConfigStore) -> int:
+    async def change(store: CommandStore) -> int:
         before = await store.current()
         schema = await usable_schema(store)
 
@@ -95,51 +98,79 @@ def set_fields(invocation: Invocation) -> None:
             return None
 
         changes: dict[str, Json] = {}
-        created: set[str] = set()
-        paths = [path_of(name, plain, schema) for name, _, _ in pairs]
-        for path, (name, _, text) in zip(paths, pairs, strict=True):
+        for name, _, text in pairs:
+            path = path_of(name, plain, schema)
             changes[name] = parse_value(text, rules_at(schema, path), stored(path))
-            group = next((path[:end] for end in range(len(path)) if stored(path[:end]) is None), None)
-            if group is not None and flag_default(schema, group) is None and not _covers(paths, schema, group):
-                created.add(".".join(group) or store.key)
-        version = await store.update(changes, why=why, who=who, check=not invocation.flags.on("unchecked"))
+        named = assignments(changes, schema, plain)
         if not schema:
-            invocation.eprint("warning: no application has stored a schema, so the fields were not validated")
-        for path, value in assignments(changes, schema, plain).items():
+            store.caveats.append("no application has stored a schema, so the fields were not validated")
+        for path, value in named.items():
             if is_dropped(value, document_format(store)):
-                invocation.eprint(
-                    f"warning: this format cannot store {json.dumps(value)}, so {'.'.join(path)} now has its default"
+                store.caveats.append(
+                    f"this format cannot store {json.dumps(value)}, so {'.'.join(path)} now has its default"
                 )
-        for name in sorted(created):
-            invocation.eprint(f"warning: {name} was not stored before, so its other fields get their class's defaults")
-        if before is None or version == before.version:
-            return version
-        if document_format(store) in ("yaml", "toml") and _COMMENT.search(before.document):
-            invocation.eprint(f"warning: comments are not preserved; version {before.version} still has them")
+        for group in unknown_defaults(schema, plain, named):
+            name = ".".join(group) or store.key
+            store.caveats.append(f"{name} was not stored before, so its other fields get their class's defaults")
+        _warn_of_comments(store, before)
+        return await store.update(changes, why=why, who=who, check=not invocation.flags.on("unchecked"))
+
+    _change(invocation, "updated", change)
+    if invocation.printer().name != "json" and not _is_dry_run(invocation):
+        invocation.eprint("note: a version is the store's revision, not a count of changes")
+
+
+def unset_fields(invocation: Invocation) -> None:
+    """Remove some fields, so that their defaults apply."""
+    names = invocation.words[1:]
+    if not names or not all("=" not in name and all(name.split(".")) for name in names):
+        raise bad_args("config unset takes a key and one or more fields, such as db.pool_size")
+    why, who = _reason(invocation)
+
+    async def change(store: CommandStore) -> int:
+        before = await store.current()
+        _warn_of_comments(store, before)
+        version = await store.unset(names, why=why, who=who, check=not invocation.flags.on("unchecked"))
+        if store.document is None:
+            invocation.eprint(readable(f"{store.key} does not set {', '.join(names)}, so nothing changed"))
         return version
 
     _change(invocation, "updated", change)
 
 
-def _covers(paths: list[Path], schema: Schema, group: Path) -> bool:
-    """Return whether the paths set every field that the schema declares in a group."""
-    if group in paths:
-        return True
-    if not any(path[: len(group)] == group for path in paths):
-        return False
-    declared = [rules.get("properties") for rules in rules_at(schema, group)]
-    fields = [(*group, name) for names in declared if isinstance(names, dict) for name in names]
-    return bool(fields) and all(_covers(paths, schema, field) for field in fields)
+def _warn_of_comments(store: CommandStore, before: ConfigVersion | None) -> None:
+    if before is not None and document_format(store) in ("yaml", "toml") and _COMMENT.search(before.document):
+        store.caveats.append(f"comments are not preserved; version {before.version} still has them")
+
+
+def status(invocation: Invocation) -> None:
+    """Print the version that each process uses."""
+    _arguments(invocation, 1, 1, "one key")
+
+    async def read(store: ConfigStore) -> list[ReaderStatus]:
+        readers = await readers_of(store)
+        if not readers and await store.current() is None and not await usable_schema(store):
+            raise LookupError(f"there is no configuration at {_full_key(invocation)}{_namespace_hint(invocation)}")
+        return readers
+
+    readers = _with_store(invocation, read)
+    records = [asdict(one) for one in readers]
+    if invocation.printer().name != "json":
+        records = [{**one, "version": "default"} if one["version"] == 0 else one for one in records]
+    show(invocation, records, ("service", "host", "pid", "version", "state", "rejection"))
+    if any(one.state == "pending" for one in readers):
+        invocation.eprint(f"note: {PENDING_NOTE}")
+    invocation.eprint(f"note: {UNLISTED_NOTE}")
 
 
 def _plain(store: ConfigStore, document: str) -> Json:
     return read_document(document.removeprefix(BOM), document_format(store) or "json")
 
 
-def _print_changes(invocation: Invocation, store: ConfigStore, old: ConfigVersion | None, document: str) -> None:
-    """Print the fields that a document changes or resets. They go to stderr, because scripts parse stdout."""
+def _difference(store: ConfigStore, old: ConfigVersion | None, document: str) -> list[str]:
+    """Describe the fields that a document changes or resets, without secrets."""
     if old is None:
-        return
+        return describe_changes({}, _plain(store, store.show(ConfigVersion(0, Action.PUBLISH, document))))
     try:
         _plain(store, old.document)  # its rendering would be a notice, which is valid YAML
         before = _plain(store, store.show(old))
@@ -147,11 +178,16 @@ def _print_changes(invocation: Invocation, store: ConfigStore, old: ConfigVersio
         if document_format(store) is None:  # a tree stores 8 and "8" alike
             before = nest(flatten(before))
             after = nest(flatten(after))
-        lines = describe_changes(before, after)
     except ValueError:
-        lines = [f"replaced version {old.version}, which cannot be parsed"]
-    for line in lines:
-        invocation.eprint(readable(line))
+        return [f"replaced version {old.version}, which cannot be parsed"]
+    return describe_changes(before, after)
+
+
+def _print_changes(invocation: Invocation, store: ConfigStore, old: ConfigVersion | None, document: str) -> None:
+    """Print what a stored document changed. It goes to stderr, because scripts parse stdout."""
+    if old is not None and not _is_dry_run(invocation):
+        for line in _difference(store, old, document):
+            invocation.eprint(readable(line))
 
 
 def history(invocation: Invocation) -> None:
@@ -263,7 +299,7 @@ def abort(invocation: Invocation) -> None:
 def _change(
     invocation: Invocation,
     done: str,
-    change: Callable[[ConfigStore], Coroutine[None, None, int]],
+    change: Callable[[CommandStore], Coroutine[None, None, int]],
     document: str | None = None,
 ) -> None:
     """Apply a change and report the instances that reject the new version.
@@ -277,9 +313,12 @@ def _change(
     Raises:
         CommandError: The change failed, or instances rejected the new version.
     """
+    if _is_dry_run(invocation):
+        _preview(invocation, change, document)
+        return
     seconds = invocation.flags.seconds("wait")
 
-    async def work(store: ConfigStore) -> tuple[int, list[ConfigRefusal]]:
+    async def work(store: CommandStore) -> tuple[int, list[ConfigRefusal]]:
         has_schema = await _check(invocation, store, document)
         if not has_schema and not invocation.flags.text("namespace") and await store.current() is None:
             invocation.eprint(f"{store.key} is new{_namespace_hint(invocation)}")
@@ -297,10 +336,39 @@ def _change(
     version, refusals = _with_store(invocation, work)
     _done(invocation, done, version)
     if refusals:
-        details = "".join(f"\n  {refusal.instance}: {refusal.reason}" for refusal in refusals)
+        details = "".join(f"\n  {refusal.instance}: {refusal.reason}{_process_of(refusal)}" for refusal in refusals)
         raise CommandError(
             EXIT_ERROR, f"version {version} was rejected; these instances still use the previous version:{details}"
         )
+
+
+def _process_of(refusal: ConfigRefusal) -> str:
+    return f" (service {refusal.service}, PID {refusal.pid})" if refusal.service else ""
+
+
+def _is_dry_run(invocation: Invocation) -> bool:
+    return invocation.flags.has("dry-run") and invocation.flags.on("dry-run")
+
+
+def _preview(
+    invocation: Invocation, change: Callable[[CommandStore], Coroutine[None, None, int]], document: str | None
+) -> None:
+    """Check a change, and print how it differs from the active version."""
+
+    async def work(store: CommandStore) -> list[str]:
+        await _check(invocation, store, document)
+        await store.history(limit=1)  # learns the secrets, even if no version is active
+        old = await store.current()
+        await change(store)
+        return [] if store.document is None else _difference(store, old, store.document)
+
+    lines = _with_store(invocation, work)
+    if invocation.printer().name == "json":
+        show(invocation, [{"key": invocation.words[0], "done": "dry run", "version": None, "changes": [*lines]}], ())
+        return
+    for line in lines or ["no field changes"]:
+        invocation.line(readable(line))
+    _done(invocation, "dry run, nothing was stored", None)
 
 
 async def _check(invocation: Invocation, store: ConfigStore, document: str | None) -> bool:
@@ -345,15 +413,25 @@ def _namespace_hint(invocation: Invocation) -> str:
     return ": if the application uses a namespace, pass it with --namespace"
 
 
-def _with_store(invocation: Invocation, work: Callable[[ConfigStore], Coroutine[None, None, T]]) -> T:
+def _with_store(invocation: Invocation, work: Callable[[CommandStore], Coroutine[None, None, T]]) -> T:
     flags = invocation.flags
     format = flags.text("format")
     if format not in ("", "json", "yaml", "toml"):
         raise bad_args(f"--format={format}: expected json, yaml or toml")
 
+    def warn(message: str) -> None:
+        invocation.eprint(f"warning: {readable(message)}")
+
     async def run(client: Client) -> T:
         chosen = cast("DocumentFormat | None", format or None)
-        store = ConfigStore(client, invocation.words[0], format=chosen, tree=flags.on("tree"))
+        store = CommandStore(
+            client,
+            invocation.words[0],
+            format=chosen,
+            tree=flags.on("tree"),
+            warn=warn,
+            dry_run=_is_dry_run(invocation),
+        )
         try:
             return await work(store)
         except ConfigInvalidError as error:
@@ -372,7 +450,8 @@ def _format_hint(invocation: Invocation) -> str:
         return ""
     read_as = format_of(key)
     written = format_of(files[0])
-    if read_as == written:
+    is_known_extension = written != "json" or files[0].lower().endswith(".json")
+    if read_as == written or not is_known_extension:
         return ""
     return (
         f". Programs read {key} as {read_as.upper()}, by the key's extension, but {files[0]} is {written.upper()}: "

@@ -20,6 +20,7 @@ which a document was written; 'config history' lists the versions.
 
 $ kvctl config set config/app db.pool_size=8 --why "more load"
 $ kvctl config get config/app db.pool_size
+$ kvctl config status config/app
 $ kvctl config publish config/app settings.json
 $ kvctl config diff config/app 128
 $ kvctl config rollback config/app 128 --why "it was the network"
@@ -424,6 +425,7 @@ def recipe_commands() -> tuple[Command, ...]:
 
 
 def _config() -> Command:
+    dry_run = Flag("dry-run", False, "check the change and print the difference, without storing it")
     audience = (
         Flag("percent", "100", "percentage of instances to target"),
         Flag("label", [], "target instances with these labels (name=value,...)", kind="stringSlice"),
@@ -454,8 +456,15 @@ def _config() -> Command:
                 "set <key> <field=value>...",
                 "Changes some fields and keeps the others",
                 "recipes.ctl.admin.config:set_fields",
-                flags=(_WHY, _WHO, _UNCHECKED, _WAIT),
+                flags=(_WHY, _WHO, _UNCHECKED, _WAIT, dry_run),
             ),
+            Command(
+                "unset <key> <field>...",
+                "Removes some fields, so that their defaults apply",
+                "recipes.ctl.admin.config:unset_fields",
+                flags=(_WHY, _WHO, _UNCHECKED, _WAIT, dry_run),
+            ),
+            Command("status <key>", "Shows the version that each process uses", "recipes.ctl.admin.config:status"),
             Command(
                 "history <key>",
                 "Lists the versions of a configuration, newest first",
@@ -473,25 +482,26 @@ def _config() -> Command:
                     Flag("expect", -1, "fail unless this is the active version"),
                     _UNCHECKED,
                     _WAIT,
+                    dry_run,
                 ),
             ),
             Command(
                 "rollback <key> <version>",
-                "Republishes an earlier version",
+                "Republishes an earlier version, and ends any canary rollout",
                 "recipes.ctl.admin.config:rollback",
-                flags=(_WHY, _WHO, _WAIT),
+                flags=(_WHY, _WHO, _WAIT, dry_run),
             ),
             Command(
                 "stage <key> [file] (the document can also be given from stdin)",
                 "Starts a canary rollout to a subset of instances",
                 "recipes.ctl.admin.config:stage",
-                flags=(_WHY, _WHO, _UNCHECKED, _WAIT, *audience),
+                flags=(_WHY, _WHO, _UNCHECKED, _WAIT, dry_run, *audience),
             ),
             Command(
                 "promote <key>",
                 "Rolls out the staged document to all instances",
                 "recipes.ctl.admin.config:promote",
-                flags=(_WHY, _WHO, _WAIT),
+                flags=(_WHY, _WHO, _WAIT, dry_run),
             ),
             Command("abort <key>", "Aborts the canary rollout", "recipes.ctl.admin.config:abort", flags=(_WHY, _WHO)),
         ),

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from kvserver.proto.kv_pb2 import KeyValue
 from recipes.client.key_ranges import to_text
-from recipes.config.keys import HISTORY
+from recipes.config.keys import HISTORY, READERS
 from recipes.inventory.key_classifier import role_of
 from recipes.jobs.cron.keys import CRON_BOOKKEEPING
 from recipes.jobs.queue.keys import CLAIMS, PAUSED, QUEUE_BOOKKEEPING, QUEUE_ITEM_PATTERN
@@ -24,7 +24,7 @@ _QUEUE_ITEM = re.compile(QUEUE_ITEM_PATTERN.encode())
 
 _BOOKKEEPING = re.compile(
     f"(?<![a-zA-Z0-9])(?:{QUEUE_BOOKKEEPING}|{PARTITIONER_BOOKKEEPING}|{TOPIC_BOOKKEEPING}|{CRON_BOOKKEEPING}"
-    f"|{RUNTIME_BOOKKEEPING}|{SCHEDULE_BOOKKEEPING})|{HISTORY}".encode()
+    f"|{RUNTIME_BOOKKEEPING}|{SCHEDULE_BOOKKEEPING})|{HISTORY}|{READERS}".encode()
 )
 
 
@@ -52,6 +52,8 @@ def is_routine(lost: Sequence[KeyValue], *, by_recipe: bool) -> bool:
         by_recipe: Whether the revision also wrote a bookkeeping key, which a manual deletion never does.
     """
     if len(lost) == 1 and (role := role_of(to_text(lost[0].key))) is not None and role.part == PAUSED:
+        return True
+    if lost and all(READERS.encode() in item.key for item in lost):  # a process stopped, or applied a change
         return True
     leased = {item.key for item in lost if item.lease}
 

@@ -42,7 +42,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         debounce_max: Maximum seconds that debouncing can delay a change.
         resync: Seconds between full reloads, with 50% jitter so that instances do not all read at once.
         store_schema: Store the model's JSON schema at ``<key>@schema``, so that ``kvctl config publish`` rejects
-            documents that this application would reject. A stored schema with more fields is kept.
+            documents that this application would reject. Fields of other models stay in it.
         on_deleted: What to use if the configuration is deleted. ``"default"`` switches to the default and logs a
             warning. ``"keep"`` keeps the last good version and sets ``last_error``; new processes load it from the
             history or the cache. Without a default, a running process always keeps the last good version.
@@ -130,7 +130,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
     def schema(self) -> dict[str, Json]:
         """Return the model's JSON schema, for use in editors and external validation."""
-        return call(self._inner.schema)
+        return self._inner.schema()
 
     def wait_for(self, condition: Callable[[Model], bool], *, timeout: float | timedelta | None = None) -> Model:
         """Wait until the active configuration satisfies ``condition``, and return it.

@@ -48,7 +48,7 @@ class ConfigStore(ConfigReader):
         expect_version: int | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Store a new document and return its version.
+        """Store a new document and return its version. It warns if the instances of a canary rollout will not get it.
 
         Args:
             document: The document. A dict, dataclass or pydantic model is serialized in the configuration's format.
@@ -83,7 +83,7 @@ class ConfigStore(ConfigReader):
             changes: The new values by dotted field name, such as ``{"db.pool_size": 8}``.
             why: The reason to record in the history. Defaults to the names of the fields.
             who: The author. Defaults to the current user and host.
-            check: Validate the result against the stored schema, if there is one.
+            check: Validate the change against the stored schema, if there is one, and refuse to reset other fields.
             timeout: Timeout of each request in seconds. Defaults to the client's timeout.
 
         Raises:
@@ -102,7 +102,7 @@ class ConfigStore(ConfigReader):
         expect_version: int | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
-        """Publish the document of an earlier version again, and return the new version.
+        """Publish the document of an earlier version again, end any canary rollout, and return the new version.
 
         Args:
             version: The version to roll back to.
@@ -153,6 +153,8 @@ class ConfigStore(ConfigReader):
         timeout: float | timedelta | None = None,
     ) -> int:
         """Change the audience of the canary rollout and return its new version. Arguments are as in :meth:`stage`.
+
+        Both criteria are replaced, so pass both. It warns if a default drops the labels or raises the percentage.
 
         Raises:
             LookupError: There is no rollout.

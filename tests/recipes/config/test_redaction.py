@@ -10,10 +10,12 @@ import pydantic
 import pytest
 from pydantic import AliasChoices, AliasPath, BaseModel, Field, SecretStr
 
+from kvserver.proto.kv_pb2 import KeyValue
 from recipes.config.binding import Binding
-from recipes.config.document import read_document
+from recipes.config.document import DocumentFormat, read_document, write_document
 from recipes.config.redaction import NOT_SHOWN, Redactor
 from recipes.errors import ConfigInvalidError
+from recipes.inventory.secret_mask import SecretMask
 
 SECRET = "hunt3r2"
 
@@ -168,3 +170,25 @@ def test_unredacting_an_edited_config_restores_each_secret_to_its_own_list_item(
 def test_unredacting_an_edited_config_rejects_a_placeholder_that_matches_no_single_secret(edited):
     with pytest.raises(ValueError, match="unclear which secret"):
         redactor_of().restore(json.dumps(edited), STORED, "json")
+
+
+@pytest.mark.parametrize("format", ["json", "yaml", "toml"])
+@pytest.mark.parametrize(
+    "url", ["postgres://app:{}@db/shop", "redis://:a@{}/b@db:6379", "postgres://db/shop?user=app&password={}"]
+)
+def test_url_password_is_redacted_without_a_schema_and_restored_after_an_edit(format: DocumentFormat, url: str) -> None:
+    fields = {"dsn": url.format("s3cret"), "home": "https://example.com:8443/@ann", "note": "old"}
+    stored = write_document(dict(fields), format)
+    redactor = Redactor()
+    shown = redactor.render(stored, format)
+    assert ("s3cret" in shown, "db" in shown, fields["home"] in shown) == (False, True, True)
+    assert "<secret, changed>" in redactor.render(stored.replace("s3cret", "other"), format, stored)
+    assert "s3cret" not in redactor.scrub([f"dsn: cannot use {fields['dsn']}"], stored, format)[0]
+    restored = redactor.restore(shown.replace("old", "new"), stored, format)
+    assert read_document(restored, format) == fields | {"note": "new"}
+    with pytest.raises(ValueError, match="enter the value"):
+        redactor.restore(shown.replace("db", "elsewhere"), stored, format)
+    mask = SecretMask()
+    mask.learn([KeyValue(key=f"c.{format}@schema".encode(), value=b"{}")])
+    assert b"s3cret" not in mask.render(f"c.{format}".encode(), stored.encode())
+    assert b"s3cret" not in mask.render(f"c.{format}/dsn".encode(), fields["dsn"].encode())

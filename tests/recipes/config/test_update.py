@@ -133,7 +133,7 @@ async def test_config_update_also_changes_the_canary_which_can_still_be_promoted
     assert await stored(kv) == {"size": 2, "timeoutSeconds": 7}
     await store.stage({"size": 3}, percent=50)
     await store.publish({"size": 4})
-    await store.update({"db.port": 2})
+    await store.update({"weights.a": 2})
     with pytest.raises(ConfigConflictError):  # the update must not hide the publish
         await store.promote()
 

@@ -14,8 +14,8 @@ from recipes import Client, ConfigInvalidError, ConfigStore, HotConfig
 from recipes.config import reports
 from recipes.config.binding import Binding
 from recipes.config.document import read_document
-from recipes.config.reports import Reports
 from recipes.config.schema import field_paths
+from recipes.config.stored_schema import store_schema
 from tests.support.waiting import eventually
 
 SECONDS = 60
@@ -101,14 +101,15 @@ async def test_stored_config_schema_merges_the_fields_of_every_model_version(kv:
     class Renamed(BaseModel):
         maximum: int = 1000
 
-    async def fields_after(model: type[BaseModel], *, fits: bool = True) -> set[str]:
+    async def fields_after(model: type[BaseModel]) -> set[str]:
         schema = Binding("app", model, "json").shared_schema()
-        await Reports(kv, "app", "", schema)._store_schema(schema, lambda _: fits)
+        await store_schema(kv, "app", schema)
         return {".".join(path) for path in field_paths(await ConfigStore(kv, "app").schema() or {})}
 
     older = await fields_after(Older)
     newer = await fields_after(Newer)
     assert newer - older == {"rate", "db.weight"}
+    assert await fields_after(Older) == newer
     before = await kv.get("app@schema")
     assert await fields_after(Older) == newer
     assert await kv.get("app@schema") == before

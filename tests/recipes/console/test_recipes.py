@@ -313,8 +313,25 @@ async def test_console_config_page_shows_a_rejected_version_beside_the_version_s
     assert f"Rejected by 2 processes. Version {refusal.version} was stored" in page
     assert f"2 processes rejected version {refusal.version} and kept version {first}" in page
     assert "On web (2)." in page
-    assert re.search(f'In use: version {first} [^R]*"size": 1.* Rejected: version {refusal.version} .*large', page)
+    assert re.search(f'processes: version {first} [^R]*"size": 1.* Rejected: version {refusal.version} .*large', page)
     assert "987654" not in page
+
+
+async def test_config_page_lists_the_processes_of_each_service(
+    kv: Client, look: Open, endpoint: str, namespace: str
+) -> None:
+    front, billing = (Service(name, endpoints=endpoint, namespace=namespace) for name in ("front", "billing"))
+    front.config("app", dict[str, str], default={})
+    billing.config("app", dict[str, int], default={})
+    async with front, billing:
+        version = await ConfigStore(kv, "app").publish({"size": "large"})
+        rows = rf"billing \S+ {os.getpid()} default rejected size: .* front \S+ {os.getpid()} {version} current"
+
+        async def is_listed() -> object:
+            return re.search(rows, await look("/configurations", key="app"))
+
+        await eventually(is_listed)
+        assert f"Used by 1 process, rejected by 1: version {version}" in await look("/configurations", key="app")
 
 
 async def test_config_page_hides_the_secrets_of_a_canary_rollout(kv: Client, look: Open) -> None:
@@ -429,7 +446,9 @@ async def test_console_publishes_stages_and_rolls_back_a_config(kv: Client, ann:
         current = await store.current()
         assert current is not None
         assert (current.document, current.action.value) == ('{"size": 3}', "promote")
-        await look("/configurations/publish", key="config/app", back=str(first))
+        await store.stage('{"size": 4}', labels={"zone": "a"})
+        await config.wait_for(lambda now: now["size"] == 4, timeout=SECONDS)
+        assert "ends the canary rollout" in await look("/configurations/publish", key="config/app", back=str(first))
         await ann.send(ann.form("/configurations/publish"), step="publish")
         await config.wait_for(lambda now: now["size"] == 1, timeout=SECONDS)
         assert f"back to version {first}" in await look("/configurations", key="config/app")

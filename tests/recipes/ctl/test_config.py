@@ -213,8 +213,7 @@ class Pool(pydantic.BaseModel):
 async def test_kvctl_config_set_on_a_new_key_warns_only_if_some_fields_are_left_unset(
     kv: Client, endpoint: str, namespace: str, fields: list[str], warns: bool
 ) -> None:
-    async with HotConfig(kv, "c", model=Pool, default=Pool(size=2)):
-        await schema_of(kv, "c")
+    await kv.put("c@schema", Pool.model_json_schema())  # it does not describe presets
     options = ["--endpoints", endpoint, "--namespace", namespace, "--wait=0s"]
     _, err = await both_outputs("config", "set", "c", *fields, *options)
     assert ("c was not stored before" in err) is warns
@@ -236,3 +235,50 @@ async def test_config_publish_lists_changes_and_stage_warns_if_it_reaches_no_ins
     ]
     _, err = await both_outputs("config", "stage", "c", "--percent=10", *options, stdin="{}")
     assert "warning: no running instance" in err
+
+
+async def test_config_unset_restores_the_default(kv: Client, kvctl: Kvctl) -> None:
+    await kv.put("c", '{"size": 8, "db": {"host": "h", "port": 1}}')
+    async with HotConfig(kv, "c", model=Pool) as config:
+        await schema_of(kv, "c")
+        assert "did you mean 'port'" in await kvctl("config", "unset", "c", "db.prot", code=1)
+        await kvctl("config", "unset", "c", "db.port", "--wait=0s")
+        now = await config.wait_for(lambda pool: pool.db.port != 1, timeout=SECONDS)
+    assert now == Pool(size=8, db=Address(host="h"))
+
+
+async def test_config_dry_run_prints_the_redacted_difference_and_writes_nothing(kv: Client, kvctl: Kvctl) -> None:
+    store = ConfigStore(kv, "c")
+    async with HotConfig(kv, "c", model=Shop, default=Shop()):
+        await schema_of(kv, "c")
+    assert 'set token: "<secret>"' in await kvctl("config", "set", "c", "token=s3cret-1", "--dry-run")
+    other = '{"token": "s3cret-1"}'
+    old = await store.publish(other)
+    await store.publish({"token": "s3cret-2"})
+    await store.stage(other, percent=10)
+    before = list(await kv.range("c", prefix=True))
+    for line in ("set token=s3cret-1", "unset token", "publish", "stage --percent=5", f"rollback {old}", "promote"):
+        command, *words = line.split()
+        out = await kvctl("config", command, "c", *words, "--dry-run", stdin=other)
+        assert re.fullmatch(r"(changed|reset) token.*<secret.*\nc: dry run, nothing was stored\n", out)
+        assert "s3cret" not in out
+    assert "at most 100" in await kvctl("config", "set", "c", "beta.percent=101", "--dry-run", code=1)
+    assert list(await kv.range("c", prefix=True)) == before
+
+
+@pytest.mark.parametrize("key", ["c", "c.yaml", "c.toml"])
+@pytest.mark.parametrize(
+    ("document", "kind"),
+    [
+        ("# production\r\nexport HOST=db\r\nPORT=1\r\n", "a .env file"),
+        ("; production\n[db]\nhost = db\n", "an INI file"),
+        ("db.host=db\ndb.port=1\n", "a properties"),
+    ],
+)
+async def test_config_publish_names_an_unsupported_format(kvctl: Kvctl, key: str, document: str, kind: str) -> None:
+    assert f"looks like {kind}" in await kvctl("config", "publish", key, stdin=document, code=1)
+
+
+async def test_config_publish_names_several_yaml_documents(kvctl: Kvctl) -> None:
+    error = await kvctl("config", "publish", "c.yaml", stdin="a: 1\n---\nb: 2\n", code=1)
+    assert "several YAML documents, the second at line 2" in error

@@ -1,10 +1,10 @@
-"""Finds the passwords in URLs, which are secret whatever the type of their field."""
+"""Finds the passwords in URLs, so that pages and logs can omit them."""
 
 from __future__ import annotations
 
 import re
 
-from recipes.config.document import HIDDEN
+HIDDEN = "<secret>"
 
 _AFTER_USER = re.compile(r"(://[^\s:/?#\[]{0,256}:)(?!\d+[/?#,])(\S{1,4096})(?=@)")
 """Drivers accept an unescaped ``@`` or ``/`` in a password, so it extends to the last ``@``. A port is no password."""

@@ -1,0 +1,166 @@
+"""Presets: the values in a default that would be lost if an editor stored only one field of it. No I/O.
+
+With ``db: Database = Database(host="main")``, the document ``{"db": {"port": 1}}`` gives ``host`` the default of its
+class instead. The application marks such fields in its schema, and editors refuse to reset them. The values are not
+shared, because they may be secret, or differ between hosts. Feature flags are the exception.
+
+A mark is a list with one description for each running model:
+
+- ``{"fields": {name: description}}``: a group, with the fields that differ from its class's defaults;
+- ``{"value": data}``: feature flags, which an editor copies;
+- ``{"whole": true}``: a value that can only be replaced as a whole, such as a dictionary with entries.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Iterator
+from typing import Any, cast
+
+import pydantic
+
+from recipes.client.types import Json
+from recipes.config.document import Path
+from recipes.config.field_names import has_field
+from recipes.config.flags import Flag
+from recipes.config.model_tree import declared_fields, parts_of
+from recipes.config.schema import PRESETS_MARK, Schema, flag_default, properties_at
+
+Description = dict[str, Any]
+
+WHOLE: Description = {"whole": True}
+
+
+# in the application
+
+
+def describe_default(value: object, classes: Collection[type]) -> Description:
+    """Describe a default. It runs the application's validators.
+
+    Args:
+        value: The default.
+        classes: The classes that the model declares. No document yields an instance of any other.
+    """
+    if isinstance(value, pydantic.RootModel):
+        value = value.root
+    if isinstance(value, Flag):
+        return {"value": {**dataclasses.asdict(value), "allow": list(value.allow), "deny": list(value.deny)}}
+    parts = parts_of(value)
+    if not parts:
+        return {}
+    if isinstance(value, dict) and all(type(name) is str and isinstance(one, Flag) for name, one in value.items()):
+        return {"value": {name: describe_default(flag, classes)["value"] for name, flag in value.items()}}
+    if type(value) not in classes or getattr(value, "model_extra", None):
+        return WHOLE
+    first = _class_defaults(value)
+    second = _class_defaults(value)
+    given = getattr(value, "model_fields_set", ())
+    presets = {}
+    for name, field in declared_fields(value).items():
+        if name in first and parts.get(name) == first[name]:
+            continue
+        inner = describe_default(parts.get(name), classes)
+        is_chosen = (field.factory is not None and name in given) or inner.get("fields")
+        is_generated = first.get(name) != second.get(name)
+        if is_chosen or not is_generated:
+            presets[field.key] = inner
+    return {"fields": presets}
+
+
+def _class_defaults(value: object) -> dict[str, object]:
+    """Return the values that a group's fields get when a document does not set them, as far as they have any."""
+    required = {name: field.key for name, field in declared_fields(value).items() if field.is_required}
+    for passed in ({}, required):  # the environment may supply the required ones
+        try:
+            bare = type(value)(**{key: getattr(value, name) for name, key in passed.items()})
+        except Exception:  # validators can raise anything; the defaults alone are invalid
+            continue
+        return {name: part for name, part in (parts_of(bare) or {}).items() if name not in passed}
+    return {}
+
+
+# in an editor
+
+
+def shared_default(schema: Schema, stored: Json, group: Path) -> Json:
+    """Return the feature flags that programs use for a group that is not stored, or None."""
+    values = (one["value"] for one in _descriptions(schema, stored, group) if "value" in one)
+    return cast(Json, next(values, flag_default(schema, group)))
+
+
+def lost_presets(schema: Schema, stored: Json, named: Collection[Path]) -> list[str]:
+    """Return an error for each group in which storing the named fields would change other ones."""
+    errors = []
+    for group in _created_groups(stored, named):
+        place = ".".join(group) or "the document"
+        descriptions = _descriptions(schema, stored, group)
+        is_union = len(properties_at(schema, group)) > 1  # a partial group might match another class
+        touched = {path[len(group)] for path in named if path[: len(group)] == group}
+        lost = sorted({name for one in descriptions for name in one.get("fields", ())} - touched)
+        if (WHOLE in descriptions or (is_union and any(descriptions))) and not _covers(named, schema, group):
+            advice = f"set all of it, as in {place}='{{...}}'" if group else "publish a whole document first"
+            errors.append(f"{place} is not stored yet, so the rest of the program's default would be lost: {advice}")
+        elif lost:
+            names = ", ".join(".".join((*group, name)) for name in lost)
+            errors.append(
+                f"{place} is not stored yet, so the value that the program gives {names} would be lost: "
+                f"set {names} in the same command"
+            )
+    return errors
+
+
+def unknown_defaults(schema: Schema, stored: Json, named: Collection[Path]) -> list[Path]:
+    """Return the outermost groups that an edit creates in part, if the schema does not describe defaults."""
+    if PRESETS_MARK in schema:
+        return []
+    created = list(_created_groups(stored, named))
+    outermost = [group for group in created if not group or group[:-1] not in created]
+    return [group for group in outermost if flag_default(schema, group) is None and not _covers(named, schema, group)]
+
+
+def presets_of(schema: Schema, group: Path) -> set[str] | None:
+    """Return the fields that a group's declared default presets, or None if it has content of unknown names."""
+    names: set[str] = set()
+    for one in _descriptions(schema, {}, group):
+        if one == WHOLE:
+            return None
+        plain_flag = describe_default(Flag(), ())["value"]
+        names.update(one.get("fields", ()))
+        names.update(name for name, value in one.get("value", {}).items() if plain_flag.get(name, value) != value)
+    return names
+
+
+def _created_groups(stored: Json, named: Collection[Path]) -> Iterator[Path]:
+    for group in sorted({path[:end] for path in named for end in range(len(path))}):
+        is_replaced = any(group[: len(path)] == path for path in named)
+        if not has_field(stored, group) and not is_replaced:
+            yield group
+
+
+def _descriptions(schema: Schema, stored: Json, group: Path) -> list[Description]:
+    """Return what is known about the value that programs use for a group, if it is not stored."""
+    if has_field(stored, group):
+        return []
+    if not group:
+        return _marks(schema)
+    parent, name = group[:-1], group[-1]
+    outer = _descriptions(schema, stored, parent)
+    presets = [one["fields"][name] for one in outer if name in one.get("fields", ())]
+    if outer and len(presets) == len(outer):
+        return presets
+    return presets + [one for fields in properties_at(schema, parent) for one in _marks(fields.get(name))]
+
+
+def _marks(rules: object) -> list[Description]:
+    marks = rules.get(PRESETS_MARK) if isinstance(rules, dict) else None
+    return [one for one in marks if isinstance(one, dict)] if isinstance(marks, list) else []
+
+
+def _covers(paths: Collection[Path], schema: Schema, group: Path) -> bool:
+    """Return whether the paths set every field that the schema declares in a group."""
+    if group in paths:
+        return True
+    if not any(path[: len(group)] == group for path in paths):
+        return False
+    fields = [(*group, name) for names in properties_at(schema, group) for name in names]
+    return bool(fields) and all(_covers(paths, schema, field) for field in fields)

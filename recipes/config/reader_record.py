@@ -1,0 +1,139 @@
+"""The record that says which version a service's process uses, for ``kvctl config status`` and the console.
+
+It is written at the start and once per change, and deleted at the stop. An idle reader must cost nothing, so it has no
+lease of its own: it joins the lease of the process's handlers, if there are any. Otherwise the record of a killed
+process stays, and shows as pending after the next change, until a later change deletes it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import random
+import socket
+from typing import Any
+
+import orjson
+
+from recipes._base.arguments import unique_owner
+from recipes._base.lifecycle import first_of, start_detached
+from recipes._base.loggers import get_logger
+from recipes._core.session_source import SharedSession
+from recipes.client.cancellation import closing, past_deadline
+from recipes.client.internals import is_client_closed
+from recipes.client.retry import Retry, is_transient
+from recipes.client.session import Session
+from recipes.client.txn import Delete, Get, Operation, Put, Txn, Version
+from recipes.client.types import TxnResult
+from recipes.config.hot_config import HotConfig
+from recipes.config.keys import models_prefix, readers_prefix, refusals_prefix
+from recipes.config.status import Progress, encode_record
+from recipes.config.stored_schema import retire_models
+from recipes.errors import ClientError, LeaseNotFoundError
+
+logger = get_logger(__name__)
+
+DELAY_SECONDS_MIN = 0.3
+DELAY_SECONDS_MAX = 10.0
+DELAY_SECONDS_PER_READER = 0.005
+"""A record waits between one and three times the delay, so that the change itself reaches all readers first."""
+
+RETRY_SECONDS_MAX = 30.0
+
+RECORDS_MAX = 5000
+"""Maximum records per configuration. Beyond it, a write deletes the oldest, so a crash loop cannot fill the store."""
+
+
+class ReaderRecord:
+    """Keeps one process's record up to date, in the background, until it is closed.
+
+    Args:
+        config: An open configuration.
+        service: The service's name.
+        shared: The session of the process's handlers, if it has any.
+    """
+
+    def __init__(self, config: HotConfig[Any], service: str, shared: SharedSession | None) -> None:
+        self._config = config
+        self._client = config._client
+        self._name = config.store.key
+        self._service = service
+        schema = config._reports.schema
+        self._model = None if schema is None else orjson.dumps(schema)
+        digest = hashlib.blake2b(self._model or b"", digest_size=8).hexdigest()
+        self._model_key = models_prefix(self._name) + digest
+        self._key = readers_prefix(self._name, digest) + unique_owner()
+        self._sessions = None if shared is None else shared.share(self._key)
+        self._readers = 0
+        self._may_exist = False
+        self._task = start_detached(self._maintain(), name="recipes-config-record")
+
+    async def close(self) -> None:
+        """Delete the record, and any rejection. An unreachable cluster does not delay the shutdown."""
+        self._task.cancel()
+        await asyncio.wait({self._task})
+        with past_deadline(True):
+            if self._may_exist and not self._config.stale_seconds:
+                await closing(self._client, self._delete())
+
+    async def _maintain(self) -> None:
+        await self._config._reports.wait_for_schema()
+        retry = Retry(logger, f"configuration {self._name}: the reader record", max_backoff=RETRY_SECONDS_MAX)
+        while not is_client_closed(self._client):
+            progress = await self._config._settled_progress()
+            session = None
+            try:
+                session = None if self._sessions is None else await self._sessions.live()
+                await self._write(progress, session)
+            except ClientError as error:
+                if await self._can_retry(error, session):
+                    await retry.backoff(error)
+                    continue
+                # Not a warning: read-only roles are legitimate. The next change tries again.
+                logger.info("configuration %s: `kvctl config status` cannot list this process: %s", self._name, error)
+            retry.reset()
+            lost = [] if session is None else [session.lost.wait()]
+            await first_of(self._config._wait_for_progress(progress), *lost)
+            await asyncio.sleep(self._delay())
+
+    async def _can_retry(self, error: ClientError, session: Session | None) -> bool:
+        if isinstance(error, LeaseNotFoundError) and session is not None:
+            session.probe()
+            return True
+        return is_transient(error) or (self._sessions is not None and await self._sessions.recover(error))
+
+    def _delay(self) -> float:
+        delay = min(max(DELAY_SECONDS_MIN, self._readers * DELAY_SECONDS_PER_READER), DELAY_SECONDS_MAX)
+        return delay * random.uniform(1, 3)
+
+    async def _write(self, progress: Progress, session: Session | None) -> None:
+        record = encode_record(self._service, socket.gethostname(), self._config._instance, os.getpid(), progress)
+        everyone = readers_prefix(self._name)
+        write: list[Operation] = [Put(self._key, record, lease=session), Get(everyone, prefix=True, count_only=True)]
+        self._may_exist = True
+        result = await self._client.txn(when=[Version(self._key) > 0], then=write) if self._readers else None
+        if not result:
+            if self._model is not None:
+                write.append(Txn(when=[Version(self._model_key) == 0], then=[Put(self._model_key, self._model)]))
+            result = await self._join_or_leave(write)
+        self._readers = result.range(1).count
+        if self._readers > RECORDS_MAX:
+            for oldest in await self._client.range(everyone, prefix=True, keys_only=True, sort_by="mod", limit=1):
+                await self._client.delete(oldest.raw_key)
+
+    async def _delete(self) -> None:
+        refusal = refusals_prefix(self._name) + self._config._reports.refusal_name
+        keys = [self._key, refusal] if self._config.refused else [self._key]
+        try:
+            await self._join_or_leave([Delete(key) for key in keys])
+        except ClientError as error:
+            logger.info("configuration %s: the reader record was not deleted: %s", self._name, error)
+
+    async def _join_or_leave(self, operations: list[Operation]) -> TxnResult:
+        """Add or delete the record, which may change the set of running models."""
+        count_models = Get(models_prefix(self._name), prefix=True, count_only=True)
+        result = await self._client.txn(then=[*operations, count_models])
+        if result.range(len(operations)).count > 1 and self._model is not None:
+            await retire_models(self._client, self._name)
+        return result

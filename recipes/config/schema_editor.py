@@ -1,0 +1,110 @@
+"""Sets and removes fields for an editor that has only the stored schema, such as ``kvctl``. No I/O.
+
+An edit is rejected for the errors that it adds, never for those of fields that it leaves alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+from recipes.client.types import Json
+from recipes.config.binding import to_plain
+from recipes.config.document import DocumentFormat, Path, flatten, nest, walk, write_document
+from recipes.config.editing import assign, assignments, for_tree, is_about, lost_nulls, misspelled
+from recipes.config.field_names import field_at, has_field, path_of
+from recipes.config.keys import schema_key
+from recipes.config.merging import with_field
+from recipes.config.presets import lost_presets, presets_of, shared_default
+from recipes.config.redaction import Redactor
+from recipes.config.schema import Schema, problems, rules_at
+
+
+@dataclass(frozen=True, slots=True)
+class SchemaEditor:
+    """Edits plain data. Its methods raise ``ValueError`` for an edit that must not be stored.
+
+    Attributes:
+        key: The configuration's key.
+        schema: The stored schema, which may be empty.
+        format: The document format, or None for a tree of keys.
+        redactor: Removes secrets from errors.
+        check: Whether to check edits against the schema.
+    """
+
+    key: str
+    schema: Schema
+    format: DocumentFormat | None
+    redactor: Redactor
+    check: bool
+
+    def set(self, changes: Mapping[str, object], stored: Json) -> Json:
+        """Return a copy with new values for some fields, which are given by dotted name."""
+        schema = self.schema
+        stored = self._as_read(stored)
+        named = {path: to_plain(value) for path, value in assignments(changes, schema, stored).items()}
+        if self.format is None:
+            named = {path: for_tree(value, rules_at(schema, path)) for path, value in named.items()}
+        plain = assign(stored, named, partial(shared_default, schema, stored))
+        self._reject(misspelled(plain, named, schema), plain)
+        self._check_result(stored, plain, named)
+        self._reject(lost_nulls(named, schema, self.format), plain)
+        if self.check and (errors := lost_presets(schema, stored, named)):
+            raise ValueError(f"{'; '.join(errors)}. Or call update() in the program, which knows its defaults")
+        return plain
+
+    def unset(self, names: Collection[str], stored: Json) -> Json:
+        """Return a copy without some fields, so that their defaults apply."""
+        if stored is None:
+            raise ValueError("nothing is stored")
+        paths = [path_of(name, stored, self.schema) for name in names]
+        plain: Json = stored
+        for path in paths:
+            if not has_field(stored, path):
+                self._reject(misspelled(assign(None, {path: None}, lambda _: None), [path], self.schema), stored)
+            elif isinstance(field_at(stored, path[:-1]), list):
+                raise ValueError(f"{'.'.join(path)} is an item of a list: set the list without it")
+            else:
+                self._check_default_returns(path)
+                plain = with_field(plain, path, None)
+        self._check_result(stored, plain, paths)
+        return plain
+
+    def _check_default_returns(self, path: Path) -> None:
+        group = ".".join(path[:-1])
+        if self.check and path[-1] in (presets_of(self.schema, path[:-1]) or ()):
+            raise ValueError(
+                f"{'.'.join(path)} would get its class's default, not the one that the program declares for {group}: "
+                f"set the value that you want, or unset all of {group}"
+            )
+
+    def _as_read(self, plain: Json) -> Json:
+        """Remove the empty groups of a tree. Its history has them, but programs do not see them."""
+        if self.format is None:
+            for path, value in walk(plain):
+                if path and not flatten({"field": value}):
+                    plain = with_field(plain, path, None)
+        return plain
+
+    def _check_result(self, stored: Json, plain: Json, named: Collection[Path]) -> None:
+        validate = partial(problems, schema=self.schema, is_yaml=self.format == "yaml")
+        known = [] if stored is None else validate(stored)
+        names = [".".join(path) for path in named]
+        self._reject([error for error in validate(plain) if error not in known or is_about(error, names)], plain)
+        if self.format is None and self.check:
+            self._check_emptied_groups(stored, nest(flatten(plain)), named)
+
+    def _check_emptied_groups(self, stored: Json, tree: Json, named: Collection[Path]) -> None:
+        """A group of a tree vanishes with its last key, and then the declared default applies to all its fields."""
+        if stored and not tree:
+            raise ValueError("that would delete the last key of the tree: set the value that you want")
+        for group in {path[:end] for path in named for end in range(1, len(path))}:
+            if has_field(stored, group) and not has_field(tree, group) and presets_of(self.schema, group) != set():
+                raise ValueError(f"a tree cannot store an empty {'.'.join(group)}: unset all of it to get its default")
+
+    def _reject(self, errors: list[str], plain: Json) -> None:
+        if self.check and errors:
+            format = self.format or "json"
+            errors = self.redactor.with_schema(self.schema).scrub(errors, write_document(plain, format), format)
+            raise ValueError(f"{'; '.join(errors)} (according to {schema_key(self.key)})")

@@ -1,0 +1,115 @@
+"""Which version each process uses, from the records of services and the rejections of all readers. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple, TypeAlias
+
+import orjson
+
+from recipes.client.types import KeyValue
+from recipes.config.editing import is_about
+from recipes.config.reports import ConfigRefusal
+
+ReaderState: TypeAlias = Literal["current", "canary", "rejected", "pending"]
+
+UNLISTED_NOTE = (
+    "readers that cannot report are missing: a HotConfig outside a Service, or a role that needs "
+    "`kvctl role grant-recipe ROLE config KEY`"
+)
+PENDING_NOTE = "a pending process has not confirmed the latest change: it is busy, unreachable, or was killed"
+
+
+class Progress(NamedTuple):
+    """How far a process has followed a configuration.
+
+    Attributes:
+        active: The active version that it has seen, or 0 if there is none.
+        staged: Likewise, the canary version.
+        using: The version in use, or 0 for the default.
+        is_staged: Whether that is the canary version.
+        has_rejected: Whether it rejected one of the two.
+    """
+
+    active: int = 0
+    staged: int = 0
+    using: int = 0
+    is_staged: bool = False
+    has_rejected: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ReaderStatus:
+    """One process that reads a configuration.
+
+    Attributes:
+        service: The service's name, or "" for a bare recipe.
+        host: The host name. For a process that only reported a rejection, its instance name.
+        pid: The process ID, or 0 if unknown.
+        version: The version in use, 0 for the default, or None if unknown.
+        state: Whether it has the version that it should have.
+        rejection: Why it rejected a version, or "".
+    """
+
+    service: str
+    host: str
+    pid: int
+    version: int | None
+    state: ReaderState
+    rejection: str = ""
+
+
+def encode_record(service: str, host: str, instance: str, pid: int, progress: Progress) -> bytes:
+    """Encode a process's record."""
+    return orjson.dumps({"service": service, "host": host, "instance": instance, "pid": pid, **progress._asdict()})
+
+
+def reader_statuses(
+    records: Iterable[KeyValue], refusals: Sequence[ConfigRefusal], active: int, staged: int
+) -> list[ReaderStatus]:
+    """Return the processes by service, host and PID. Values that are not records are skipped."""
+    by_process = {(one.service, one.instance, one.pid): one for one in refusals}
+    listed = set()
+    found = []
+    for item in records:
+        try:
+            record = orjson.loads(item.value)
+            service, host, instance = (str(record[name]) for name in ("service", "host", "instance"))
+            pid = int(record["pid"])
+            progress = Progress._make(int(record[name]) for name in Progress._fields)
+        except (ValueError, KeyError, TypeError):
+            continue
+        listed.add((service, instance, pid))
+        refusal = by_process.get((service, instance, pid))
+        is_up_to_date = (progress.active, progress.staged) == (active, staged)
+        if refusal is not None and (progress.has_rejected or not is_up_to_date):  # rejections are written first
+            using = progress.using if is_up_to_date or refusal.using is None else refusal.using
+            found.append(ReaderStatus(service, host, pid, using, "rejected", refusal.reason))
+        elif not is_up_to_date:
+            found.append(ReaderStatus(service, host, pid, progress.using, "pending"))
+        elif progress.has_rejected:
+            reason = "see the process's log" if active or staged else "it was deleted"
+            found.append(ReaderStatus(service, host, pid, progress.using, "rejected", reason))
+        else:
+            state: ReaderState = "canary" if progress.is_staged else "current"
+            found.append(ReaderStatus(service, host, pid, progress.using, state))
+    for one in refusals:
+        if (one.service, one.instance, one.pid) not in listed:
+            found.append(ReaderStatus(one.service, one.instance, one.pid, one.using, "rejected", one.reason))
+    return sorted(found, key=lambda one: (one.service, one.host, one.pid))
+
+
+def commonly_kept(readers: Sequence[ReaderStatus], names: Sequence[str]) -> int | None:
+    """Return the one version that all readers keep, if no rejection concerns these fields. Otherwise None.
+
+    A pending process may have been killed, so it is expected to agree with the other processes of its service.
+    """
+    rejecting = [one for one in readers if one.state == "rejected"]
+    services = {one.service for one in rejecting}
+    may_accept = any(
+        one.state == "current" or (one.state == "pending" and one.service not in services) for one in readers
+    )
+    is_repair = any(is_about(one.rejection, names) for one in rejecting)
+    versions = {one.version for one in rejecting}
+    return None if may_accept or is_repair or len(versions) != 1 else versions.pop()

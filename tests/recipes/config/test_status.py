@@ -1,0 +1,231 @@
+"""What services report about a configuration: the version in use, their models, and their problems."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import socket
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, Field
+
+from recipes import Cache, Client, ConfigInvalidError, ConfigStore, Service
+from recipes.config import reader_record
+from recipes.config.internals import readers_of
+from recipes.config.keys import readers_prefix
+from recipes.config.status import Progress, encode_record
+from recipes.inventory.permissions import permissions
+from tests.recipes.ctl.test_admin import SECONDS, Kvctl, kvctl
+from tests.support.processes import NodeProcess
+from tests.support.waiting import eventually
+
+__all__ = ["kvctl"]
+
+pytestmark = pytest.mark.asyncio
+
+Declare = Callable[..., tuple[Service, Any]]
+
+
+class Settings(BaseModel):
+    size: int = Field(4, le=100)
+    debug: bool = False
+
+
+class Strict(Settings):
+    size: int = Field(4, le=10)
+    retired: bool = False
+
+
+@pytest.fixture(autouse=True)
+def _short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reader_record, "DELAY_SECONDS_MIN", 0.01)
+    monkeypatch.setattr("recipes._core.prefix_mirror.DENIED_RETRY_SECONDS", 0.05)
+    monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", SECONDS)
+
+
+@pytest.fixture
+def declare(endpoint: str, namespace: str) -> Declare:
+    def make(name: str, default: BaseModel, **options: Any) -> tuple[Service, Any]:
+        svc = Service(name, endpoints=endpoint, namespace=namespace)
+        return svc, svc.config("c", type(default), default=default, **options)
+
+    return make
+
+
+async def shows(kv: Client, *expected: tuple[str, int, str]) -> None:
+    async def matches() -> bool:
+        return (
+            tuple((one.service, one.version, one.state) for one in await readers_of(ConfigStore(kv, "c"))) == expected
+        )
+
+    await eventually(matches)
+
+
+def kinds(svc: Service) -> list[str]:
+    return [problem.kind for problem in svc.health().problems]
+
+
+async def test_status_names_the_service_that_rejected_a_version(kv: Client, declare: Declare, kvctl: Kvctl) -> None:
+    store = ConfigStore(kv, "c")
+    assert "no configuration" in await kvctl("config", "status", "c", code=1)
+    old = await store.publish({"size": 5})
+    front, settings = declare("front", Settings())
+    billing, _ = declare("billing", Strict())
+    async with front, billing:
+        new = await store.publish({"size": 50})
+        await shows(kv, ("billing", old, "rejected"), ("front", new, "current"))
+        await eventually(store.refusals)
+        row = json.loads(await kvctl("config", "status", "c", "-w", "json"))[0]
+        assert (row["host"], row["pid"]) == (socket.gethostname(), os.getpid())
+        assert row["rejection"].startswith("size: ")
+        assert (kinds(front), kinds(billing)) == ([], ["config_rejected"])
+        await store.update({"debug": True})
+        assert (await settings.wait_for(lambda now: now.debug, timeout=SECONDS)).size == 50
+        await store.rollback(old)
+        await eventually(lambda: not kinds(billing))
+    await shows(kv)
+
+
+async def test_rejected_canary_is_a_problem_until_it_is_aborted(kv: Client, declare: Declare) -> None:
+    store = ConfigStore(kv, "c")
+    svc, _ = declare("shop", Strict(), labels={"zone": "a"})
+    async with svc:
+        await shows(kv, ("shop", await store.stage({"size": 5}, labels={"zone": "a"}), "canary"))
+        await store.stage({"size": 50}, labels={"zone": "a"})
+        await shows(kv, ("shop", 0, "rejected"))
+        assert kinds(svc) == ["config_rejected"]
+        await store.abort()
+        await shows(kv, ("shop", 0, "current"))
+        assert kinds(svc) == []
+
+
+async def test_change_costs_one_write_after_the_callbacks_and_no_lease(kv: Client, declare: Declare) -> None:
+    svc, settings = declare("shop", Settings())
+    in_callback = []
+
+    @settings.on_change
+    async def slow(old: Settings, new: Settings) -> None:
+        await asyncio.sleep(0.2)  # longer than the record's delay
+        in_callback.extend(one.state for one in await readers_of(settings.store))
+
+    async with svc:
+        await shows(kv, ("shop", 0, "current"))
+        await shows(kv, ("shop", await settings.update(size=5), "current"))
+        (record,) = await kv.range(readers_prefix("c"), prefix=True)
+    assert (in_callback, record.version, record.lease_id) == (["pending"], 2, 0)
+
+
+async def test_record_of_a_worker_follows_the_lease_of_its_handlers(kv: Client, declare: Declare) -> None:
+    svc, _ = declare("shop", Settings())
+
+    @svc.task
+    async def work() -> None: ...
+
+    async with svc:
+        await shows(kv, ("shop", 0, "current"))
+        (first,) = await kv.range(readers_prefix("c"), prefix=True)
+        await kv.revoke_lease(first.lease_id)
+        await shows(kv, ("shop", await ConfigStore(kv, "c").publish({"size": 5}), "current"))
+
+
+async def test_killed_process_is_pending_and_later_forgotten(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    store = ConfigStore(kv, "c")
+    await kv.put(readers_prefix("c", "0") + "killed", encode_record("shop", "web-1", "web-1", 7, Progress()))
+    await store.publish({"size": 1})
+    await store.publish({"size": 2})
+    await shows(kv, ("shop", 0, "pending"))
+    monkeypatch.setattr("recipes.config.store.SILENT_READER_SECONDS", 0)
+    await store.publish({"size": 3})
+    await shows(kv)
+
+
+async def test_update_of_a_deleted_document_starts_from_the_version_in_use(kv: Client, declare: Declare) -> None:
+    store = ConfigStore(kv, "c")
+    kept = await store.publish({"size": 7})
+    svc, settings = declare("shop", Settings(), on_deleted="keep")
+    async with svc:
+        await kv.delete("c")
+        await shows(kv, ("shop", kept, "rejected"))
+        await store.update({"debug": True})
+        assert (await settings.wait_for(lambda now: now.debug, timeout=SECONDS)).size == 7
+
+
+async def test_schema_follows_the_release_that_remains(kv: Client, declare: Declare) -> None:
+    store = ConfigStore(kv, "c")
+
+    async def report() -> tuple[int, int]:
+        found = await store.check('{"size": 50, "retired": true}')
+        return len(found.problems), len(found.unknown_fields)
+
+    async def has(expected: tuple[int, int]) -> bool:
+        return await report() == expected
+
+    async def guards_the_preset() -> bool:
+        return "debug" in json.dumps((await store.schema() or {})["x-presets"])
+
+    async with declare("shop", Settings(debug=True))[0]:
+        await shows(kv, ("shop", 0, "current"))
+        async with declare("shop", Strict())[0]:  # a process of the old release restarts during the deploy
+            await eventually(lambda: has((1, 0)))
+            await eventually(guards_the_preset)
+            with pytest.raises(ConfigInvalidError, match="debug would be lost"):
+                await store.update({"size": 5})
+        await eventually(lambda: has((0, 1)))
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_start_on_the_default_is_a_problem_until_the_cluster_responds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", 0.1)
+    with NodeProcess() as node:
+        node.stop()
+        svc = Service("shop", endpoints=node.endpoint)
+        svc.config("c", Settings, default=Settings())
+        async with svc:
+            assert kinds(svc) == ["config_fallback"]
+            await asyncio.to_thread(node.start)
+            await eventually(lambda: not kinds(svc))
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_views_resume_when_the_permission_returns(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # As granted by 0.6.0, without the prefix of the reader records.
+    granted = [one for one in permissions("config", "c") if b"@readers" not in one.key]
+    granted += [*permissions("discovery", "pay"), *permissions("cache", "app")]
+    with NodeProcess(args=["--bcrypt-cost=4"]) as node:
+        async with Client(node.endpoint) as kv:
+            for name in ("root", "app"):
+                await kv.auth.add_user(name, "pw")
+                await kv.auth.add_role(name)
+                await kv.auth.grant_role(name, name)
+            for one in granted:
+                await kv.auth.grant_permission("app", one.access, one.key, range_end=one.range_end or None)
+            await kv.auth.enable()
+        monkeypatch.setenv("KVCTL_USER", "app:pw")
+        svc = Service("shop", endpoints=node.endpoint)
+        settings = svc.config("c", Settings, default=Settings())
+        payments = svc.discover("pay")
+        caplog.set_level(logging.INFO, reader_record.logger.name)
+        async with Client(node.endpoint, user="root", password="pw") as root, svc, Cache(svc.client, "app") as cache:
+            await eventually(lambda: "cannot list this process" in caplog.text)
+            assert [one.message for one in caplog.records if one.levelno > logging.INFO] == []
+            await root.auth.revoke_role("app", "app")
+            await asyncio.to_thread(node.stop)  # servers check the permission when a watch is created
+            await asyncio.to_thread(node.start)
+            await eventually(lambda: kinds(svc).count("watch_denied") == 4)
+            await root.put("c", '{"size": 9}')
+            await root.put("app/a", "1")
+            await root.auth.grant_role("app", "app")
+            await eventually(lambda: not kinds(svc))
+            await eventually(lambda: settings.current.size == 9 and len(cache) == 1)
+            waiting = asyncio.ensure_future(payments.wait_for(1, timeout=SECONDS))
+            await root.put("services/pay/1", '{"address": "127.0.0.1:1"}')
+            await waiting
+    assert caplog.text.count("not updating") == 4
