@@ -813,9 +813,8 @@
   fixes:
     - messages:
         - ConfigInvalidError
-        - "configuration …: falling back to …"
-        - "configuration rejected: …; keeping the last good one"
-        - "configuration …: …; starting with the default"
+        - rejected version … (…)
+        - started with …, because the cluster is unreachable
         - version … was rejected
         - "not stored: the document does not match the schema in …:… use --unchecked to store it anyway"
         - "… is not a valid …: …"
@@ -849,6 +848,27 @@
       fix: |
         Nothing was stored. Correct the named field, publish a whole document, or abort an invalid canary rollout.
     - messages:
+        - … is not stored yet, so the rest of the program's default would be lost
+        - … is not stored yet, so the value that the program gives … would be lost
+      fix: |
+        Nothing was stored. [Name the other values too](config.md#defaults-that-set-cannot-keep).
+    - messages:
+        - …, so this change starts from …, which is in use
+      fix: |
+        The [rejected version](config.md#changes-after-a-rejection) is in the history. Correct it, add this change, and
+        publish it again.
+    - messages:
+        - a canary rollout is running (…); its version gets this change too
+        - "a canary rollout is running (…): its instances"
+        - the rollback also ends the canary rollout of version …
+        - drops the labels …
+      fix: |
+        Check that [the effect on the rollout](config.md#changes-during-a-canary-rollout) is what you meant.
+    - messages:
+        - "note: a version is the store's revision"
+      fix: |
+        Nothing is wrong. Every write to the store raises the revision, so versions have gaps.
+    - messages:
         - "The secrets cannot be filled in: …"
       fix: |
         The console's form has `<secret>` where it cannot tell which
@@ -856,14 +876,14 @@
         value, or edit the document with its secrets shown.
     - messages:
         - "warning: secrets are redacted"
-        - "warning: no application has stored a schema"
-        - "warning: … was not stored before"
-        - "warning: comments are not preserved"
+        - no application has stored a schema
+        - … was not stored before
+        - comments are not preserved
       fix: |
         The first `set` stores only the named fields, so values that a program passes in `default=` no longer apply. See
         [how fields are changed](config.md#values-of-single-fields).
     - messages:
-        - "warning: this format cannot store …"
+        - "this format cannot store …"
       fix: |
         TOML has no `null`, and a tree of keys has no empty list or group either. Use a JSON or YAML document.
     - messages:

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Generic
+from typing import TYPE_CHECKING, Generic, overload
 
 from recipes.config import hot_config as source
 from recipes.config.binding import Model
 from recipes.config.hot_config import RESYNC_SECONDS
-from recipes.sync.bridge import as_callback, as_inline, as_listener, call, inner_client, registering, run
+from recipes.sync.bridge import (
+    as_callback,
+    as_inline,
+    as_listener,
+    call,
+    decorating,
+    inner_client,
+    run,
+)
 from recipes.sync.config.reloader import Reloader
 
 if TYPE_CHECKING:
@@ -106,7 +114,9 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
     @property
     def current(self) -> Model:
-        """The active configuration. It is always complete and valid. Do not modify it.
+        """The active configuration. It is always complete and valid.
+
+        All callers share this object until the next change. Editing it stores nothing and runs no callback.
 
         Raises:
             RuntimeError: The configuration has not been opened.
@@ -148,18 +158,25 @@ class HotConfig(Reloader[Model], Generic[Model]):
         """Wait until at least ``count`` configurations have been rejected, and return the last error."""
         return run(self._inner.wait_refused(count, timeout=timeout))
 
-    def on_change(self, field: str | None = None) -> Callable[[Callable[..., None]], Callable[..., None]]:
-        """Return a decorator that registers a callback, called with ``(old, new)`` whenever a field changes.
+    @overload
+    def on_change(self, field: Callable[..., None]) -> Callable[..., None]: ...
+
+    @overload
+    def on_change(self, field: str | None = None) -> Callable[[Callable[..., None]], Callable[..., None]]: ...
+
+    def on_change(self, field: str | Callable[..., None] | None = None) -> object:
+        """Register ``callback(old, new)`` for changes of a field. A decorator, with or without parentheses.
 
         The callback may be ``async``. Callbacks run sequentially in a dedicated thread, in the order of the changes.
 
         Args:
             field: The field name, dotted for nested fields (``"db.pool_size"``). None means the whole configuration.
+                A field of an absent optional group counts as None.
 
         Raises:
             ValueError: The model has no such field.
         """
-        return registering(call(self._inner.on_change, field), as_callback)
+        return decorating(self._inner.on_change, field, as_callback)
 
     def on_invalid(self, callback: Callable[[ConfigInvalidError], object]) -> Callable[[ConfigInvalidError], object]:
         """Register ``callback(error)`` for rejected configurations. Usable as a decorator; must not block."""

@@ -225,7 +225,7 @@ async def test_views_resume_when_the_permission_returns(
             await root.auth.grant_role("app", "app")
             await eventually(lambda: not kinds(svc))
             await eventually(lambda: settings.current.size == 9 and len(cache) == 1)
-            waiting = asyncio.ensure_future(payments.wait_for(1, timeout=SECONDS))
+            waiting = asyncio.ensure_future(payments.wait_for(timeout=SECONDS))
             await root.put("services/pay/1", '{"address": "127.0.0.1:1"}')
             await waiting
     assert caplog.text.count("not updating") == 4
