@@ -34,6 +34,7 @@ from recipes.jobs.queue.cancel import cancel_job
 from recipes.jobs.queue.internals import store_of
 from recipes.jobs.queue.status import read_status
 from recipes.pubsub.consumer_group import backlog, group_subscriber, offsets
+from tests.recipes.pubsub import groups
 from tests.released.checkout import FOURTH, checkout, server
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
@@ -264,6 +265,21 @@ async def test_consumer_group_member_takes_over_all_shards_on_a_full_store(kv: C
     group = topic.consume("billing")
     async with running(group, group.run(handled.append)):
         await eventually(lambda: len(handled) == 40)
+
+
+async def test_consumer_group_keeps_its_shards_if_more_do_not_fit_a_full_store(kv: Client, endpoint: str) -> None:
+    async with Topic(kv, "orders").consume("billing", shards=1):
+        await eventually(lambda: has_keys(kv, "topics.groups/orders/billing/shards/", 1))
+    await Topic(kv, "orders").publish("7")
+    await fill_to(kv, 92)
+    handled = []
+
+    async def handle(order: int) -> None:
+        handled.append(order)
+
+    async with groups.service(endpoint, "", handle, 16) as svc:
+        await eventually(lambda: handled)
+        assert "space exceeded" in groups.causes(svc, "resharding_blocked")[0]
 
 
 async def test_new_consumer_group_starts_on_a_full_store(kv: Client, fill: Fill) -> None:

@@ -72,6 +72,7 @@ class Backlog:
         tries_max: The number of attempts before a message is dead-lettered.
 
     Attributes:
+        shards: The group's number of shards.
         prefetch_bytes: This shard's share of :data:`PREFETCH_BYTES`.
         is_full: Whether reading has to pause: from a full prefetch buffer until it is half empty.
         admitted: How many messages have left the prefetch buffer.
@@ -102,7 +103,7 @@ class Backlog:
         self._failure = progress.failure
         self._through = progress.reached
         self._position = progress.offset
-        self._shards = progress.shards
+        self.shards = progress.shards
         self._left = dict.fromkeys(progress.left, 0)
         """Unsettled message counts by revision, oldest first. 0 for revisions in the record that are not read yet."""
         self._known_through = self._through
@@ -150,6 +151,11 @@ class Backlog:
         self.is_full = self._read_bytes >= self.prefetch_bytes
         self._position = position
         self.may_deliver = True
+
+    @property
+    def has_unread(self) -> bool:
+        """Whether the record lists revisions that were not found yet. After a trim or a split, some never are."""
+        return bool(self._unread)
 
     def _skip_to_position(self) -> None:
         """Move past the revisions without messages, and forget the messages that were deleted."""
@@ -450,7 +456,7 @@ class Backlog:
         ahead = ahead if owner else 0
         due = {message_id: time for message_id, time in self._due.items() if message_id in tries}
         return ShardProgress(
-            offset, left, self._through, tries, owner, ahead=ahead, failure=self._failure, due=due, shards=self._shards
+            offset, left, self._through, tries, owner, ahead=ahead, failure=self._failure, due=due, shards=self.shards
         )
 
     def forget_failure(self) -> None:

@@ -140,10 +140,30 @@ class Committer:
         self._finish_ends()
         backlog.stored()
         _resolve(waiters, None)
-        late = sum(count for offset, count in backlog.settled[:settled] if offset <= floor) if floor else 0
+        late = {offset: count for offset, count in backlog.settled[:settled] if offset <= floor} if floor else {}
         del backlog.settled[:settled]
         if late:
-            await shielded(count_handled_late(self._client, self._keys, self._group, late))
+            await shielded(self._count_handled_late(late))
+
+    async def _count_handled_late(self, late: dict[int, int]) -> None:
+        """Correct the lost count, given the settled messages below the floor by offset. Some may still be stored."""
+        first, end = self._keys.span(self._partition.number, self._backlog.shards)
+        try:
+            stored = await self._client.range(
+                first,
+                range_end=end,
+                revision=self.revision,
+                min_mod_revision=min(late),
+                max_mod_revision=max(late),
+                keys_only=True,
+            )
+        except ClientError as error:
+            logger.debug("%s: assuming that all messages below the floor are deleted: %s", self._key, error)
+        else:
+            for item in stored:
+                late.pop(item.mod_revision, None)
+        if late:
+            await count_handled_late(self._client, self._keys, self._group, sum(late.values()))
 
     def _finish_ends(self) -> None:
         """Record that the writes which :meth:`_add_ends` selected are committed."""

@@ -166,6 +166,7 @@ class Shard:
             # 1. Fetch a page of stored messages, or what the watch has received, until the buffer is full.
             if self._fetch is not None and self._fetch.done():
                 backlog.read(self._fetch.result(), self._subscriber.position)
+                self._committer.is_dirty |= backlog.has_unread
                 self._fetch = None
             if self._fetch is None and backlog.is_full:
                 self._subscriber._suspend()
