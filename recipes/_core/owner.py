@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary, ref
 
+from recipes._core.pooled_caller import pooled_caller
 from recipes.client.event_loops.background import on_background_thread
 from recipes.client.event_loops.concurrency import current_greenlet
 from recipes.client.event_loops.loop_bypass import on_calling_thread
@@ -64,6 +65,15 @@ class _GreenletOwner(threading.Thread):
 _greenlet_owners: WeakKeyDictionary[Any, _GreenletOwner] = WeakKeyDictionary()
 
 
+_context_mark: ContextVar[tuple[object, object]] = ContextVar("recipes_context_mark", default=(None, None))
+
+
+def context_mark(who: object) -> object | None:
+    """Return what distinguishes a thread's calls in separate contexts, such as those of ``asyncio.to_thread``."""
+    thread, mark = _context_mark.get()
+    return mark if thread is who else None
+
+
 def blocking_caller() -> threading.Thread:
     """Return the owner of locks that blocking code acquires on this thread or greenlet."""
     if (greenlet := current_greenlet()) is not None:
@@ -72,6 +82,10 @@ def blocking_caller() -> threading.Thread:
         return _greenlet_owners[greenlet]
     thread = threading.current_thread()
     if thread not in stand_ins:
+        if (pooled := pooled_caller(thread)) is not None:
+            return pooled
+        if context_mark(thread) is None:
+            _context_mark.set((thread, object()))
         return thread
     stand_ins[thread] = owner = stand_ins[thread] or _CallOwner()
     return owner

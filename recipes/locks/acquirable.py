@@ -15,7 +15,7 @@ from weakref import WeakSet
 
 from recipes._base.arguments import TimeLimit, default_owner, duration
 from recipes._base.lifecycle import any_thread, start_detached, undone_by
-from recipes._core.owner import current_caller, is_running
+from recipes._core.owner import context_mark, current_caller, is_running
 from recipes._core.telemetry import LockWait
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, register_after_fork
@@ -61,12 +61,14 @@ class Holding(Generic[H]):
         held: The handle returned to the holder.
         acquisition: The queue entries and their session.
         caller: The owning task or thread.
+        context: The context in which a thread acquired it.
         depth: The reentrancy count.
     """
 
     held: H
     acquisition: Acquisition
     caller: object
+    context: object
     depth: int = 1
 
 
@@ -267,6 +269,12 @@ class Acquirable(Generic[H]):
     def _enter_again(self, who: object) -> H | None:
         """Return the existing handle on a reentrant acquire; otherwise record that an acquire has started."""
         mine = next((holding for holding in self._holdings if holding.caller is who), None)
+        in_use = f"this {type(self).__name__} object for {self._what} is in use"
+        if mine is not None and mine.context is not context_mark(who) and self._is_in_block(mine):
+            raise RuntimeError(
+                f"{in_use}: an earlier call on this thread is still in its with block, as happens in a thread pool; "
+                "create one object for each block, or use svc.lock"
+            )
         if mine is not None and self._reentrant:
             mine.held.check()
             mine.depth += 1
@@ -278,7 +286,6 @@ class Acquirable(Generic[H]):
             ending = start_detached(mine.acquisition.leave(), name="recipes-closing a lost one")
             core_of(self._client).unfinished.adopt(ending)
             mine = None
-        in_use = f"this {type(self).__name__} object for {self._what} is in use"
         if mine is not None:
             raise RuntimeError(f"{in_use}: the caller already holds it and would deadlock{self._IN_USE_HINT}")
         if not self._SHAREABLE and (self._acquiring or self._holdings):
@@ -300,7 +307,7 @@ class Acquirable(Generic[H]):
                 held._dismiss()
             await acquisition.abandon()
             raise
-        self._holdings.append(Holding(held, acquisition, who))
+        self._holdings.append(Holding(held, acquisition, who, context_mark(who)))
         self._non_holders.discard(who)
         return held
 
@@ -330,7 +337,10 @@ class Acquirable(Generic[H]):
 
     def _is_abandoned(self, holding: Holding[H]) -> bool:
         """Return whether a holding is lost, and no ``with`` block is going to release it."""
-        return holding.held.lost.is_set() and all(entered is not holding for entered, _ in self._bodies)
+        return holding.held.lost.is_set() and not self._is_in_block(holding)
+
+    def _is_in_block(self, holding: Holding[H]) -> bool:
+        return any(entered is holding for entered, _ in self._bodies)
 
     async def _release(self, holding: Holding[H]) -> bool:
         held = holding.held

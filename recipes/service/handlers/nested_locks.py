@@ -14,10 +14,12 @@ import os
 from collections.abc import Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 from recipes._base.loggers import get_logger
 from recipes._core.owner import current_caller
+from recipes._core.pooled_caller import PooledCaller
 from recipes._core.stop_signal import current_stop
 from recipes.client.event_loops.loop_bypass import on_calling_thread
 
@@ -30,11 +32,14 @@ LOCKED = "_recipes_locked"
 
 _enclosing: ContextVar[tuple[LockedCall, ...]] = ContextVar("recipes_locked_calls", default=())
 
+_pooled: WeakKeyDictionary[object, tuple[LockedCall, ...]] = WeakKeyDictionary()
+"""The same for a task's calls on pooled threads, which do not share a context: a dependency and its endpoint."""
+
 _warned: set[str] = set()
 """The functions that were reported as waiting for the call that started them."""
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, eq=False, kw_only=True)
 class LockedCall:
     """One call of a locked function, or one ``svc.lock`` block.
 
@@ -106,7 +111,10 @@ class LockedCall:
                 signal.check()
             signal.has_begun = True
         self.held = held
-        _enclosing.set((*_holding(), self))
+        calls = (*_holding(), self)
+        _enclosing.set(calls)
+        if isinstance(self.owner, PooledCaller) and (task := self.owner.task()) is not None:
+            _pooled[task] = tuple(call for call in calls if call.owner is self.owner)
 
     def end(self) -> None:
         """Record that the function has ended. Idempotent."""
@@ -114,7 +122,12 @@ class LockedCall:
 
 
 def _holding() -> list[LockedCall]:
-    return [call for call in _enclosing.get() if call.held is not None and call.pid == os.getpid()]
+    caller = current_caller()
+    task = caller.task() if isinstance(caller, PooledCaller) else caller
+    pooled = () if task is None else _pooled.get(task, ())
+    awaited = [call for call in pooled if not cast(PooledCaller, call.owner).is_abandoned]
+    calls = dict.fromkeys((*_enclosing.get(), *awaited))
+    return [call for call in calls if call.held is not None and call.pid == os.getpid()]
 
 
 def with_callers_locks(work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:

@@ -1,0 +1,84 @@
+"""Finds the task that one of AnyIO's pooled threads works for.
+
+FastAPI enters a plain dependency, runs the endpoint and leaves the dependency in three calls, each on any thread of
+that pool. In between, those threads serve other requests. So the request's task owns their locks, not the thread.
+
+AnyIO has no API for this. If its internals change, no task is found, and the thread is the owner.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+import time
+from types import FrameType
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+_POLL_SECONDS = 0.001
+_POLLS_MAX = 5000
+
+
+class PooledCaller(threading.Thread):
+    """A placeholder thread that owns the locks of a task's calls on pooled threads. Never started.
+
+    Attributes:
+        task: A weak reference to the task.
+        call: A weak reference to the future of its latest call.
+    """
+
+    def __init__(self, task: asyncio.Task[Any], call: asyncio.Future[Any]) -> None:
+        super().__init__(name="recipes-pooled")
+        self.task = ref(task)
+        self.call = ref(call)
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the task stopped waiting for its latest call, which may still be running."""
+        return (call := self.call()) is not None and call.cancelled()
+
+    def is_alive(self) -> bool:
+        return (task := self.task()) is not None and not task.done()
+
+
+_callers: WeakKeyDictionary[asyncio.Future[Any], PooledCaller] = WeakKeyDictionary()
+"""By task, and by the future of each call."""
+
+
+def pooled_caller(thread: threading.Thread) -> PooledCaller | None:
+    """Return the owner of the current thread's locks if it runs a call for a task, or else None."""
+    if not type(thread).__module__.startswith("anyio.") or (call := _current_call(thread)) is None:
+        return None
+    if call not in _callers:
+        if (task := _awaiting_task(call)) is None:
+            return None
+        caller = _callers.get(task)
+        if caller is None or caller.is_abandoned:
+            caller = PooledCaller(task, call)
+        caller.call = ref(call)
+        _callers[task] = caller
+        _callers[call] = caller
+    return _callers[call]
+
+
+def _current_call(thread: threading.Thread) -> asyncio.Future[Any] | None:
+    """Return the future that receives the result of the function that the thread is running."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        if frame.f_code.co_name == "run" and frame.f_globals.get("__name__") == type(thread).__module__:
+            future = frame.f_locals.get("future")
+            return future if isinstance(future, asyncio.Future) else None
+        frame = frame.f_back
+    return None
+
+
+def _awaiting_task(call: asyncio.Future[Any]) -> asyncio.Task[Any] | None:
+    # The task awaits the future in the same step in which it submits the call, but this thread may be quicker. Asking
+    # the loop instead could deadlock, if that goes on to block on something that this thread holds.
+    for _ in range(_POLLS_MAX):
+        if call._callbacks or call.done():
+            break
+        time.sleep(_POLL_SECONDS)
+    waiters = (getattr(callback, "__self__", None) for callback, _ in call._callbacks or ())
+    return next((waiter for waiter in waiters if isinstance(waiter, asyncio.Task)), None)

@@ -1,0 +1,150 @@
+"""Locks in FastAPI's plain dependencies, which enter and exit on pooled threads."""
+
+import asyncio
+import contextvars
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from typing import Annotated
+
+import pytest
+
+from recipes import AcquireTimeoutError, Service, sync
+from tests.support.waiting import eventually
+
+fastapi = pytest.importorskip("fastapi")
+httpx = pytest.importorskip("httpx")
+to_thread = pytest.importorskip("anyio.to_thread")
+
+
+def with_statement(lock):
+    with lock as held:
+        yield held
+
+
+def exit_stack(lock):
+    with ExitStack() as stack:
+        yield stack.enter_context(lock)
+
+
+def acquire_and_release(lock):
+    yield lock.acquire()
+    lock.release()
+
+
+def holding(lock, style=with_statement):
+    def dependency():
+        yield from style(lock)
+
+    return Annotated[object, fastapi.Depends(dependency)]
+
+
+async def get(app):
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://127.0.0.1") as web:
+        return (await web.get("/")).json()
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("shared", "style"),
+    [
+        ("semaphore", with_statement),
+        ("semaphore", exit_stack),
+        ("semaphore", acquire_and_release),
+        ("reentrant", with_statement),
+        ("blocking service", exit_stack),
+        ("async service", with_statement),
+    ],
+)
+async def test_each_request_holds_a_shared_object_separately(make, store, shared, style):
+    lock = {
+        "semaphore": sync.Semaphore(store, "exports", 3, ttl=60),
+        "reentrant": sync.Lock(store, "exports", reentrant=True, ttl=60),
+        "blocking service": make(sync.Service).lock("exports", limit=3),
+        "async service": make(Service).lock("exports", limit=3),
+    }[shared]
+    app = fastapi.FastAPI()
+    turns = asyncio.Semaphore(0)
+    tokens = []
+
+    @app.get("/")
+    async def export(held: holding(lock, style)):
+        tokens.append(held.fencing_token)
+        await turns.acquire()
+        return held.lost.is_set()
+
+    requests = []
+    limit = 1 if shared == "reentrant" else 3
+    for _ in range(5):  # one by one, so that an idle thread is reused
+        requests.append(asyncio.create_task(get(app)))
+        await eventually(lambda: len(sync.Lock(store, "exports").waiters()) == len(requests) - 1)
+        await eventually(lambda: len(tokens) == min(limit, len(requests)))
+    for request in requests:
+        turns.release()
+        assert await request is False
+    assert len(set(tokens)) == 5
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("shared", ["recipe", "service"])
+async def test_endpoint_reenters_the_lock_of_its_dependency(make, store, shared):
+    lock = sync.Lock(store, "exports", reentrant=True) if shared == "recipe" else make().lock("exports")
+    app = fastapi.FastAPI()
+
+    @app.get("/")
+    def export(outer: holding(lock)):
+        with lock as inner:
+            return inner == outer
+
+    assert await get(app) is True
+
+
+@pytest.mark.asyncio
+async def test_task_does_not_reenter_the_lock_of_a_call_that_it_abandoned(store):
+    lock = sync.Lock(store, "exports", reentrant=True, ttl=60)
+    loop = asyncio.get_running_loop()
+    may_end = threading.Event()
+    has_ended = threading.Event()
+
+    def export(limit):
+        with lock:
+            loop.call_soon_threadsafe(limit.reschedule, 0)
+            may_end.wait()
+        has_ended.set()
+
+    try:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                await to_thread.run_sync(export, limit)
+        assert await to_thread.run_sync(lock.try_acquire) is None
+    finally:
+        may_end.set()
+        await eventually(has_ended.is_set)
+
+
+@pytest.mark.asyncio
+async def test_thread_owns_the_lock_if_anyio_hides_the_task(store, monkeypatch):
+    monkeypatch.setattr("recipes._core.pooled_caller._current_call", lambda thread: None)
+    lock = sync.Lock(store, "exports", reentrant=True)
+
+    def export():
+        with lock as outer, lock as inner:
+            return inner == outer
+
+    assert await to_thread.run_sync(export)
+
+
+def test_unidentified_caller_of_another_pool_gets_the_remedy(store):
+    def block(lock):
+        return contextmanager(with_statement)(lock)
+
+    def in_pool(function, *args):
+        return pool.submit(contextvars.copy_context().run, function, *args).result()
+
+    shared = sync.Lock(store, "exports", reentrant=True)
+    with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
+        in_pool(stack.enter_context, block(shared))
+        with pytest.raises(RuntimeError, match="create one object for each block"):
+            in_pool(stack.enter_context, block(shared))
+        with pytest.raises(AcquireTimeoutError):
+            in_pool(stack.enter_context, block(sync.Lock(store, "exports", reentrant=True, timeout=0)))
