@@ -64,7 +64,7 @@ class Queue:
 
     Attributes:
         name: The name of the lock or election.
-        contenders: The contenders in order. The first is the holder or leader.
+        contenders: The contenders, oldest first; see :mod:`recipes.inventory.lock_holders`.
     """
 
     name: str

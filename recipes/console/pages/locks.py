@@ -6,12 +6,8 @@ consumers, appear on those recipes' pages instead.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-
-from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
-from recipes.client.txn import CreateRevision, Delete, Get
+from recipes.client.txn import CreateRevision, Delete
 from recipes.console.confirmation import ask
 from recipes.console.formatting import readable
 from recipes.console.pagination import paged
@@ -20,9 +16,8 @@ from recipes.console.revision_ages import ages
 from recipes.console.urls import RequestError
 from recipes.inventory.catalog import Catalog
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.locks import GETS_MAX, Contender, Queue, queues, read_queues
-from recipes.locks.keys import PERMITS, READERS, SIZE, WRITERS
-from recipes.locks.rwlock import holding
+from recipes.inventory.lock_holders import LockState, lock_states
+from recipes.inventory.locks import queues, read_queues
 
 POLL_SECONDS = 2.0
 """The polling interval for new locks."""
@@ -30,32 +25,13 @@ POLL_SECONDS = 2.0
 FOLLOWED_MAX = 20
 """The number of locks that are watched. The others are updated by polling."""
 
-READ, WRITE, SEMAPHORE = f"/{READERS}", f"/{WRITERS}", f"/{PERMITS}"
-"""Suffixes of the wait queues of read-write locks and semaphores."""
-
-
-@dataclass(frozen=True, slots=True)
-class LockState:
-    """The holders and waiters of a lock.
-
-    Attributes:
-        name: The lock's name.
-        kind: ``lock`` (which includes elections), ``read-write lock`` or ``semaphore``.
-        holders: The holders.
-        waiters: The waiters, in queue order.
-    """
-
-    name: str
-    kind: str
-    holders: tuple[Contender, ...]
-    waiters: tuple[Contender, ...]
-
 
 async def show(ctx: RequestContext) -> Page:
     """Show all held locks, or one lock with all its contenders."""
     name = ctx.query.text("lock")
     if name:
-        (held,) = await _held(ctx.recipes, await queues(ctx.recipes, f"{name}/")) or [LockState(name, "lock", (), ())]
+        states = await lock_states(ctx.recipes, await queues(ctx.recipes, f"{name}/"))
+        held = next((state for state in states if state.name == name), LockState(name, "lock", (), ()))
         rows, pager = paged(ctx, (*held.holders, *held.waiters))
         values = {"held": held, "rows": rows, "pager": pager, "ages": await ages(ctx, (one.token for one in rows))}
         return Page("lock.html", name, values, (ctx.below(f"{name}/"),), every=POLL_SECONDS)
@@ -65,8 +41,11 @@ async def show(ctx: RequestContext) -> Page:
     sought = ctx.query.text("find")
     names = sorted(base for base in found if sought in base)
     chosen, pager = paged(ctx, names)
-    keys = [key for base in chosen for key in found[base]]
-    shown = await _held(ctx.recipes, await read_queues(ctx.recipes, keys))
+    # A lock also waits for those under its name, which may be on another page.
+    prefixes = tuple(f"{base}/" for base in chosen)
+    keys = [key for base in found if f"{base}/".startswith(prefixes) for key in found[base]]
+    states = await lock_states(ctx.recipes, await read_queues(ctx.recipes, keys))
+    shown = [state for state in states if state.name in chosen]
     details = {
         "shown": shown,
         "pager": pager,
@@ -86,45 +65,6 @@ def _find(catalog: Catalog, namespace: str) -> dict[str, list[bytes]]:
             name = lock.name.removeprefix(namespace)
             found[name] = [to_bytes(f"{name}/{rest}") for rest in lock.parts["contenders"]]
     return found
-
-
-def _base(name: str) -> tuple[str, str]:
-    """Return the name and kind of the lock that a wait queue belongs to.
-
-    >>> _base("db/read"), _base("api/permits"), _base("jobs/nightly")
-    (('db', 'read-write lock'), ('api', 'semaphore'), ('jobs/nightly', 'lock'))
-    """
-    for ending, kind in ((READ, "read-write lock"), (WRITE, "read-write lock"), (SEMAPHORE, "semaphore")):
-        if name.endswith(ending):
-            return name.removesuffix(ending), kind
-    return name, "lock"
-
-
-async def _held(client: Client, found: Sequence[Queue]) -> list[LockState]:
-    """Group wait queues by lock and determine the holders."""
-    names = [queue.name.removesuffix(SEMAPHORE) for queue in found if queue.name.endswith(SEMAPHORE)]
-    sizes: dict[str, int] = {}
-    for start in range(0, len(names), GETS_MAX):
-        part = names[start : start + GETS_MAX]
-        result = await client.txn(then=[Get(f"{name}/{SIZE}") for name in part])
-        for place, name in enumerate(part):
-            size = result.range(place).first
-            sizes[name] = int(size.text) if size is not None and size.text.isdecimal() else 1
-    by_name: dict[str, list[Queue]] = {}
-    for queue in found:
-        by_name.setdefault(_base(queue.name)[0], []).append(queue)
-    return [_joined(name, parts, sizes) for name, parts in by_name.items()]
-
-
-def _joined(name: str, parts: Sequence[Queue], sizes: Mapping[str, int]) -> LockState:
-    kind = _base(parts[0].name)[1]
-    everybody = sorted((one for part in parts for one in part.contenders), key=lambda one: one.token)
-    if kind == "read-write lock":
-        writers = to_bytes(f"{name}{WRITE}/")
-        count = holding([to_bytes(one.key).startswith(writers) for one in everybody])
-    else:
-        count = sizes.get(name, 1)
-    return LockState(name, kind, tuple(everybody[:count]), tuple(everybody[count:]))
 
 
 async def change(ctx: RequestContext) -> Page | Done:

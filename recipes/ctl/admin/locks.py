@@ -12,7 +12,8 @@ from recipes.client.types import Json
 from recipes.ctl.core.application import connected, one_name, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
-from recipes.inventory.locks import queues
+from recipes.inventory.lock_holders import lock_states, split_name
+from recipes.inventory.locks import Queue, queues
 
 Record = dict[str, Json]
 
@@ -38,11 +39,14 @@ def release(invocation: Invocation) -> None:
     token = invocation.flags.number("token")
 
     async def free(client: Client) -> None:
-        found = {queue.name: queue.contenders for queue in await queues(client, f"{name}/")}
-        if name not in found:
-            hint = f"locks under it: {', '.join(found)}" if found else "check kvctl locks and --namespace"
+        found, holding = await _read(client, f"{name}/")
+        own = [queue for queue in found if name in (queue.name, split_name(queue.name)[0])]
+        holders = [one for queue in own for one in queue.contenders if one.key in holding]
+        if not holders:
+            below = ", ".join(queue.name for queue in found if queue not in own)
+            hint = f"locks under it: {below}" if below else "check kvctl locks and --namespace"
             raise CommandError(EXIT_ERROR, f"lock {name} is not held; {hint}")
-        holder = found[name][0]
+        holder = next((one for one in holders if one.token == token), holders[0])
         invocation.line(readable(f"{name} is held by {holder.value or holder.key} (token {holder.token})"))
         invocation.stdout.flush()
         wanted = token or holder.token
@@ -53,18 +57,28 @@ def release(invocation: Invocation) -> None:
     connected(invocation, free)
 
 
+async def _read(client: Client, prefix: str) -> tuple[list[Queue], set[str]]:
+    """Return the wait queues under a prefix, and the keys of their holders."""
+    found = await queues(client, prefix)
+    # The prefix "db/write" leaves out the readers that a writer waits for.
+    partial = {name for queue in found if not (name := f"{split_name(queue.name)[0]}/").startswith(prefix)}
+    related = await queues(client, min(partial)) if partial else found
+    return found, {one.key for state in await lock_states(client, related) for one in state.holders}
+
+
 def _run(invocation: Invocation, what: str, first: str, others: str, value: str) -> None:
     prefix = one_name(invocation, "prefix") or ""
+    found, holding = connected(invocation, lambda client: _read(client, prefix))
     records: list[Record] = [
         {
             what: queue.name,
-            "state": others if place else first,
+            "state": first if contender.key in holding else others,
             value: contender.value,
             "token": contender.token,
             "seconds_left": contender.life.left,
             "key": contender.key,
         }
-        for queue in connected(invocation, lambda client: queues(client, prefix))
-        for place, contender in enumerate(queue.contenders)
+        for queue in found
+        for contender in queue.contenders
     ]
     show(invocation, records, (what, "state", value, "token", "seconds_left"))

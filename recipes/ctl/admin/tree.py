@@ -296,7 +296,7 @@ def recipe_commands() -> tuple[Command, ...]:
                     "release <lock>",
                     "Force-releases a lock and prints its holder, which may still be running when the next one starts",
                     "recipes.ctl.admin.locks:release",
-                    flags=(Flag("token", 0, "release only if the holder has this fencing token"),),
+                    flags=(Flag("token", 0, "release only the holder with this fencing token (default: the oldest)"),),
                 ),
             ),
             long=_LOCKS_LONG,

@@ -238,6 +238,17 @@ async def test_locks_page_releases_a_lock_after_confirmation(
         await one.release()
 
 
+async def test_locks_page_shows_a_lock_that_waits_for_a_longer_name(kv: Client, look: Open) -> None:
+    outer = Lock(kv, "orders", ttl=600, owner="bob")
+    async with Lock(kv, "orders/7", ttl=600, owner="ann"):
+        waiting = asyncio.ensure_future(outer.acquire())
+        await eventually(outer.waiters)
+        assert "orders a lock under this name 1 " in await look("/locks")
+        assert "bob waits" in await look("/locks", lock="orders")
+    await waiting
+    await outer.release()
+
+
 async def test_queues_page_shows_and_drops_dead_letters(kv: Client, ann: FormClient, look: Open) -> None:
     queue = Queue(kv, "mail", max_tries=1)
     await queue.put_many(["to <b>ada</b>", "to bob", "to cy", "to dan"], headers={"<u>": "<s>acme</s>"})
