@@ -5,7 +5,7 @@
 - ``sync_kv``: the same as a :class:`recipes.sync.Client`;
 - ``kv_env``: an empty per-test node, to which ``Client.from_env()`` and ``kvctl`` connect;
 - ``kv_service``: ``kv_service(svc)`` connects a ``Service`` to that node and returns a
-  :class:`~recipes.testing.ServiceHarness`;
+  :class:`~recipes.testing.ServiceHarness`. In such a test, ``kv`` and ``sync_kv`` use that node too;
 - ``kv_cluster``: a session-scoped :class:`~recipes.testing.EmbeddedCluster` of three members, whose faults are undone
   before each test.
 """
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import warnings
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
@@ -22,7 +23,9 @@ import pytest
 
 from recipes._base.environment import PREFIXES
 from recipes.client.client import Client
+from recipes.client.key_ranges import to_text
 from recipes.service.base import BaseService
+from recipes.service.internals import runtime_of
 from recipes.sync.client.client import Client as BlockingClient
 from recipes.sync.service import Service as BlockingService
 from recipes.testing.cluster import EmbeddedCluster
@@ -45,22 +48,27 @@ def kv_node() -> Iterator[EmbeddedNode]:
         yield node
 
 
-def _namespace(request: pytest.FixtureRequest) -> str:
-    """Return the test's unique namespace. Not a fixture, because a ``conftest.py`` may import only ``kv``."""
-    return str(request.node.stash.setdefault(_NAMESPACE, f"test-{next(_numbers)}/"))
+def _keyspace(shared: EmbeddedNode, request: pytest.FixtureRequest) -> tuple[EmbeddedNode, str]:
+    """Return the node and namespace of the test's clients. Not a fixture: a ``conftest.py`` may import only ``kv``."""
+    stash: pytest.Stash = request.node.stash
+    if "kv_service" in request.fixturenames:
+        return request.getfixturevalue("kv_env"), stash.setdefault(_NAMESPACE, "")
+    return shared, stash.setdefault(_NAMESPACE, f"test-{next(_numbers)}/")
 
 
 @async_fixture
 async def kv(kv_node: EmbeddedNode, request: pytest.FixtureRequest) -> AsyncIterator[Client]:
-    """A client in a namespace unique to the test."""
-    async with kv_node.client(namespace=_namespace(request)) as client:
+    """A client in a namespace unique to the test, or with ``kv_service``, a client of the service's node."""
+    node, namespace = _keyspace(kv_node, request)
+    async with node.client(namespace=namespace) as client:
         yield client
 
 
 @pytest.fixture
 def sync_kv(kv_node: EmbeddedNode, request: pytest.FixtureRequest) -> Iterator[BlockingClient]:
-    """A blocking client in a namespace unique to the test."""
-    with BlockingClient(kv_node.endpoint, namespace=_namespace(request), timeout=30) as client:
+    """The same as ``kv``, as a blocking client."""
+    node, namespace = _keyspace(kv_node, request)
+    with BlockingClient(node.endpoint, namespace=namespace, timeout=30) as client:
         yield client
 
 
@@ -76,7 +84,7 @@ def kv_env(monkeypatch: pytest.MonkeyPatch) -> Iterator[EmbeddedNode]:
 
 
 @pytest.fixture
-def kv_service(kv_env: EmbeddedNode) -> Iterator[Callable[..., ServiceHarness]]:
+def kv_service(kv_env: EmbeddedNode, request: pytest.FixtureRequest) -> Iterator[Callable[..., ServiceHarness]]:
     """``kv_service(svc)`` connects a service to the test's node, whatever its ``endpoints``, and returns its harness.
 
     Handlers run only when the harness is asked to, unless ``workers=True`` is passed.
@@ -84,6 +92,12 @@ def kv_service(kv_env: EmbeddedNode) -> Iterator[Callable[..., ServiceHarness]]:
     with ExitStack() as cleanup:
 
         def attach(service: BaseService[Any], *, workers: bool = False) -> ServiceHarness:
+            namespace = to_text(runtime_of(service).client.namespace)
+            if request.node.stash.get(_NAMESPACE, namespace) != namespace:
+                advice = "use svc.client to read and write its keys"
+                warnings.warn(
+                    f"kv_service: kv and sync_kv are not in the namespace of {service!r}; {advice}", stacklevel=2
+                )
             harness = ServiceHarness(service, kv_env.endpoint, workers, cleanup)
             if isinstance(service, BlockingService):
                 cleanup.callback(service.stop)  # an application factory starts it, and nothing stops it

@@ -182,3 +182,24 @@ def test_fault_proxy_leaks_no_connection_that_arrives_as_it_closes(iterations: i
             asyncio.run(connect_and_close(f"127.0.0.1:{target.getsockname()[1]}", client))
             gc.collect()
         assert [str(warning.message) for warning in caught] == []
+
+
+def test_client_fixtures_share_the_node_of_kv_service(pytester: pytest.Pytester) -> None:
+    pytester.makeconftest('pytest_plugins = ["recipes.testing.plugin"]')
+    pytester.makepyfile(
+        """
+        import pytest
+        from recipes import Service
+
+        @pytest.mark.asyncio
+        async def test_it(kv, sync_kv, kv_service):
+            svc = Service("shop")
+            await kv.put("stock/book", "3")
+            sync_kv.put("stock/pen", "4")
+            kv_service(svc)
+            assert len(await svc.client.range("stock/", prefix=True)) == 2
+            with pytest.warns(UserWarning, match="use svc.client"):
+                kv_service(Service("mail", namespace="eu/"))
+        """
+    )
+    pytester.runpytest_subprocess(timeout=120).assert_outcomes(passed=1)
