@@ -70,6 +70,9 @@ DEFAULT_RETRY_DELAY = 1.0
 CACHED_LIMITS = 1024
 """How many limits a service remembers. A program may compute their arguments, for example per customer."""
 
+RECORDED_USES_MAX = 1024
+"""Bounds the lock names kept for ``grant-service``, which needs only those that are known at import."""
+
 
 class ConfigOptions(TypedDict, total=False):
     """The arguments of :class:`~recipes.HotConfig` that ``svc.config`` passes on."""
@@ -605,6 +608,8 @@ class BaseService(Generic[Enqueued]):
         if has_memory_address(name):
             raise TypeError(f"{spec.label}: a memory address differs between processes; use an id in the name")
         spec.create()  # validates the arguments now
+        if len(self._runtime.uses) < RECORDED_USES_MAX:
+            self._runtime.uses.add(RecipeUse("lock", name.replace("{", "{{").replace("}", "}}")))
         return spec
 
     def _limit(

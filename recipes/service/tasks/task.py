@@ -7,9 +7,11 @@ from copy import copy
 from datetime import datetime, timedelta
 from functools import partial, update_wrapper, wraps
 from typing import (
+    TYPE_CHECKING,
     Any,
     Concatenate,
     Generic,
+    NoReturn,
     ParamSpec,
     Protocol,
     Self,
@@ -45,6 +47,14 @@ F = TypeVar("F")
 C = TypeVar("C", bound=Fenced)
 Enqueued = TypeVar("Enqueued")
 """What ``enqueue`` returns: the job id in a blocking service, a coroutine for it in an async one."""
+
+_EQUIVALENTS = {
+    "delay": "enqueue(...)",
+    "send": "enqueue(...)",
+    "apply_async": "options(...).enqueue(...)",
+    "send_with_options": "options(...).enqueue(...)",
+}
+"""What replaces the methods that users know from Celery and Dramatiq."""
 
 
 class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
@@ -85,6 +95,12 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
     @property
     def __call__(self) -> F:  # a property, so that type checkers see the function's own signature
         return self.function
+
+    if not TYPE_CHECKING:  # a type checker would accept any attribute
+
+        def __getattr__(self, name: str) -> NoReturn:
+            hint = f"; use {_EQUIVALENTS[name]}" if name in _EQUIVALENTS else ""
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}{hint}")
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> Enqueued:
         """Queue a call and return its job id. Await it in an async service.

@@ -1,0 +1,160 @@
+"""Each decorator with each kind of function, on both kinds of service: its code runs, or an error says why not."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import re
+from contextlib import asynccontextmanager, contextmanager
+from functools import wraps
+
+import pytest
+
+from recipes import Fire, Leadership, Service, sync
+from tests.support.waiting import eventually
+
+RUNS = None
+IS_ASYNC = "is async: use a plain def"
+GENERATOR = "is a generator function|only created a (generator|context manager)"
+MANAGER = "is a context manager"
+UNLOCKED = "coroutine would run unlocked"
+NOT_AWAITED = "a decorator returned its coroutine"
+UNBOUND = "no instance or class"
+
+# The columns: a handler and a locked function of an async service, then the same of a blocking one.
+OUTCOMES = {
+    "plain": (RUNS, RUNS, RUNS, RUNS),
+    "async": (RUNS, RUNS, IS_ASYNC, IS_ASYNC),
+    "generator": (GENERATOR,) * 4,
+    "async generator": (GENERATOR,) * 4,
+    "context manager": (MANAGER, RUNS, MANAGER, RUNS),
+    "async context manager": (MANAGER, RUNS, MANAGER, IS_ASYNC),
+    "bound method": (RUNS, RUNS, RUNS, RUNS),
+    "unbound method": (UNBOUND, RUNS, UNBOUND, RUNS),
+    "wrapped plain": (RUNS, RUNS, RUNS, RUNS),
+    "wrapped async": (RUNS, UNLOCKED, RUNS, UNLOCKED),
+    "wrapped generator": (GENERATOR,) * 4,
+    "wrapped async generator": (GENERATOR,) * 4,
+    "wrapped context manager": (GENERATOR,) * 4,
+    "async-wrapped plain": (RUNS, RUNS, IS_ASYNC, IS_ASYNC),
+    "async-wrapped async": (NOT_AWAITED, NOT_AWAITED, IS_ASYNC, IS_ASYNC),
+    "async-wrapped generator": (GENERATOR, GENERATOR, IS_ASYNC, IS_ASYNC),
+}
+
+DECORATORS = {
+    "locked": lambda svc: svc.locked("orders"),
+    "task": lambda svc: svc.task(name="ship"),
+    "subscribe": lambda svc: svc.subscribe("orders"),
+    "broadcast": lambda svc: svc.subscribe("orders", broadcast=True),
+    "cron": lambda svc: svc.cron(1),
+    "leader": lambda svc: svc.leader("planner"),
+}
+
+
+@pytest.fixture
+def endpoint(node):
+    return node.endpoint
+
+
+def function_of(kind: str, code, annotation: type):
+    def plain(item):
+        code()
+
+    async def coroutine(item):
+        code()
+
+    def generator(item):
+        yield code()
+
+    async def async_generator(item):
+        yield code()
+
+    class Shop:
+        def method(self, item):
+            code()
+
+    for function in (plain, coroutine, generator, async_generator, Shop.method):
+        function.__annotations__ = {"item": annotation}
+    inner = {
+        "plain": plain,
+        "async": coroutine,
+        "generator": generator,
+        "async generator": async_generator,
+        "context manager": contextmanager(generator),
+        "async context manager": asynccontextmanager(async_generator),
+        "bound method": Shop().method,
+        "unbound method": Shop.method,
+    }[kind.rpartition("wrapped ")[2]]
+
+    @wraps(inner)
+    def wrapper(*args, **kwargs):
+        return inner(*args, **kwargs)
+
+    @wraps(inner)
+    async def async_wrapper(*args, **kwargs):
+        return inner(*args, **kwargs)
+
+    return {"wrapped": wrapper, "async-wrapped": async_wrapper}.get(kind.partition(" ")[0], inner)
+
+
+async def call(function, *args):
+    """Call a function as its kind requires."""
+    result = await asyncio.to_thread(function, *args)
+    if inspect.iscoroutine(result):
+        await result
+    elif hasattr(result, "__aenter__"):
+        async with result:
+            pass
+    elif hasattr(result, "__enter__"):
+        await asyncio.to_thread(result(lambda: None))
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("service", [Service, sync.Service], ids=["async", "blocking"])
+@pytest.mark.parametrize("kind", OUTCOMES)
+@pytest.mark.parametrize(
+    "decorator", [pytest.param(name, marks=pytest.mark.slow) if name == "cron" else name for name in DECORATORS]
+)
+async def test_decorated_function_runs_or_fails_clearly(make, store, caplog, decorator, kind, service):
+    is_locked = decorator == "locked"
+    expected = OUTCOMES[kind][2 * (service is sync.Service) + is_locked]
+    svc = make(service)
+    holders = []
+    annotation = {"leader": Leadership, "cron": Fire}.get(decorator, str)
+    function = function_of(kind, lambda: holders.append(sync.Lock(store, "orders").holder()), annotation)
+    try:
+        decorated = DECORATORS[decorator](svc)(function)
+        if is_locked:
+            await (call(decorated, object(), "7") if kind == "unbound method" else call(decorated, "7"))
+        else:
+            await call(svc.start)
+            try:
+                await (call(decorated.enqueue, "7") if decorator == "task" else call(svc.publish, "orders", "7"))
+                await eventually(lambda: holders or "TypeError" in caplog.text)
+            finally:
+                await call(svc.stop)
+        report = caplog.text
+    except TypeError as error:
+        report = str(error)
+    if expected is RUNS:
+        assert holders, report
+        assert (holders[0] is not None) == is_locked
+    else:
+        assert re.search(expected, report)
+        assert not holders
+    assert sync.Lock(store, "orders").holder() is None
+
+
+def test_locked_function_that_returns_a_generator_warns_once(make, caplog):
+    rows = make(sync.Service).locked("orders")(lambda: (row for row in "ab"))
+    assert list(rows()) == list(rows()) == ["a", "b"]
+    assert caplog.text.count("returned a generator, whose code runs without the lock") == 1
+
+
+def test_generator_holds_the_lock_with_a_block_inside_it(make, store):
+    def rows():
+        with make(sync.Service).lock("orders"):
+            yield
+
+    assert [sync.Lock(store, "orders").try_acquire() for _ in rows()] == [None]
+    assert sync.Lock(store, "orders").holder() is None
