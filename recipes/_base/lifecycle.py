@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import Context
 from datetime import timedelta
+from functools import wraps
 from types import TracebackType
 from typing import Any, ParamSpec, Self, TypeVar
 
@@ -42,6 +43,27 @@ def undone_by(undo: Callable[[Any, Any], Awaitable[object]]) -> Callable[[Callab
         return method
 
     return mark
+
+
+class Done:
+    """The result of a call that has already completed. Awaiting it is optional."""
+
+    def __await__(self) -> Generator[None, None, None]:
+        yield from ()
+
+    def __repr__(self) -> str:
+        return "<done>"
+
+
+def optionally_awaited(method: Callable[P, None]) -> Callable[P, Done]:
+    """Let callers await a plain ``close()``, as they do that of every other async object."""
+
+    @wraps(method)
+    def call(*args: P.args, **kwargs: P.kwargs) -> Done:
+        method(*args, **kwargs)
+        return Done()
+
+    return call
 
 
 async def result_of(task: asyncio.Future[T]) -> T:
@@ -76,6 +98,7 @@ class Openable:
 class Reader:
     """An async iterator that is ready on creation; ``async with`` calls :meth:`close` on exit."""
 
+    @optionally_awaited
     def close(self) -> None:
         """Close the iterator; a waiting reader stops iterating. Idempotent."""
         raise NotImplementedError

@@ -16,7 +16,7 @@ from typing import Self
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import TimeLimit
-from recipes._base.lifecycle import Condition, Reader
+from recipes._base.lifecycle import Condition, Reader, optionally_awaited
 from recipes.client.transport.watch import Subscription, WatchHub, WatchSink, WatchSpec
 from recipes.client.types import WatchEvent
 from recipes.errors import ClientError, ForkedError, RecipeError
@@ -204,6 +204,7 @@ class Watcher(Reader):
             found.append(WatchEvent(queue.pop(), self._cut))
         return found
 
+    @optionally_awaited
     def close(self) -> None:
         """Close the watch; a waiting reader stops iterating. Idempotent."""
         self._queue.stop()

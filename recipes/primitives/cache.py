@@ -18,7 +18,7 @@ from weakref import ref
 
 from recipes._base.arguments import TimeLimit
 from recipes._base.callables import call_inline
-from recipes._base.lifecycle import Condition, Openable, Reader, any_thread
+from recipes._base.lifecycle import Condition, Openable, Reader, any_thread, optionally_awaited
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
@@ -72,7 +72,7 @@ class Changes(Reader):
         self._pending[change.key] = change
         self._condition.notify_all()
 
-    async def next(self, *, timeout: float | timedelta | None = None) -> CacheChange:
+    async def next(self, timeout: float | timedelta | None = None) -> CacheChange:
         """Wait for the next change.
 
         Args:
@@ -94,6 +94,7 @@ class Changes(Reader):
             await self._condition.wait()
         return self._pending.pop(next(iter(self._pending)))
 
+    @optionally_awaited
     def close(self) -> None:
         """Close the iterator and end any pending iteration. Idempotent."""
         self._closed = True

@@ -14,7 +14,7 @@ from typing import Literal, Self
 
 from recipes._base.arguments import plain_name, unique_owner
 from recipes._base.instance import Instance
-from recipes._base.lifecycle import Openable, Reader
+from recipes._base.lifecycle import Openable, Reader, optionally_awaited
 from recipes.client.client import Client
 from recipes.client.session import check_ttl
 from recipes.client.types import KeyValue
@@ -173,7 +173,7 @@ class MemberChanges(Reader):
     def __init__(self, changes: Changes) -> None:
         self._changes = changes
 
-    async def next(self, *, timeout: float | timedelta | None = None) -> MemberChange:
+    async def next(self, timeout: float | timedelta | None = None) -> MemberChange:
         """Wait for the next change.
 
         Args:
@@ -189,6 +189,7 @@ class MemberChanges(Reader):
     async def __anext__(self) -> MemberChange:
         return await self.next()
 
+    @optionally_awaited
     def close(self) -> None:
         """Close the iterator and end any pending iteration. Idempotent."""
         self._changes.close()

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NoReturn, Self
 
 from recipes._base.arguments import TimeLimit
 from recipes._base.callables import check_function, perform
-from recipes._base.lifecycle import Reader
+from recipes._base.lifecycle import Reader, optionally_awaited
 from recipes._base.loggers import get_logger
 from recipes._core.metadata import TIME_PATTERN, headers_in, key_in, sequence_in, time_in
 from recipes.client.client import Client
@@ -373,6 +373,7 @@ class Subscriber(Reader):
         if watcher is not None:
             watcher.close()
 
+    @optionally_awaited
     def close(self) -> None:
         """Close the subscription and end any pending iteration. Idempotent."""
         self._closed = True

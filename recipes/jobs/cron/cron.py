@@ -32,7 +32,7 @@ from typing import Literal, TypeVar, get_args
 from zoneinfo import ZoneInfo
 
 from recipes._base.arguments import TimeLimit, default_owner, duration, in_seconds, plain_name
-from recipes._base.lifecycle import Reader, any_thread, first_of
+from recipes._base.lifecycle import Reader, any_thread, first_of, optionally_awaited
 from recipes._base.loggers import get_logger
 from recipes._base.time_zones import standard_zone
 from recipes._core.attempt import Handler
@@ -307,7 +307,7 @@ class Cron(Reader):
             manual.close()
             worker.leave()  # before the active runs are drained, so that the next worker moves up
 
-    async def next(self, *, timeout: float | timedelta | None = None) -> Fire:
+    async def next(self, timeout: float | timedelta | None = None) -> Fire:
         """Wait until this process claims a scheduled time, and return the run.
 
         Args:
@@ -687,6 +687,7 @@ class Cron(Reader):
         """
         return await delete_job(self._client, self.name, force=force, timeout=timeout)
 
+    @optionally_awaited
     def close(self) -> None:
         """Stop scheduling and end any pending iteration. Idempotent."""
         self._closed.set()

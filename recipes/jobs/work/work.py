@@ -384,7 +384,7 @@ class Worker(Openable):
         self._closed = False
 
     @undone_by(lambda _, job: job.release())
-    async def next(self, *, timeout: float | timedelta | None = None) -> WorkJob:
+    async def next(self, timeout: float | timedelta | None = None) -> WorkJob:
         """Wait for the next job.
 
         Args:

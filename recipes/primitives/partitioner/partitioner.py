@@ -205,7 +205,7 @@ class Partitioner(Openable):
         return self._assignment.generation
 
     @undone_by(lambda self, partition: self._offer_again(partition))
-    async def next(self, *, timeout: float | timedelta | None = None) -> Partition:
+    async def next(self, timeout: float | timedelta | None = None) -> Partition:
         """Wait for the next partition that this member acquires. The caller must release it.
 
         Args:

@@ -23,7 +23,7 @@ class Changes(Reader):
 
     _inner: source.Changes
 
-    def next(self, *, timeout: float | timedelta | None = None) -> CacheChange:
+    def next(self, timeout: float | timedelta | None = None) -> CacheChange:
         """Wait for the next change.
 
         Args:
@@ -34,7 +34,7 @@ class Changes(Reader):
             StopIteration: the iterator or the cache was closed.
             ClientError: the server rejected the watch.
         """
-        return run(self._inner.next(timeout=timeout))
+        return run(self._inner.next(timeout))
 
     def __next__(self) -> CacheChange:
         return advance(self._inner)

@@ -139,7 +139,7 @@ class MemberChanges(Reader):
 
     _inner: source.MemberChanges
 
-    def next(self, *, timeout: float | timedelta | None = None) -> MemberChange:
+    def next(self, timeout: float | timedelta | None = None) -> MemberChange:
         """Wait for the next change.
 
         Args:
@@ -149,7 +149,7 @@ class MemberChanges(Reader):
             TimeoutError: nothing changed within the timeout.
             StopIteration: the iterator or the view was closed.
         """
-        return run(self._inner.next(timeout=timeout))
+        return run(self._inner.next(timeout))
 
     def __next__(self) -> MemberChange:
         return advance(self._inner)

@@ -110,7 +110,7 @@ class Cron(Reader):
         """
         call(self._inner.stop)
 
-    def next(self, *, timeout: float | timedelta | None = None) -> Fire:
+    def next(self, timeout: float | timedelta | None = None) -> Fire:
         """Wait until this process claims a scheduled time, and return the run.
 
         Args:
@@ -121,7 +121,7 @@ class Cron(Reader):
             StopIteration: the ``Cron`` was closed.
             ClientError: the server rejected a request.
         """
-        return run(self._inner.next(timeout=timeout))
+        return run(self._inner.next(timeout))
 
     def done(self) -> None:
         """Mark the caller's current run as finished, so that it is not retried."""

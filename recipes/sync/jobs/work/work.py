@@ -294,7 +294,7 @@ class Worker(Openable):
         """The worker's name."""
         return self._inner.name
 
-    def next(self, *, timeout: float | timedelta | None = None) -> WorkJob:
+    def next(self, timeout: float | timedelta | None = None) -> WorkJob:
         """Wait for the next job.
 
         Args:
@@ -304,7 +304,7 @@ class Worker(Openable):
             AcquireTimeoutError: no job arrived within the timeout. Nothing stays claimed.
             StopIteration: the worker was closed.
         """
-        undoable = acquiring(self._inner.next, timeout=timeout)
+        undoable = acquiring(self._inner.next, timeout)
         try:
             return cast("WorkJob", self._wrap(undoable.run()))
         except BaseException:

@@ -151,7 +151,7 @@ class Partitioner(Openable):
         """The generation of the latest assignment that this member has seen, or 0 if there is none."""
         return self._inner.generation
 
-    def next(self, *, timeout: float | timedelta | None = None) -> Partition:
+    def next(self, timeout: float | timedelta | None = None) -> Partition:
         """Wait for the next partition that this member acquires. The caller must release it.
 
         Args:
@@ -163,7 +163,7 @@ class Partitioner(Openable):
             ClientError: the server rejected this member's requests.
             ForkedError: the partitioner was opened in the parent process.
         """
-        undoable = acquiring(self._inner.next, timeout=timeout)
+        undoable = acquiring(self._inner.next, timeout)
         try:
             return cast("Partition", self._wrap(undoable.run()))
         except BaseException:
