@@ -56,17 +56,23 @@ class Attempt:
 
 @dataclass
 class History:
-    """What one group has done with one message."""
+    """What one group has done with one message, since the last seek that replayed it.
+
+    Attributes:
+        raced_seek: Whether it was published or deleted during a seek, which may or may not have covered it.
+    """
 
     attempts: list[Attempt] = field(default_factory=list)
     is_dead: bool = False
+    is_skipped: bool = False
+    raced_seek: bool = False
 
     def ended(self, outcome: str) -> list[Attempt]:
         return [attempt for attempt in self.attempts if attempt.outcome == outcome]
 
     @property
     def is_settled(self) -> bool:
-        return self.is_dead or bool(self.ended("handled"))
+        return self.is_dead or self.is_skipped or self.raced_seek or bool(self.ended("handled"))
 
 
 class TopicLedger:
@@ -148,11 +154,30 @@ class GroupLedger:
         return [message for message in self._topic.retained if not self.histories[message].is_settled]
 
     def lost_range(self) -> range:
-        """Return the right counts of lost messages. The group cannot know of a success that was not committed."""
+        """Return the right counts of lost messages."""
         deleted = [self.histories[message] for message in self._topic.published.values() if message.is_deleted]
         least = sum(not history.is_settled for history in deleted)
-        known = sum(history.is_dead or any(map(self._is_committed, history.ended("handled"))) for history in deleted)
-        return range(least, len(deleted) - known + 1)
+        most = sum(not self._is_known_as_settled(history) for history in deleted)
+        return range(least, most + 1)
+
+    def _is_known_as_settled(self, history: History) -> bool:
+        """The group cannot know of a success that was not committed."""
+        return history.is_dead or history.is_skipped or any(map(self._is_committed, history.ended("handled")))
+
+    def note_seek(self, first: float, retained_before: list[Message], replayed: int, skipped: int) -> None:
+        """Record a seek to the offset ``first``, and check the counts that it has returned."""
+        self._simulation.log(f"a seek to {first} replays {replayed} and skips {skipped} messages")
+        ahead = [self.histories[message] for message in retained_before if message.offset >= first]
+        behind = [self.histories[message] for message in retained_before if message.offset < first]
+        raced = set(retained_before).symmetric_difference(self._topic.retained)
+        is_certain = not raced and all(one.is_settled == self._is_known_as_settled(one) for one in ahead + behind)
+        expected = (sum(one.is_settled for one in ahead), sum(not one.is_settled for one in behind))
+        if is_certain and (replayed, skipped) != expected:
+            self._simulation.report("conservation/seek", f"a seek counts {replayed, skipped} instead of {expected}")
+        for message in retained_before:
+            self.histories[message] = History(is_skipped=message.offset < first)
+        for message in raced:
+            self.histories[message] = History(raced_seek=True)
 
     def _is_committed(self, attempt: Attempt) -> bool:
         """Return whether nothing has kept an attempt's outcome from the store."""
@@ -164,6 +189,8 @@ class GroupLedger:
     def begin(self, message: Message, attempt: Attempt) -> None:
         self._simulation.log(f"{self.name} begins {message} after {attempt.tries} tries")
         history = self.histories[message]
+        if history.is_skipped:
+            self._simulation.report("conservation/seek", f"{self.name} begins {message}, which a seek has skipped")
         if not history.is_settled:
             self._check_order(message)
             self._check_retry(message, attempt)

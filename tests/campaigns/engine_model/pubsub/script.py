@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict, replace
 from random import Random
+from typing import Literal
 
 from tests.campaigns.engine_model.script import Deploy, Drain, Kill, Outage, Record, Script, Step, random_script, record
 
@@ -56,9 +57,14 @@ class Publish(Step):
 
 @record
 class Downtime(Step):
-    """Stop all members of the groups for a while. The publishers stay."""
+    """Stop all members of the groups for a while. The publishers stay.
+
+    Attributes:
+        seek: Where the operator moves the group "billing" meanwhile.
+    """
 
     seconds: float = 3
+    seek: Literal["oldest", "middle", "newest"] | None = None
 
 
 def generate(seed: int) -> Script:
@@ -81,7 +87,7 @@ def _release(rng: Random, previous: Release | None) -> Release:
 def _step(rng: Random, kind: type[Step], at: float) -> Step:
     pick = rng.choice
     if kind is Downtime:
-        return Downtime(at, pick([1, 3, 10]))
+        return Downtime(at, pick([1, 3, 10]), pick([None, None, None, "oldest", "middle", "newest"]))
     if rng.random() < 0.1:
         return Publish(at, size=1_000_000, is_foreign=True)
     return Publish(

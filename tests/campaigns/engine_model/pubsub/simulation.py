@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+from recipes.pubsub.consumer_group.seek import seek
+
 from recipes import Delivery
+from recipes.errors import InUseError
 from recipes.inventory.topics import lost_by_group, shards
 from recipes.pubsub.keys import TopicKeys
 from tests.campaigns.engine_model.fleet import Worker, new_service
@@ -47,6 +51,7 @@ class PubSub(Simulation):
         super().__init__(script, trace)
         self._topic = TopicLedger(self)
         self._groups = [GroupLedger(self, self._topic, name) for name in script.release.groups]
+        self._one_seek = asyncio.Lock()
         self._loss_warnings: list[str] = []
         self.network.observe(KEYS.messages, self._topic.on_events)
         for group in self._groups:
@@ -103,9 +108,25 @@ class PubSub(Simulation):
                 for worker in self.fleet.running:
                     if worker.slot != WEB:
                         self.fleet.drain(worker, step.seconds)
-                await asyncio.sleep(step.seconds)
+                await asyncio.sleep(step.seconds / 2)
+                if step.seek is not None:
+                    await self._seek(self._groups[0], step.seek)
+                await asyncio.sleep(step.seconds / 2)
             case _:
                 await super().take(step)
+
+    async def _seek(self, group: GroupLedger, place: str) -> None:
+        async with self._one_seek:
+            if any(worker.slot != WEB for worker in self.fleet.running):
+                return
+            retained = self._topic.retained
+            middle = retained[len(retained) // 2].offset if retained else 0
+            try:
+                result = await seek(self._client, KEYS, group.name, middle if place == "middle" else place)
+            except InUseError:
+                self.log("the seek is rejected, since a member's lease is still alive")
+            else:
+                group.note_seek({"oldest": 0, "middle": middle, "newest": math.inf}[place], retained, *result)
 
     async def _publish(self, step: Publish) -> None:
         messages = [self._new_message(step, index) for index in range(step.count)]
