@@ -15,8 +15,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any
 
-from recipes._core import crash_isolation
-from  import .py
+from recipes._core import crash_isolation, threads
 from recipes.client import lease_clock
 from recipes.client.event_loops import background, concurrency
 from recipes.client.transport import http_date
@@ -28,7 +27,7 @@ from tests.campaigns.engine_model.world import Process, SimulatedThread, Virtual
 PER_PROCESS: list[tuple[object, str, Callable[[], object]]] = [
     (background, "_leases", lambda: background._LoopThread("leases")),
     (background, "_background", lambda: background._LoopThread("background")),
-    (.py, "_idle", dict),
+    (threads, "_idle", dict),
     (crash_isolation, "_isolation", crash_isolation.Isolation),
     (callbacks, "_shared_pool", lambda: cache(callbacks.ListenerPool)),
     (os, "environ", dict),
