@@ -695,6 +695,10 @@ CREATE_ORDER_CHANGES_MAX = 1000
 CREATE_ORDER_BYTES_MAX = 16 * 1024 * 1024
 """The memory of all cached orders: enough for 1,000 processes that each wait in 60 queues."""
 
+MOD_ORDER_BYTES_PER_KEY = 32
+"""The memory of all indexes of mod revisions, per stored key: enough to index a topic whole and in three shard layouts.
+That is at most 6 % of the memory budget."""
+
 RESPONSE_PART_BYTES = 512 * 1024
 """Larger responses are sent in parts of about this size instead of being copied into one buffer."""
 

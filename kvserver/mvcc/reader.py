@@ -138,7 +138,7 @@ class RangeReader:
         size = min(wanted or self._slice_keys, self._slice_keys)
         log_slice = min(self._log_records_max, self._slice_keys)
         while True:
-            self._check_state()
+            self.check_state()
             caught_up = changes.within_reach(self._log_records_max) and changes.read(log_slice)
             keys = take(store._order, start, end, size)
             if others := take(changes.existed if caught_up else store._deleted, start, end, size):
@@ -176,7 +176,7 @@ class RangeReader:
         """Read the log incrementally. Return whether its end was reached within about ``records_max`` records."""
         left = records_max
         while left > 0 and changes.within_reach(left):
-            self._check_state()
+            self.check_state()
             if changes.read(min(left, self._slice_keys)):
                 return True
             left -= self._slice_keys
@@ -184,11 +184,12 @@ class RangeReader:
         return False
 
     def _looked_up(self, keys: list[bytes]) -> list[bytes]:
-        self._check_state()
+        self.check_state()
         get_at = self._store.get_at
         revision = self.revision
         return [record for key in keys if (record := get_at(key, revision)) is not None]
 
-    def _check_state(self) -> None:
+    def check_state(self) -> None:
+        """Raise StateReplacedError if a snapshot has replaced the store's state."""
         if self._store.log is not self._log:
             raise errors.StateReplacedError

@@ -24,6 +24,7 @@ from kvserver.mvcc.compaction import CompactionJob
 from kvserver.mvcc.create_order import CreateOrderCache, is_queue_read
 from kvserver.mvcc.hashing import hash_slices
 from kvserver.mvcc.history import MEMBER_BYTES, NATIVE, extended, pack_pair
+from kvserver.mvcc.mod_order import ModOrderCache
 from kvserver.mvcc.ranges import RangeBuilder, RangeOptions, RangeResult, run, shaped
 from kvserver.mvcc.reader import RangeReader
 from kvserver.mvcc.records import (
@@ -95,6 +96,7 @@ class Store(Versions):
         self.before_compaction: list[Callable[[], None]] = []
         self._compaction = CompactionJob(self)
         self._create_order = CreateOrderCache()
+        self._mod_order = ModOrderCache()
 
     # -- reading ----------------------------------------------------------------------------------------------------
 
@@ -212,6 +214,12 @@ class Store(Versions):
             return RangeResult([], count, False)
         elif is_queue_read(options) and SLICE_KEYS < count <= CREATE_ORDER_KEYS_MAX and is_committed:
             slices = self._create_order.recording(reader.start, reader.end, reader.revision, reader.slices())
+        elif (
+            count > SLICE_KEYS
+            and is_committed
+            and (page := (yield from self._mod_order.read(self, reader, options, count)))
+        ):
+            return page
         elif written_from > 0:
             slices = yield from reader.written_from(written_from, count, options.backwards)
         else:
