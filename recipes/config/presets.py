@@ -45,13 +45,20 @@ def describe_default(value: object, classes: Collection[type]) -> Description:
         value = value.root
     if isinstance(value, Flag):
         return {"value": {**dataclasses.asdict(value), "allow": list(value.allow), "deny": list(value.deny)}}
-    parts = parts_of(value)
-    if not parts:
+    if not parts_of(value):
         return {}
     if isinstance(value, dict) and all(type(name) is str and isinstance(one, Flag) for name, one in value.items()):
         return {"value": {name: describe_default(flag, classes)["value"] for name, flag in value.items()}}
     if type(value) not in classes or getattr(value, "model_extra", None):
         return WHOLE
+    try:
+        return {"fields": _preset_fields(value, classes)}
+    except (ValueError, TypeError, RecursionError):  # such as arrays, whose comparison has no truth value
+        return WHOLE
+
+
+def _preset_fields(value: object, classes: Collection[type]) -> dict[str, Description]:
+    parts = parts_of(value) or {}
     first = _class_defaults(value)
     second = _class_defaults(value)
     given = getattr(value, "model_fields_set", ())
@@ -64,7 +71,7 @@ def describe_default(value: object, classes: Collection[type]) -> Description:
         is_generated = first.get(name) != second.get(name)
         if is_chosen or not is_generated:
             presets[field.key] = inner
-    return {"fields": presets}
+    return presets
 
 
 def _class_defaults(value: object) -> dict[str, object]:

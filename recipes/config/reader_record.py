@@ -80,7 +80,7 @@ class ReaderRecord:
     async def _maintain(self) -> None:
         await self._config._reports.wait_for_schema()
         retry = Retry(logger, f"configuration {self._name}: the reader record", max_backoff=RETRY_SECONDS_MAX)
-        while not is_client_closed(self._client):
+        while True:
             progress = await self._config._settled_progress()
             session = None
             try:
@@ -92,6 +92,10 @@ class ReaderRecord:
                     continue
                 # Not a warning: read-only roles are legitimate. The next change tries again.
                 logger.info("configuration %s: `kvctl config status` cannot list this process: %s", self._name, error)
+            except RuntimeError:
+                if is_client_closed(self._client):  # the process is exiting
+                    return
+                raise
             retry.reset()
             lost = [] if session is None else [session.lost.wait()]
             await first_of(self._config._wait_for_progress(progress), *lost)

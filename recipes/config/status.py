@@ -15,7 +15,7 @@ from recipes.config.reports import ConfigRefusal
 ReaderState: TypeAlias = Literal["current", "canary", "rejected", "pending"]
 
 UNLISTED_NOTE = (
-    "readers that cannot report are missing: a HotConfig outside a Service, or a role that needs "
+    "readers that cannot report are missing: a HotConfig outside a Service, an outdated library, or a role that needs "
     "`kvctl role grant-recipe ROLE config KEY`"
 )
 PENDING_NOTE = "a pending process has not confirmed the latest change: it is busy, unreachable, or was killed"

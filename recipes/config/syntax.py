@@ -158,7 +158,8 @@ def _read_scalar(loader: Loader, node: yaml.ScalarNode) -> object:
 
 
 def _write_key(dumper: Dumper, key: PlainKey) -> yaml.ScalarNode:
-    return dumper.represent_scalar(yaml.compose(key, yaml.SafeLoader).tag, str(key))
+    node = yaml.compose(key, yaml.SafeLoader)
+    return dumper.represent_str(str(key)) if node is None else dumper.represent_scalar(node.tag, str(key))
 
 
 for _kind in ("bool", "int", "float", "timestamp"):
