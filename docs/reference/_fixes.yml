@@ -938,11 +938,11 @@
         Register the instance as `HOST:PORT`, `http://HOST:PORT` or `https://HOST:PORT`. See
         [schemes and ports](integrations.md#schemes-and-ports).
     - messages:
-        - "…: health check failed"
         - "…: waiting for the health check to pass before registering"
         - --check did not pass
       fix: |
-        Run the check manually. The instance is registered once it passes. If "the health check tcp://… failed", compare
+        The warning "health check failed" names the cause. Run the check manually.
+        The instance is registered once it passes. If "the health check tcp://… failed", compare
         `svc.register(port=)` with the port and host on which your web server listens.
     - messages:
         - registering 127.0.0.1, which other machines cannot reach; use --address to change it

@@ -125,6 +125,8 @@ class Mirror(WatchSink):
         self._closed = False
         self._stale_since: float | None = None
         self._listed_at = 0.0
+        self._missed_through = 0
+        self._was_current_at_fork = False
         self._started = False
         self._unreported: Iterable[bytes] = ()
         self.state: State = {}
@@ -144,6 +146,7 @@ class Mirror(WatchSink):
         self._relisting = None
         self._rechecking = None
         if self._started and not self._closed:
+            self._was_current_at_fork |= self._stale_since is None
             self.on_interrupted()
             self._unreported = frozenset(self._unreported)
             if self._resumes:
@@ -179,6 +182,10 @@ class Mirror(WatchSink):
         """Like :attr:`stale_seconds`, without side effects; safe on any thread."""
         since = self._stale_since
         return 0.0 if since is None else now() - since
+
+    def was_missed(self, change: Change) -> bool:
+        """Return whether a change that is being reported happened while the mirror was disconnected."""
+        return change.revision <= self._missed_through
 
     def check_started(self) -> None:
         """Reject reads before the first listing, because an unknown state is not an empty state.
@@ -286,6 +293,8 @@ class Mirror(WatchSink):
         self.state = state
         self.revision = revision
         self._listed_at = now()
+        self._missed_through = 0 if self._was_current_at_fork else revision
+        self._was_current_at_fork = False
         if self._subscription is not None:
             self._subscription.close()
         watches = watch_hub(self._client)
@@ -306,7 +315,7 @@ class Mirror(WatchSink):
     # WatchSink
 
     def on_started(self, revision: int) -> None:
-        self._stale_since = None
+        self._end_outage()
         if self._denied is not None:
             self._denied.clear()
         if self._on_watching is not None:
@@ -315,8 +324,13 @@ class Mirror(WatchSink):
             self._recheck_soon()
 
     def on_resumed(self) -> None:
-        self._stale_since = None
+        self._end_outage()
         self._recheck_soon()
+
+    def _end_outage(self) -> None:
+        if self._stale_since is not None and self._subscription is not None:
+            self._missed_through = self._subscription.created_revision
+        self._stale_since = None
 
     def _recheck_soon(self) -> None:
         if self._rechecking is None and not self._closed:

@@ -26,10 +26,12 @@ from recipes._core.file_cache import FileCache, Snapshot
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import register_after_fork
+from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.discovery.instance_set import InstanceSet, without
 from recipes.discovery.load_balancing import RoundRobin, Strategy
 from recipes.discovery.outlier_ejection import Ejection, Outliers
+from recipes.discovery.removal_grace import RemovalGrace
 from recipes.errors import ClientError, NoInstanceError
 from recipes.formats import Format, Native, NoInstanceRecordError
 
@@ -91,6 +93,7 @@ class Discovery(Openable):
     ) -> None:
         self._format = format if format is not None else Native()
         prefix = to_bytes(self._format.prefix(service))
+        self._client = client
         self.service = service
         self.invalid_records = 0
         self._strategy = strategy if strategy is not None else RoundRobin()
@@ -111,6 +114,7 @@ class Discovery(Openable):
             subject=f"the view of service {service!r}",
             reported_as=("discovery", service),
         )
+        self._grace = RemovalGrace(self._mirror, self._changed)
         self._reset()
         register_after_fork(self)
 
@@ -127,6 +131,8 @@ class Discovery(Openable):
         self._outstanding = {}
         self._lock = _thread.RLock()
         self._known = InstanceSet(self._known.by_id, object())
+        if self._grace.records:
+            core_of(self._client).resume_in_child(self._grace.restart_timers)
 
     # reading
 
@@ -306,21 +312,25 @@ class Discovery(Openable):
     # watching
 
     def _changed(self, changes: list[Change]) -> None:
-        events = self._apply(changes)
+        instances = dict(self._known.by_id)
+        events = self._apply(changes, instances)
+        events += self._apply(self._grace.take_replaced(instances.values()), instances)
+        self._known = InstanceSet(instances, self._known.view_key)
         self._mirror.publish_revision()
         if self._cache is not None:
-            self._cache.save(self._mirror.state)
+            self._cache.save(self._grace.records | self._mirror.state)
         for happened in events:
             for listener in list(self._listeners):
                 call_listener(f"service {self.service}: a listener", listener, happened)
         self._condition.notify_all()
 
-    def _apply(self, changes: list[Change]) -> list[InstanceChange]:
+    def _apply(self, changes: list[Change], instances: dict[str, Instance]) -> list[InstanceChange]:
         events = []
-        instances = dict(self._known.by_id)
         for change in changes:
             instance_id = to_text(change.key[self._cut :])
             before = instances.get(instance_id)
+            if self._grace.delays(change, before):
+                continue
             after = None if change.new is None else self._read(instance_id, change.new.value)
             if after is not None:
                 instances[instance_id] = after
@@ -331,7 +341,6 @@ class Discovery(Openable):
                 if self._outliers is not None:
                     self._outliers.forget(instance_id)
                 events.append(InstanceChange("removed", before, change.revision))
-        self._known = InstanceSet(instances, self._known.view_key)
         return events
 
     def _read(self, instance_id: str, value: bytes) -> Instance | None:
@@ -370,6 +379,7 @@ class Discovery(Openable):
 
     async def close(self) -> None:
         """Stop watching."""
+        self._grace.close()
         await self._mirror.close()
         if self._cache is not None:
             await self._cache.close()

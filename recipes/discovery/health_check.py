@@ -2,17 +2,26 @@
 
 A check often calls the application's own address, which responds only after startup. Startup therefore waits briefly
 for a single result, and the check is retried quickly until it first passes.
+
+A call that times out is cancelled, and the next one starts without it. A thread cannot be cancelled, so while calls
+keep hanging, checks back off exponentially: the number of threads grows only with the logarithm of the time.
 """
 
 from __future__ import annotations
 
 import asyncio
+import traceback
 from collections.abc import Awaitable, Callable
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
-from recipes._base.callables import check_function, perform
+from recipes._base.callables import ABANDONED, check_function, perform
 from recipes._base.loggers import get_logger
-from recipes.discovery.network_check import CHECK_SHARE_MAX, NetworkCheck
+from recipes._base.url_passwords import hide_url_passwords, url_passwords
+from recipes._core.problems import ProblemReporter
+from recipes._core.threads import TIMED_OUT
+from recipes.client.client import Client
+from recipes.client.lease_clock import now
+from recipes.discovery.network_check import CHECK_SHARE_MAX, STARTING_SECONDS, NetworkCheck, ProbeFailedError
 
 logger = get_logger("recipes.registration.healthcheck")
 
@@ -28,21 +37,34 @@ FIRST_CHECK_SECONDS = 1.0
 RECHECK_SECONDS_MIN = 0.05
 """Initial delay between checks. It doubles each time until the first success."""
 
+HUNG_BACKOFF_FACTOR = 1.5
+"""How much the delay between checks grows with each consecutive call that hangs."""
+
+HUNG_CALLS_MAX = 64
+"""Calls that may hang at a time. One outage would need years to reach it; many separate ones can."""
+
 
 def check_of(check: Check | str | None, address: str, interval: float) -> Check | None:
     """Return the function for a ``check=`` argument, which may be ``"tcp"`` or a URL."""
     if not isinstance(check, str):
         return check
     try:
-        return NetworkCheck(check, address, interval * CHECK_SHARE_MAX).passes
+        return NetworkCheck(check, address, interval * CHECK_SHARE_MAX).verify
     except ValueError as error:
-        raise ValueError(f"check={check!r}: {error}") from None
+        raise ValueError(f"check={hide_url_passwords(check)!r}: {error}") from None
+
+
+class _Failure(NamedTuple):
+    cause: str
+    remedy: str = "the instance is not listed until the check passes"
+    error: Exception | None = None
 
 
 class HealthCheck:
-    """Runs a health check periodically and tracks the result.
+    """Runs a health check periodically, tracks the result, and reports a problem while the instance is unhealthy.
 
     Args:
+        client: The registration's client.
         check: The application's check function.
         interval: Seconds between checks; also the timeout of each check.
         what: The name to use in log messages.
@@ -53,19 +75,24 @@ class HealthCheck:
         healthy: The current result. False until the first success.
     """
 
-    def __init__(self, check: Check, interval: float, what: str, on_change: Callable[[], None], failures: int) -> None:
+    def __init__(
+        self, client: Client, check: Check, interval: float, what: str, on_change: Callable[[], None], failures: int
+    ) -> None:
         self._check = check_function("check", check)
         self._interval = interval
         self._failures = failures
         self._what = what
         self._on_change = on_change
+        self._problem = ProblemReporter(client, logger, "health_check_failing", what)
         self._has_passed = False
-        self._running: asyncio.Task[bool] | None = None
+        self._running: asyncio.Task[_Failure | None] | None = None
+        self._hung: set[asyncio.Task[_Failure | None]] = set()
+        self._hung_in_a_row = 0
         self.healthy = False
 
     async def check_first(self) -> None:
-        """Run the initial check at startup."""
-        self.healthy = await self._passes(min(self._interval, FIRST_CHECK_SECONDS))
+        """Run the initial check at startup. If it is slow, :meth:`run` keeps waiting for it."""
+        self.healthy = await self._result(min(self._interval, FIRST_CHECK_SECONDS)) is None
         self._has_passed = self.healthy
         if not self.healthy:
             logger.info("%s: waiting for the health check to pass before registering", self._what)
@@ -73,44 +100,82 @@ class HealthCheck:
     async def run(self) -> None:
         """Run checks until cancelled."""
         failures = 0
+        quiet_until = now() + STARTING_SECONDS
         delay = self._interval if self._has_passed else min(self._interval, RECHECK_SECONDS_MIN)
         while True:
             await asyncio.sleep(delay)
-            passed = await self._passes(self._interval)
-            if self._running is not None:
-                self._running.cancel()
-            self._has_passed |= passed
+            await self._back_off_while_hung()
+            failure = await self._result(self._interval)
+            self._cancel_timed_out()
+            if failure is None:
+                failures = 0
+                self._has_passed = True
+                self._problem.clear()
+                self._set_healthy(True)
+            else:
+                failures += 1
+                logger.info("%s: %s", self._what, failure.cause)
+                self._set_healthy(self.healthy and failures < self._failures)
+                is_starting = not self._has_passed and now() < quiet_until
+                if not self.healthy and not is_starting:
+                    self._problem.report(failure.cause, failure.remedy, error=failure.error)
             delay = self._interval if self._has_passed else min(self._interval, delay * 2)
-            failures = 0 if passed else failures + 1
-            healthy = passed or (self.healthy and failures < self._failures)
-            if healthy is not self.healthy:
-                self.healthy = healthy
-                if healthy:
-                    logger.info("%s: health check passed", self._what)
-                else:
-                    logger.warning("%s: health check failed; deregistering the instance", self._what)
-                self._on_change()
 
-    async def _passes(self, seconds: float) -> bool:
-        """Return the result of the running check, starting one if needed. Return False on timeout."""
+    def _set_healthy(self, healthy: bool) -> None:
+        if healthy is not self.healthy:
+            self.healthy = healthy
+            if healthy:
+                logger.info("%s: health check passed", self._what)
+            self._on_change()
+
+    async def _back_off_while_hung(self) -> None:
+        """Wait longer after each consecutive call that hangs, but only until one returns."""
+        exponent = min(self._hung_in_a_row, len(self._hung)) - self._failures
+        if exponent > 0:
+            seconds = self._interval * (HUNG_BACKOFF_FACTOR**exponent - 1)
+            await asyncio.wait(self._hung, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+
+    async def _result(self, seconds: float) -> _Failure | None:
+        """Wait for the running check, starting one if needed. Return None if it passes in time."""
+        if len(self._hung) >= HUNG_CALLS_MAX:
+            return _Failure(
+                f"{len(self._hung)} calls of the health check hang, and no other starts until one returns",
+                "give the check a timeout of its own, and restart the process",
+            )
         if self._running is None:
-            self._running = asyncio.get_running_loop().create_task(self._run_check())
-        await asyncio.wait({self._running}, timeout=seconds)
-        if not self._running.done():
-            logger.info("%s: health check timed out after %g s", self._what, seconds)
-            return False
-        finished = self._running
+            self._running = asyncio.get_running_loop().create_task(self._call())
+        call = self._running
+        await asyncio.wait({call}, timeout=seconds)
+        if not call.done():
+            return _Failure(f"health check failed: timed out after {seconds:g} s")
         self._running = None
-        return not finished.cancelled() and finished.result()
+        self._hung_in_a_row = 0
+        return _Failure("health check failed: it was cancelled") if call.cancelled() else call.result()
 
-    async def _run_check(self) -> bool:
+    def _cancel_timed_out(self) -> None:
+        call = self._running
+        self._running = None
+        if call is not None:
+            call.cancel(TIMED_OUT)
+            self._hung_in_a_row += 1
+            self._hung.add(call)
+            call.add_done_callback(self._hung.discard)
+
+    async def _call(self) -> _Failure | None:
         try:
-            return bool(await perform(self._check))
+            result = await perform(self._check)
+            return None if result else _Failure("health check failed: it did not return True")
+        except ProbeFailedError as error:
+            return _Failure(str(error))
         except Exception as error:
-            logger.info("%s: health check: %s", self._what, repr(error))
-            return False
+            cause = hide_url_passwords(f"health check failed: {type(error).__name__}: {error}")
+            shows_password = url_passwords("".join(traceback.format_exception(error)))
+            return _Failure(cause, error=None if shows_password else error)
 
     def stop(self) -> None:
-        """Cancel the running check. A function running in a thread cannot be interrupted and is abandoned."""
+        """Cancel the running checks. A function running in a thread cannot be interrupted and is abandoned."""
+        self._problem.discard()
         if self._running is not None:
             self._running.cancel()
+        for call in self._hung:
+            call.cancel(ABANDONED)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from functools import partial
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
 from recipes._base.loggers import get_logger
+from recipes._base.url_passwords import hide_url_passwords
 from recipes.client.lease_clock import now
 
 logger = get_logger("recipes.registration.healthcheck")
@@ -20,8 +22,12 @@ CHECK_SHARE_MAX = 0.9
 """The share of the check interval that a check may take, so that its own timeout fires first and is logged."""
 
 
+class ProbeFailedError(Exception):
+    """A probe did not pass. The message names it and the reason."""
+
+
 class Probe:
-    """A health check with a timeout that logs each new reason for its failure.
+    """A health check with a timeout.
 
     Args:
         problem: Returns what is wrong, or an empty string.
@@ -38,8 +44,12 @@ class Probe:
         self._quiet_until = now() + STARTING_SECONDS
         self._logged = ""
 
-    async def passes(self) -> bool:
-        """Run the check and return whether it passed."""
+    async def verify(self) -> bool:
+        """Run the check and return True.
+
+        Raises:
+            ProbeFailedError: It did not pass.
+        """
         try:
             async with asyncio.timeout(self._seconds):
                 problem = await self.problem()
@@ -47,13 +57,22 @@ class Probe:
             problem = f"timed out after {self._seconds:g} s"
         except OSError as error:
             problem = str(error) or type(error).__name__
-        if not problem:
-            self._quiet_until = 0.0
-            self._logged = ""
-        elif problem != self._logged and now() >= self._quiet_until:
-            self._logged = problem
-            self._log.warning("%s failed: %s", self._label, problem)
-        return not problem
+        if problem:
+            raise ProbeFailedError(hide_url_passwords(f"{self._label} failed: {problem}"))
+        return True
+
+    async def passes(self) -> bool:
+        """Run the check and return whether it passed. Log each new reason for a failure."""
+        try:
+            await self.verify()
+        except ProbeFailedError as error:
+            if str(error) != self._logged and now() >= self._quiet_until:
+                self._logged = str(error)
+                self._log.warning("%s", error)
+            return False
+        self._quiet_until = 0.0
+        self._logged = ""
+        return True
 
 
 class NetworkCheck(Probe):
@@ -75,13 +94,16 @@ class NetworkCheck(Probe):
     ) -> None:
         if target.lower() == "tcp":
             target = f"tcp://{address.rpartition('://')[2]}"
-        url = urlsplit(target)
+        try:
+            url = urlsplit(target)
+            port = url.port
+        except ValueError:  # its message may quote a part of the password
+            raise ValueError("invalid host or port; in a password, percent-encode special characters") from None
         host = url.hostname
-        port = url.port
         if url.scheme == "tcp" and host and port:
             problem = partial(_connect, host, port)
         elif url.scheme in ("http", "https") and host:
-            problem = partial(_request, url.geturl(), seconds)
+            problem = partial(_request, url, seconds)
         else:
             raise ValueError("expected http://HOST:PORT/PATH, https://..., tcp://HOST:PORT or tcp")
         super().__init__(problem, seconds, label or f"the health check {target}", log)
@@ -93,14 +115,23 @@ async def _connect(host: str, port: int) -> str:
     return ""
 
 
-async def _request(url: str, seconds: float) -> str:
+def _authorization(url: SplitResult) -> dict[str, str]:
+    """Return the header for a URL's credentials. Tornado would send them still percent-encoded."""
+    if url.username is None:
+        return {}
+    credentials = unquote_to_bytes(f"{url.username}:{url.password or ''}")
+    return {"Authorization": f"Basic {b64encode(credentials).decode()}"}
+
+
+async def _request(url: SplitResult, seconds: float) -> str:
     from tornado.httpclient import AsyncHTTPClient, HTTPClientError
     from tornado.httputil import HTTPInputError
 
     async def fetch() -> str:
         try:
             await AsyncHTTPClient().fetch(
-                url,
+                url._replace(netloc=url.netloc.rpartition("@")[2]).geturl(),
+                headers=_authorization(url),
                 request_timeout=seconds,
                 follow_redirects=False,
                 user_agent="kvctl",

@@ -100,7 +100,9 @@ class Registration(Openable):
         self._check = (
             None
             if check is None
-            else HealthCheck(check, check_interval, f"registration of {instance}", self._mark_dirty, check_failures)
+            else HealthCheck(
+                client, check, check_interval, f"registration of {instance}", self._mark_dirty, check_failures
+            )
         )
         format.encode(instance, ttl)  # fail early if the format cannot represent the instance
         self._key = self._key_of(instance)

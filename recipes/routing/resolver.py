@@ -189,6 +189,6 @@ def _block_on(work: Coroutine[Any, Any, T]) -> T:
     if on_background_thread():
         work.close()
         raise RuntimeError(
-            "this call would deadlock: a condition or strategy runs on the recipes' event loop and cannot call them"
+            "this call would deadlock: code on the recipes' event loop, such as a condition, cannot call them"
         )
     return run_blocking(work, background_loop())

@@ -270,7 +270,7 @@ class Call(Generic[T]):
         if on_background_thread():
             self._must_start = False
             raise RuntimeError(
-                "this call would deadlock: a condition or strategy runs on the recipes' event loop and cannot call them"
+                "this call would deadlock: code on the recipes' event loop, such as a condition, cannot call them"
             )
         waiting = self._prepare()
         if is_process_exiting() and self._loop.is_closed():

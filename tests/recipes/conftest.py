@@ -152,3 +152,9 @@ def etcdctl() -> str:
 def released_code() -> Path:
     """A folder with the code of the first release, to run programs on."""
     return checkout(FIRST)
+
+
+@pytest.fixture
+def short_removal_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After an outage, discovery views drop vanished instances promptly."""
+    monkeypatch.setattr("recipes.discovery.removal_grace.GRACE_SECONDS", 0.05)

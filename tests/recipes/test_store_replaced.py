@@ -57,6 +57,7 @@ async def advance(kv: Client, writes: int) -> None:
 
 
 @pytest.mark.parametrize("passed", [False, True], ids=["lower", "already higher"])
+@pytest.mark.usefixtures("short_removal_grace")
 async def test_views_resync_and_watches_raise_when_the_store_is_replaced(
     stores: tuple[str, str], proxy: FaultProxy, passed: bool
 ) -> None:

@@ -113,6 +113,7 @@ class Subscription:
 
     Attributes:
         next_revision: The first undelivered revision; 0 until a watch "from now" has started.
+        created_revision: The store's revision when the watch last started or resumed. Events up to it are replayed.
     """
 
     __slots__ = (
@@ -123,6 +124,7 @@ class Subscription:
         "_started",
         "closed",
         "created",
+        "created_revision",
         "next_revision",
         "paused",
         "sink",
@@ -141,6 +143,7 @@ class Subscription:
         self.next_revision = next_revision
         self.watch_id = 0
         self.created = False
+        self.created_revision = 0
         self.paused = False
         self.closed = False
 
@@ -476,6 +479,7 @@ class WatchHub:
             self._receive_cancelled(subscription, response)
             return
         subscription.created = True
+        subscription.created_revision = response.header.revision
         subscription._refused = False
         if watch_id != asked and subscription.next_revision:
             task = start_detached(self._check_history(subscription))

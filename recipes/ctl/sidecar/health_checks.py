@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from recipes._base.loggers import get_logger
+from recipes._base.url_passwords import hide_url_passwords
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.process.supervisor import Supervisor
 from recipes.ctl.process.system import through_shell
@@ -36,7 +37,7 @@ def external_check(text: str, address: str, seconds: float, programs: Supervisor
     try:
         return NetworkCheck(text, address, seconds, "--check", logger)
     except ValueError as error:
-        raise bad_args(f"--check {text}: {error}, or a command") from None
+        raise bad_args(f"--check {hide_url_passwords(text)}: {error}, or a command") from None
 
 
 async def _run(programs: Supervisor, line: str, environ: Mapping[str, str]) -> str:

@@ -122,7 +122,7 @@ def _registration(
     check = None
     if text := _with_port(flags.text("check"), environ):
         seconds = min(seconds_of(invocation, "check-timeout", zero=False), interval * CHECK_SHARE_MAX)
-        check = external_check(text, address, seconds, programs, environ).passes
+        check = external_check(text, address, seconds, programs, environ).verify
     try:
         weight = float(flags.text("weight"))
     except ValueError:

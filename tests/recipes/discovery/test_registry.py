@@ -22,7 +22,6 @@ from recipes import (
 )
 from recipes._base.instance import Instance
 from recipes._core import prefix_mirror
-from recipes.discovery.load_balancing import RoundRobin
 from recipes.formats import FormatName, Native
 from recipes.testing import FaultProxy, compact, drop_connection, expire_session, pause_session
 from tests.recipes.conftest import Connect
@@ -195,6 +194,7 @@ async def test_discovery_view_keeps_instances_during_an_outage_and_reports_stale
             await view.wait_for(lambda view: view.stale_seconds == 0, timeout=SECONDS)
 
 
+@pytest.mark.usefixtures("short_removal_grace")
 async def test_discovery_view_relists_after_compaction_without_gaps_or_duplicates(
     endpoint: str, namespace: str, connect: Connect
 ) -> None:
@@ -227,6 +227,7 @@ async def test_discovery_view_relists_after_compaction_without_gaps_or_duplicate
     await stays.close()
 
 
+@pytest.mark.usefixtures("short_removal_grace")
 async def test_discovery_view_drops_an_instance_removed_at_the_compact_revision(
     endpoint: str, namespace: str, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -281,7 +282,7 @@ async def test_discovery_picks_round_robin_by_default_and_counts_borrowed_instan
             assert first.address == "c:1"
             chosen = {view.pick(strategy=least).id for _ in range(50)}
             assert chosen == {"1", "2", "3"}
-            async with view.borrow(strategy=RoundRobin()) as second:
+            async with view.borrow(exclude=view.instances[1:]) as second:
                 assert second.id == "1"
                 assert {view.pick(strategy=least).id for _ in range(50)} == {"2", "3"}
         assert {view.pick(strategy=least).id for _ in range(20)} == {"3"}

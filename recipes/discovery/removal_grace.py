@@ -1,0 +1,99 @@
+"""Delays the removals that a view has missed during an outage.
+
+The outage may have cut off the instances too. Their leases have then expired although they keep serving, and they
+register again when they reconnect. A view that reconnects first must not drop them all in the meantime.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextvars import Context
+from dataclasses import dataclass
+
+from kvserver.proto import kv_pb2
+from recipes._base.instance import Instance, Status
+from recipes._core.file_cache import State
+from recipes._core.prefix_mirror import Change, Mirror
+
+GRACE_SECONDS = 15.0
+"""How long a vanished instance stays: time for several attempts to reconnect, and to register again."""
+
+
+@dataclass(slots=True)
+class _Kept:
+    instance: Instance
+    record: kv_pb2.KeyValue
+    timer: asyncio.TimerHandle
+
+
+class RemovalGrace:
+    """The instances that a view keeps although their records are gone.
+
+    Args:
+        mirror: The view's mirror.
+        remove: Applies the removals when the grace period ends.
+    """
+
+    def __init__(self, mirror: Mirror, remove: Callable[[list[Change]], None]) -> None:
+        self._mirror = mirror
+        self._remove = remove
+        self._kept: dict[bytes, _Kept] = {}
+
+    @property
+    def records(self) -> State:
+        """The last records of the instances that are kept."""
+        return {key: kept.record for key, kept in self._kept.items()}
+
+    def delays(self, change: Change, instance: Instance | None) -> bool:
+        """Return whether a change is a removal that has to wait. Any other change ends its key's grace period.
+
+        Args:
+            change: A change that the mirror reports.
+            instance: What the view has for that key.
+        """
+        self._forget(change.key)
+        if change.new is not None or change.old is None or instance is None:
+            return False
+        is_from_cache = not self._mirror.published_revision  # the file does not store leases
+        may_have_expired = instance.status is Status.UP and (change.old.lease != 0 or is_from_cache)
+        if not may_have_expired or not self._mirror.was_missed(change):
+            return False
+        self._kept[change.key] = _Kept(instance, change.old, self._start_timer(change.key))
+        return True
+
+    def take_replaced(self, instances: Iterable[Instance]) -> list[Change]:
+        """Return the removals of kept instances whose address another one has, as after a restart with a new ID."""
+        if not self._kept:
+            return []
+        kept_ids = {kept.instance.id for kept in self._kept.values()}
+        addresses = {instance.address for instance in instances if instance.id not in kept_ids}
+        return [self._take(key) for key, kept in list(self._kept.items()) if kept.instance.address in addresses]
+
+    def restart_timers(self) -> None:
+        """Start the grace periods again on a forked child's loop."""
+        for key, kept in self._kept.items():
+            kept.timer = self._start_timer(key)
+
+    def close(self) -> None:
+        """Cancel the pending removals."""
+        for key in list(self._kept):
+            self._forget(key)
+
+    def _start_timer(self, key: bytes) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(GRACE_SECONDS, self._expire, key, context=Context())
+
+    def _expire(self, key: bytes) -> None:
+        if self._mirror.stale_seconds:  # another outage hides whether it has registered again
+            self._kept[key].timer = self._start_timer(key)
+        else:
+            self._remove([self._take(key)])
+
+    def _take(self, key: bytes) -> Change:
+        """Return a removal that is not delayed again, since it has no previous record."""
+        self._forget(key)
+        return Change(key, None, None, self._mirror.revision)
+
+    def _forget(self, key: bytes) -> None:
+        if (kept := self._kept.pop(key, None)) is not None:
+            kept.timer.cancel()

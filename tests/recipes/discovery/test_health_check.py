@@ -1,0 +1,168 @@
+"""Health checks that fail or hang."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from base64 import b64encode
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+import recipes
+from recipes import sync
+from recipes.discovery import health_check
+from recipes.testing import EmbeddedNode
+from tests.recipes.discovery.both_apis import both_apis, entered
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+
+class Database:
+    """While it is down, a query hangs until the end of the test."""
+
+    def __init__(self) -> None:
+        self.is_down = True
+        self.hung = 0
+        self.released = threading.Event()
+
+    def responds(self) -> bool:
+        if self.is_down:
+            self.hung += 1
+            self.released.wait()
+        return True
+
+
+@pytest.fixture
+def database() -> Iterator[Database]:
+    database = Database()
+    yield database
+    database.released.set()
+
+
+@pytest.fixture(autouse=True)
+def _no_grace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health_check, "STARTING_SECONDS", 0)
+
+
+@pytest.fixture
+def svc(api: Any, node: EmbeddedNode, namespace: str) -> Any:
+    return api.Service("web", endpoints=node.endpoint, namespace=namespace, ttl=2)
+
+
+@asynccontextmanager
+async def registered(api: Any, svc: Any, check: object, interval: float = 0.02) -> AsyncIterator[Any]:
+    """Use the bare recipe, which has a short interval, on the client of a service, which lists its problems."""
+    registration = api.Registry(svc.client).register("web", "a:1", check=check, check_interval=interval, wait=False)
+    async with entered(svc), entered(registration):
+        yield registration
+
+
+def causes(svc: Any) -> str:
+    return "; ".join(problem.cause for problem in svc.health().problems)
+
+
+@both_apis
+async def test_check_runs_again_while_an_earlier_call_hangs(svc: Any, database: Database) -> None:
+    svc.register(address="a:1", check=database.responds, drain=0)
+    view = svc.discover("web")
+    async with entered(svc):
+        await eventually(lambda: database.hung and "timed out" in causes(svc))
+        database.is_down = False
+        await eventually(lambda: view.available and not causes(svc))
+
+
+@pytest.mark.parametrize("api", [sync])
+async def test_hung_calls_are_bounded(svc: Any, database: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health_check, "HUNG_CALLS_MAX", 4)
+    async with registered(sync, svc, database.responds) as registration:
+        await eventually(lambda: "4 calls of the health check hang" in causes(svc) and database.hung == 4)
+        database.released.set()
+        await eventually(lambda: registration.healthy)
+
+
+@pytest.mark.parametrize("api", [sync])
+async def test_backoff_ends_when_a_hung_call_returns(
+    svc: Any, database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(health_check, "HUNG_BACKOFF_FACTOR", 1e6)
+    async with registered(sync, svc, database.responds) as registration:
+        await eventually(lambda: database.hung == 3)
+        with pytest.raises(TimeoutError):
+            registration.registered(timeout=0.2)
+        assert database.hung == 3
+        database.released.set()
+        await eventually(lambda: registration.healthy)
+
+
+@pytest.mark.parametrize("api", [recipes])
+async def test_async_check_that_timed_out_does_not_count_as_hung(svc: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(health_check, "HUNG_CALLS_MAX", 2)
+    calls = []
+
+    async def check() -> bool:
+        calls.append(None)
+        return len(calls) > 4 or await asyncio.Event().wait()
+
+    async with registered(recipes, svc, check) as registration:
+        await eventually(lambda: registration.healthy)
+
+
+@both_apis
+async def test_failing_check_is_one_problem_with_its_exception(
+    api: Any, svc: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    calls = []
+
+    def check() -> bool:
+        calls.append(None)
+        raise OSError("no database at postgres://app:hunter2@db/shpo")
+
+    async with registered(api, svc, check, 30):
+        await eventually(lambda: len(calls) > 2)
+        assert causes(svc) == "health check failed: OSError: no database at postgres://app:<secret>@db/shpo"
+        assert svc.health().ok
+    assert not causes(svc)
+    assert caplog.text.count("shpo") == 1
+    assert "hunter2" not in caplog.text
+
+
+@both_apis
+async def test_check_may_fail_silently_at_the_start(
+    api: Any, svc: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(health_check, "STARTING_SECONDS", 600)
+    results = iter([False, False, False])
+    async with registered(api, svc, lambda: next(results, True), 30) as registration:
+        await eventually(lambda: registration.healthy)
+    assert "health check" not in caplog.text
+
+
+@both_apis
+async def test_url_password_is_decoded_and_never_shown(api: Any, svc: Any, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    requests = []
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        requests.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.write(b"HTTP/1.1 %d Status\r\nContent-Length: 0\r\n\r\n" % (503 if len(requests) == 1 else 200))
+        writer.close()
+
+    async with await asyncio.start_server(respond, "127.0.0.1") as server:
+        url = f"http://ops:hunter%402@127.0.0.1:{server.sockets[0].getsockname()[1]}/health"
+        async with registered(api, svc, url, 30) as registration:
+            await eventually(lambda: registration.healthy)
+    assert b"Basic " + b64encode(b"ops:hunter@2") in requests[0]
+    assert "/health failed: HTTP 503" in caplog.text
+    assert "hunter" not in caplog.text
+
+
+@pytest.mark.parametrize("url", ["ftp://ops:hunter2@localhost/", "http://ops:hunter/2@localhost/"])
+async def test_invalid_url_is_rejected_without_its_password(url: str) -> None:
+    with pytest.raises(ValueError, match="ops:<secret>@localhost") as raised:
+        recipes.Service("web").register(port=80, check=url)
+    assert "hunter" not in str(raised.value)

@@ -1,0 +1,123 @@
+"""What a view does with the removals that it has missed during an outage."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from recipes import Client, Registry, Session
+from recipes._core import prefix_mirror
+from recipes.discovery import removal_grace
+from recipes.testing import FaultProxy, compact
+from tests.recipes.discovery.both_apis import both_apis, entered
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+
+class Fleet:
+    """Instances with leased records, and a link to the cluster that can be cut."""
+
+    def __init__(self, kv: Client, session: Session, link: FaultProxy) -> None:
+        self.kv = kv
+        self.session = session
+        self.link = link
+
+    async def add(self, name: str, **fields: str) -> None:
+        await self.kv.put(f"services/web/{name}", {"address": f"{name}:1", **fields}, lease=self.session)
+
+    async def remove(self, names: str) -> None:
+        for name in names:
+            await self.kv.delete(f"services/web/{name}")
+
+    @asynccontextmanager
+    async def outage(self, view: Any) -> AsyncIterator[None]:
+        self.link.cut()
+        await eventually(lambda: view.stale_seconds)
+        yield
+        self.link.restore()
+
+
+@pytest_asyncio.fixture
+async def fleet(kv: Client, endpoint: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
+    monkeypatch.setattr(removal_grace, "GRACE_SECONDS", 600)
+    monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 1e6)
+    async with Session(kv, ttl=60) as session, FaultProxy(endpoint) as link:
+        fleet = Fleet(kv, session, link)
+        for name in "abc":
+            await fleet.add(name)
+        yield fleet
+
+
+@pytest_asyncio.fixture
+async def view(api: Any, fleet: Fleet, namespace: str) -> AsyncIterator[Any]:
+    svc = api.Service("orders", endpoints=fleet.link.endpoint, namespace=namespace)
+    view = svc.discover("web")
+    async with entered(svc):
+        await lists(view, "abc")
+        yield view
+
+
+async def lists(view: Any, names: str) -> None:
+    await eventually(lambda: "".join(instance.id for instance in view.instances) == names)
+
+
+@both_apis
+@pytest.mark.parametrize("is_compacted", [False, True])
+async def test_missed_removal_waits_but_a_live_one_does_not(fleet: Fleet, view: Any, is_compacted: bool) -> None:
+    changes = []
+    view.on_change(lambda change: changes.append((change.kind, change.instance.id)))
+    async with fleet.outage(view):
+        await fleet.remove("ab")
+        await fleet.add("d")
+        if is_compacted:
+            await compact(fleet.kv)
+    await lists(view, "abcd")
+    await fleet.add("a")
+    await fleet.remove("ca")
+    await lists(view, "bd")
+    await eventually(lambda: changes == [("added", "d"), ("removed", "c"), ("removed", "a")])
+
+
+@both_apis
+async def test_instance_is_removed_after_the_grace_period(
+    fleet: Fleet, view: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(removal_grace, "GRACE_SECONDS", 0.05)
+    async with fleet.outage(view):
+        await fleet.remove("ab")
+        await fleet.add("b")
+    await lists(view, "bc")
+
+
+@both_apis
+async def test_drained_replaced_and_unleased_instances_get_no_grace(fleet: Fleet, view: Any) -> None:
+    async with fleet.outage(view):
+        await fleet.add("a", status="draining")
+        await fleet.add("d", address="b:1")
+        await fleet.kv.put("services/web/c", {"address": "c:1"})
+        await fleet.remove("abc")
+    await lists(view, "d")
+
+
+async def test_cached_instances_get_the_grace_period(
+    fleet: Fleet, namespace: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cache = tmp_path / "web.json"
+    async with Registry(fleet.kv).discover("web", cache=cache):
+        fleet.link.cut()
+    await fleet.remove("abc")
+    await fleet.add("d")
+    monkeypatch.setattr(prefix_mirror, "CACHED_START_SECONDS", 0.01)
+    async with (
+        Client(fleet.link.endpoint, namespace=namespace) as kv,
+        Registry(kv).discover("web", cache=cache) as view,
+    ):
+        fleet.link.restore()
+        await lists(view, "abcd")
+    assert "a:1" in cache.read_text()
