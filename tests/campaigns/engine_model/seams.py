@@ -12,24 +12,22 @@ import socket
 import sys
 import time
 from collections.abc import Callable
-from functools import cache
 from typing import Any
 
-from recipes._core import crash_isolation, threads
+from recipes._core import crash_isolation
 from recipes.client import lease_clock
-from recipes.client.event_loops import background, concurrency
+from recipes.client.event_loops import background, concurrency, thread_pool
 from recipes.client.transport import http_date
 from recipes.discovery import process_identity
-from recipes.sync import callbacks
 from tests.campaigns.engine_model.network import Network
 from tests.campaigns.engine_model.world import Process, SimulatedThread, VirtualLoop, Wakeups, World
 
 PER_PROCESS: list[tuple[object, str, Callable[[], object]]] = [
     (background, "_leases", lambda: background._LoopThread("leases")),
     (background, "_background", lambda: background._LoopThread("background")),
-    (threads, "_idle", dict),
+    (thread_pool.handler_threads, "_idle", dict),
+    (thread_pool.callback_threads, "_idle", dict),
     (crash_isolation, "_isolation", crash_isolation.Isolation),
-    (callbacks, "_shared_pool", lambda: cache(callbacks.ListenerPool)),
     (os, "environ", dict),
 ]
 """The global variables of which each simulated process has its own copy, and their initial values."""

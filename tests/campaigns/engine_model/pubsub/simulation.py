@@ -12,11 +12,10 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from recipes.pubsub.consumer_group.seek import seek
-
 from recipes import Delivery
 from recipes.errors import InUseError
 from recipes.inventory.topics import lost_by_group, shards
+from recipes.pubsub.consumer_group.seek import seek
 from recipes.pubsub.keys import TopicKeys
 from tests.campaigns.engine_model.fleet import Worker, new_service
 from tests.campaigns.engine_model.pubsub.ledger import Attempt, GroupLedger, Message, TopicLedger
