@@ -549,7 +549,7 @@
         - SizeConflictError
         - … is in use with size …
       fix: |
-        Programs disagree on the number of permits or participants.
+        Programs disagree on the number of permits, participants or [shards](pubsub.md#changing-the-number-of-shards).
 
 - heading: "## Jobs are not processed"
   introduction: |
@@ -615,7 +615,6 @@
       fix: |
         Settle each item only once.
     - messages:
-        - "group … of topic …: messages after offset …"
         - "topic …: messages after offset … are gone: …"
       fix: |
         A reader was too slow and missed messages. Raise `keep_messages=`, `keep_bytes=` or `keep_seconds=`.
@@ -649,6 +648,9 @@
     - pool … has neither job … nor its result
     - InUseError
     - … has running consumers
+    - group … of topic … has running members
+    - topic … has no consumer group …
+    - offset … is in the future
     - "…=… is an async function and would never be awaited: …"
     - … is async, but its result is needed immediately
     - is a generator function
@@ -1062,6 +1064,7 @@
         - "group …: another client deleted this member's key"
         - "group …: …; delete …assignment"
         - … is not a valid demand record
+        - its offsets were deleted
         - "… is not a valid consumer group shard: …"
         - … is not a JSON schema (…)
         - … is not a canary rollout (…)

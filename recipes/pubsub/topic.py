@@ -340,6 +340,7 @@ class Topic:
         Args:
             group: The group's name, without slashes.
             shards: The number of shards, which limits the number of active members. Must be the same for all members.
+                To change it, stop them and delete the key that the ``SizeConflictError`` names.
             replay: Start a new group at the oldest retained message instead of the next published one.
             max_tries: The number of attempts before a message is dead-lettered.
             ttl: Seconds until other members take over if this process dies.

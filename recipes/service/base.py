@@ -258,7 +258,7 @@ class BaseService(Generic[Enqueued]):
             keep_messages: Keep this many of the newest messages. None for no limit.
             keep_seconds: Keep each message for this long. None for no limit.
             shards: The number of shards of this service's consumer groups, which limits how many processes handle
-                messages. Must be the same for all members of a group.
+                messages. A deploy may change it: a group converts once all its members declare the new number.
         """
         self._runtime.check_not_running("topic")
         policy = RetentionPolicy.of(keep_messages, keep_bytes, keep_seconds)

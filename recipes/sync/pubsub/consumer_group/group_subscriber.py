@@ -62,7 +62,7 @@ class Delivery(BlockingProxy):
 
         Args:
             error: A description of the failure, stored with the dead letter.
-            delay: Seconds before this member redelivers the message. Defaults to the group's backoff.
+            delay: Seconds before the message is redelivered, by any member. Defaults to the group's backoff.
 
         Raises:
             SessionLostError: the shard was lost. See :meth:`ack` for other errors.
