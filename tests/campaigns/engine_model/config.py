@@ -206,7 +206,7 @@ class HotReload(Simulation):
         canary = self._canary
         match step:
             case Set():
-                await self._set({step.field: step.value})
+                await self._set(step.field, step.value)
             case Publish():
                 self._activate(await store.publish({"pool": step.pool}), DEFAULTS | {"pool": step.pool})
                 if canary is not None:
@@ -233,18 +233,30 @@ class HotReload(Simulation):
         self._active = values
         self._history.append((version, values))
 
-    async def _set(self, change: Values) -> None:
+    async def _set(self, field: str, value: int) -> None:
         try:
-            version = await self._store.update(change)
+            version, change = await self._update(field, value)
         except ConfigInvalidError as error:
             self.log(f"the update is rejected: {error}")
             documents = [self._active] if self._canary is None else [self._active, self._canary.values]
-            if all(self._must_accept(values | change) for values in documents):
-                self.report("commands/rejected", f"all running releases accept {change}, but {error}")
+            if all(self._must_accept(values | {field: value}) for values in documents):
+                self.report("commands/rejected", f"all running releases accept {field}={value}, but {error}")
             return
         self._activate(version, self._active | change)
         if self._canary is not None:
             self._canary.values = self._canary.values | change
+
+    async def _update(self, field: str, value: int) -> tuple[int, Values]:
+        """Return the new version and what it sets. If the error advises to set the field's whole group, do that."""
+        try:
+            return await self._store.update({field: value}), {field: value}
+        except ConfigInvalidError as error:
+            if "is not stored yet" not in str(error):
+                raise
+        group = field.partition(".")[0]
+        change = {name: old for name, old in self._active.items() if name.startswith(group)} | {field: value}
+        members = {name.partition(".")[2]: new for name, new in change.items()}
+        return await self._store.update({group: members}), change
 
     def _must_accept(self, values: Values) -> bool:
         since = self.world.now - SCHEMA_SECONDS

@@ -12,6 +12,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 from recipes._core import crash_isolation
@@ -19,6 +20,7 @@ from recipes.client import lease_clock
 from recipes.client.event_loops import background, concurrency, thread_pool
 from recipes.client.transport import http_date
 from recipes.discovery import process_identity
+from recipes.sync import callbacks
 from tests.campaigns.engine_model.network import Network
 from tests.campaigns.engine_model.world import Process, SimulatedThread, VirtualLoop, Wakeups, World
 
@@ -28,6 +30,7 @@ PER_PROCESS: list[tuple[object, str, Callable[[], object]]] = [
     (thread_pool.handler_threads, "_idle", dict),
     (thread_pool.callback_threads, "_idle", dict),
     (crash_isolation, "_isolation", crash_isolation.Isolation),
+    (callbacks, "_shared_queue", lambda: cache(callbacks.ListenerQueue)),
     (os, "environ", dict),
 ]
 """The global variables of which each simulated process has its own copy, and their initial values."""

@@ -36,6 +36,14 @@ def test_the_first_seeds_break_no_rule() -> None:
 @needs_fork
 @pytest.mark.slow
 @pytest.mark.processes
+@pytest.mark.parametrize("scenario", ["config", "discovery", "locks"])
+def test_the_first_seeds_of_a_recipe_break_no_rule(scenario: str) -> None:
+    assert run_model(scenario, "--seeds=25", "--no-shrink").startswith("25 seeds, 0 failed")
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.processes
 def test_cron_time_that_a_wrong_clock_made_due_is_not_run_after_its_correction() -> None:
     steps = (ClockStep(4, seconds=9), Outage(6.01, seconds=8))
     script = TaskScript(1116, (Lane("b", "cron", retry=True, seconds=2),), steps, workers=3)

@@ -172,6 +172,8 @@ class GroupLedger:
         raced = set(retained_before).symmetric_difference(self._topic.retained)
         is_certain = not raced and all(one.is_settled == self._is_known_as_settled(one) for one in ahead + behind)
         expected = (sum(one.is_settled for one in ahead), sum(not one.is_settled for one in behind))
+        open_offsets = {message.offset for message in self.waiting}  # a batch is committed as a whole
+        is_certain &= not any(self.histories[one].is_settled and one.offset in open_offsets for one in retained_before)
         if is_certain and (replayed, skipped) != expected:
             self._simulation.report("conservation/seek", f"a seek counts {replayed, skipped} instead of {expected}")
         for message in retained_before:
