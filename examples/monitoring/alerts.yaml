@@ -242,6 +242,20 @@ groups:
         annotations:
           summary: "{{ $labels.prefix }}{{ $labels.name }} gave up {{ $value }} of its items."
 
+      - alert: RecipesProblem
+        expr: recipes_service_problems{job=~"recipes.*"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.prefix }}{{ $labels.name }} reports the problem {{ $labels.kind }}."
+
+      - alert: RecipesGroupStuck
+        expr: recipes_group_stuck{job=~"recipes.*"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.group }} is stuck in {{ $labels.prefix }}{{ $labels.name }}."
+
       - alert: RecipesGroupBehind
         expr: recipes_group_lag_seconds{job=~"recipes.*"} > 900
         for: 5m

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from recipes._base.instance import Status
 from recipes.console.cluster_alerts import Alert
 from recipes.console.formatting import length, many
+from recipes.console.group_causes import group_cause
 from recipes.console.queue_causes import absence_advice, causes
 from recipes.console.request_context import RequestContext
 from recipes.inventory import growth, statistics
@@ -97,10 +98,11 @@ def recipe_alerts(live: LiveCatalog, below: str, now: float) -> list[Alert]:
         *_problems(live.catalog, below),
         *_configurations(live, below),
         *_stopped_queues(live.catalog, below, now),
+        *_stuck_groups(live.catalog, below, now),
         *_retention(live.catalog, below, now),
         *_failures(live.catalog, below),
         *_cron_jobs(live.catalog, below, now),
-        *_growth(live.catalog, below, now),
+        *_growth(live.catalog, below),
     ]
 
 
@@ -161,6 +163,13 @@ def _stopped_queues(catalog: Catalog, below: str, now: float) -> Iterator[Alert]
             yield _about(queue, "queue", f"Queue {_name(queue)} {cause.predicate}", cause.text)
 
 
+def _stuck_groups(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
+    for topic in _below(catalog, RecipeKind.TOPIC, below):
+        for group, state in statistics.group_states(catalog, topic, now).items():
+            if (cause := group_cause(topic.namespace, topic.name, group, state)) is not None:
+                yield _about(topic, "topic", f"Group {group} of topic {_name(topic)} {cause.predicate}", cause.text)
+
+
 def _retention(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
     for topic in _below(catalog, RecipeKind.TOPIC, below):
         for group in sorted(topic.backlog.lags):
@@ -217,7 +226,7 @@ def _cron_jobs(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
             yield _about(task, "task", f"Schedules of {_name(task)} are overdue", advice)
 
 
-def _growth(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
+def _growth(catalog: Catalog, below: str) -> Iterator[Alert]:
     for pool in _below(catalog, RecipeKind.POOL, below):
         for found in growth.of_results(pool.namespace, pool.name, pool.backlog.kept):
             yield _about(pool, "pool", *found)
@@ -228,9 +237,3 @@ def _growth(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
         for group, dead in sorted(topic.backlog.dead.items()):
             for found in growth.of_dead_messages(topic.namespace, topic.name, group, dead):
                 yield _about(topic, "topic", *found)
-        for group, lag in sorted(topic.backlog.lags.items()):
-            shards = catalog.find(RecipeKind.PARTITIONS, topic.namespace, TopicKeys(topic.name).partitioner(group))
-            if shards is None or not shards.parts["claims"]:  # every member campaigns for leader
-                seconds = statistics.lag_seconds(topic, group, now)
-                for found in growth.of_memberless_group(topic.namespace, topic.name, group, lag, seconds):
-                    yield _about(topic, "topic", *found)

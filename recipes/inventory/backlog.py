@@ -16,6 +16,7 @@ from recipes.client.types import KeyValue
 from recipes.errors import ClientError
 from recipes.inventory.access import if_permitted
 from recipes.inventory.consumer_lag import Lag, Shard, read_lags
+from recipes.inventory.group_state import ShardBacklog, dated_revisions, read_shard_backlogs
 from recipes.inventory.names import names_below
 from recipes.inventory.queue_retries import RECENT_SECONDS, Retries, may_be_retry, read_retries, recent_dead_letters
 from recipes.inventory.queues import Claim
@@ -61,6 +62,7 @@ class Backlog:
         kept: The dead letters of a queue, the results of a pool, or the stored schedules of a task.
         dead: The dead letters of a topic, by consumer group.
         lags: The lag of each consumer group.
+        shards: Its shards with waiting messages.
         written: The Unix write time of each of :attr:`revisions`.
     """
 
@@ -76,13 +78,15 @@ class Backlog:
     kept: Retained = field(default_factory=Retained)
     dead: dict[str, Retained] = field(default_factory=dict)
     lags: dict[str, Lag] = field(default_factory=dict)
+    shards: dict[str, list[ShardBacklog]] = field(default_factory=dict)
     written: dict[int, float] = field(default_factory=dict)
 
     @property
     def revisions(self) -> list[int]:
         """The revisions whose age is reported."""
         claimed = (claim.revision for claim in self.claims)
-        return sorted({self.oldest_ready, *claimed, *(lag.oldest for lag in self.lags.values())} - {0})
+        waiting = dated_revisions(shard for shards in self.shards.values() for shard in shards)
+        return sorted({self.oldest_ready, *claimed, *waiting} - {0})
 
     def age(self, revision: int, now: float) -> float | None:
         """Return the seconds since one of :attr:`revisions` was written, or None if that is unknown."""
@@ -189,8 +193,9 @@ async def topic_backlog(client: Client, name: str, shards: Mapping[Shard, ShardP
     """Return the lags and dead letters of a topic's consumer groups, as far as the user may read them."""
     keys = TopicKeys(name)
     dead = f"{DEAD_LETTERS}{name}/"
-    backlog = Backlog()
-    for shard, lag in (await if_permitted(read_lags(client, keys, shards), {})).items():
+    lags = await if_permitted(read_lags(client, keys, shards), {})
+    backlog = Backlog(shards=await read_shard_backlogs(client, keys, shards, lags))
+    for shard, lag in lags.items():
         backlog.lags.setdefault(shard.group, Lag()).add(lag.messages, lag.oldest)
     for group in {*(shard.group for shard in shards), *await if_permitted(names_below(client, dead), [])}:
         if (retained := await if_permitted(count_retained(client, f"{dead}{group}/"), Retained())).size:

@@ -14,10 +14,9 @@ from recipes.inventory.backlog import Retained, count_retained, written_by
 from recipes.inventory.consumer_lag import Lag
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.names import names_below
-from recipes.inventory.topics import read_progress
+from recipes.inventory.topics import has_members, read_progress
 from recipes.jobs.queue.keys import DEAD, QUEUES, queue_base
 from recipes.jobs.work.keys import RESULTS, results_prefix
-from recipes.primitives.keys import MEMBERS
 from recipes.pubsub.keys import CONSUMER_GROUPS, TopicKeys
 
 ABANDONED_SECONDS = 86_400
@@ -66,9 +65,14 @@ def of_memberless_group(namespace: str, topic: str, group: str, lag: Lag, second
     if lag.messages >= backlog.RETAINED_KEYS_MIN or (lag.messages and seconds >= ABANDONED_SECONDS):
         yield Growth(
             f"Group {group} of topic {_named(namespace, topic)} has no member, and a lag of {lag.messages:,}",
-            "Start a member. If the group is no longer needed: "
-            + _command(namespace, "topics", "delete", topic, "--group", group),
+            memberless_advice(namespace, topic, group),
         )
+
+
+def memberless_advice(namespace: str, topic: str, group: str) -> str:
+    """Say what to do about a consumer group without members."""
+    delete = _command(namespace, "topics", "delete", topic, "--group", group)
+    return f"Start a member. If the group is no longer needed: {delete}"
 
 
 def _named(namespace: str, name: str) -> str:
@@ -99,11 +103,7 @@ async def read_growth(client: Client, kind: RecipeKind, name: str | None = None)
 async def _of_topic(client: Client, namespace: str, topic: str) -> list[Growth]:
     keys = TopicKeys(topic)
     shards = await read_progress(client, keys)
-    memberless = {
-        group
-        for group in {shard.group for shard in shards}
-        if not (await client.range(keys.partitions(group) + MEMBERS, prefix=True, count_only=True)).count
-    }
+    memberless = {group for group in {shard.group for shard in shards} if not await has_members(client, keys, group)}
     counted = await backlog.topic_backlog(
         client, topic, {one: shards[one] for one in shards if one.group in memberless}
     )

@@ -43,6 +43,7 @@ GAUGES = {
     "pool_results": "Results retained by a worker pool.",
     "group_lag_messages": "Messages that a consumer group has not processed yet.",
     "group_lag_seconds": "Age of the oldest message that a consumer group has not processed yet.",
+    "group_stuck": "1 if a consumer group has waiting messages, and no member or no progress for a minute.",
     "group_retention_used_ratio": "Consumer group lag as a fraction of the topic's retention. Messages are lost at 1.",
     "group_lost_messages": "Messages that retention deleted before a consumer group processed them.",
     "group_failed_messages": "Dead letters of a consumer group.",
@@ -141,10 +142,12 @@ def _queues(catalog: Catalog, now: float) -> _Samples:
 
 def _groups(catalog: Catalog, now: float) -> _Samples:
     for topic in catalog.all(RecipeKind.TOPIC):
+        states = statistics.group_states(catalog, topic, now)
         for group, lag in topic.backlog.lags.items():
             labels = _labels(topic, group=group)
             yield "group_lag_messages", labels, lag.messages
             yield "group_lag_seconds", labels, statistics.lag_seconds(topic, group, now)
+            yield "group_stuck", labels, states[group].is_stuck
             yield "group_retention_used_ratio", labels, statistics.retention_used(topic, group, now)
             yield "group_lost_messages", labels, statistics.lost_messages(topic, group)
             yield "group_failed_messages", labels, topic.backlog.dead.get(group, Retained()).size

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.consumer_lag import Shard
 from recipes.inventory.cron_state import ALERT_SECONDS, NO_WORKER, UNKNOWN, job_state
+from recipes.inventory.group_state import GroupState, group_state
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.jobs.cron.active_runs import ENDED, FAILED, GIVEN_UP
 from recipes.jobs.cron.schedule import is_manual
@@ -39,6 +40,20 @@ def held_since(lock: Resource) -> float:
 def lag_seconds(topic: Resource, group: str, now: float) -> float:
     """Return the age of a consumer group's oldest unprocessed message, or 0."""
     return max(0.0, now - topic.backlog.written.get(topic.backlog.lags[group].oldest, now))
+
+
+def group_states(catalog: Catalog, topic: Resource, now: float) -> dict[str, GroupState]:
+    """Return the state of each consumer group of a topic."""
+    states = {}
+    for group, shards in sorted(topic.backlog.shards.items()):
+        partitions = _partitions(catalog, topic, group)
+        has_members = partitions is not None and bool(partitions.parts["claims"])  # every member campaigns for leader
+        states[group] = group_state(shards, topic.backlog.written, now, has_members=has_members)
+    return states
+
+
+def _partitions(catalog: Catalog, topic: Resource, group: str) -> Resource | None:
+    return catalog.find(RecipeKind.PARTITIONS, topic.namespace, TopicKeys(topic.name).partitioner(group))
 
 
 def retention_used(topic: Resource, group: str, now: float) -> float:
@@ -71,7 +86,7 @@ def shards_of(catalog: Catalog, topic: Resource) -> dict[Shard, ShardProgress]:
 
 
 def _shard_count(catalog: Catalog, topic: Resource, group: str) -> int:
-    partitions = catalog.find(RecipeKind.PARTITIONS, topic.namespace, TopicKeys(topic.name).partitioner(group))
+    partitions = _partitions(catalog, topic, group)
     count = None if partitions is None else partitions.parts["count"].get("count")
     return int(count.text) if count is not None and count.text.isdecimal() else 0
 

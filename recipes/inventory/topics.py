@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import time
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from recipes.client.client import Client
@@ -10,12 +11,15 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Get
 from recipes.errors import RecipeError
 from recipes.inventory.access import if_permitted, scan_permitted
+from recipes.inventory.backlog import written_by
 from recipes.inventory.consumer_lag import Lag, Shard, read_lags
+from recipes.inventory.group_state import GroupState, ShardBacklog, dated_revisions, group_state, read_shard_backlogs
 from recipes.inventory.names import names_below
-from recipes.primitives.keys import COUNT
+from recipes.primitives.keys import COUNT, MEMBERS
 from recipes.pubsub.consumer_group.lost_messages import lost_count
 from recipes.pubsub.consumer_group.offsets import Failure, ShardProgress
 from recipes.pubsub.keys import CONSUMER_GROUPS, DEAD_LETTERS, FLOORS, SHARDS, TOPICS, TopicKeys
+from recipes.pubsub.subscriber import to_message
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +66,33 @@ class ShardState:
     dead: int
     owner: int
     failure: Failure | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """A consumer group.
+
+    Attributes:
+        name: The group's name.
+        state: Whether it is moving.
+        lost: Messages that retention deleted before they were processed.
+        shards: Its progress in each shard.
+    """
+
+    name: str
+    state: GroupState
+    lost: int
+    shards: tuple[ShardState, ...]
+
+    @property
+    def failing(self) -> int:
+        """Messages that failed and are being retried."""
+        return sum(shard.failing for shard in self.shards)
+
+    @property
+    def dead(self) -> int:
+        """Dead-lettered messages."""
+        return sum(shard.dead for shard in self.shards)
 
 
 async def topics(client: Client) -> list[TopicState]:
@@ -114,6 +145,44 @@ async def shards(client: Client, keys: TopicKeys) -> list[ShardState]:
     records = await read_progress(client, keys)
     lags = await read_lags(client, keys, records)
     return [await _shard(client, keys, shard, progress, lags[shard]) for shard, progress in records.items()]
+
+
+async def read_groups(client: Client, keys: TopicKeys) -> list[Group]:
+    """Return a topic's consumer groups; raises as :func:`shards` does."""
+    records = await read_progress(client, keys)
+    lags = await read_lags(client, keys, records)
+    backlogs = await read_shard_backlogs(client, keys, records, lags)
+    lost = await lost_by_group(client, keys, backlogs)
+    groups = []
+    for name, waiting in backlogs.items():
+        written = await _write_times(client, keys, waiting)
+        state = group_state(waiting, written, time.time(), has_members=await has_members(client, keys, name))
+        own = [await _shard(client, keys, one, records[one], lags[one]) for one in records if one.group == name]
+        groups.append(Group(name, state, lost[name], tuple(own)))
+    return groups
+
+
+async def has_members(client: Client, keys: TopicKeys, group: str) -> bool:
+    """Return whether a consumer group has a live member."""
+    return bool((await client.range(keys.partitions(group) + MEMBERS, prefix=True, count_only=True)).count)
+
+
+async def _write_times(client: Client, keys: TopicKeys, waiting: Sequence[ShardBacklog]) -> dict[int, float]:
+    """Return upper bounds of the times that a group's state depends on.
+
+    etcd records no times, so there the first message at or after a revision dates it, by its publisher's clock.
+    """
+    revisions = dated_revisions(waiting)
+    if written := await written_by(client, revisions):
+        return written
+    for revision in revisions:
+        found = await client.range(
+            keys.messages, prefix=True, min_mod_revision=revision, sort_by="mod", limit=1, keys_only=True
+        )
+        published_at = None if found.first is None else to_message(keys, found.first).published_at
+        if published_at is not None:
+            written[revision] = published_at.timestamp()
+    return written
 
 
 async def read_progress(client: Client, keys: TopicKeys) -> dict[Shard, ShardProgress]:

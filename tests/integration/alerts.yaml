@@ -374,6 +374,32 @@ tests:
             exp_annotations: {summary: "shop/mail gave up 2 of its items."}
       - {alertname: RecipesItemsFailed, eval_time: 31m}
 
+  - name: RecipesProblem comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_service_problems{job="recipes", prefix="shop/", name="orders", kind="shard_stopped"}', values: "0x9 1x19 0x10"}
+    alert_rule_test:
+      - {alertname: RecipesProblem, eval_time: 10m}
+      - alertname: RecipesProblem
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "orders", kind: "shard_stopped"}
+            exp_annotations: {summary: "shop/orders reports the problem shard_stopped."}
+      - {alertname: RecipesProblem, eval_time: 31m}
+
+  - name: RecipesGroupStuck comes and goes
+    interval: 1m
+    input_series:
+      - {series: 'recipes_group_stuck{job="recipes", prefix="shop/", name="orders", group="billing"}', values: "0x9 1x19 0x10"}
+    alert_rule_test:
+      - {alertname: RecipesGroupStuck, eval_time: 10m}
+      - alertname: RecipesGroupStuck
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: recipes, prefix: "shop/", name: "orders", group: "billing"}
+            exp_annotations: {summary: "billing is stuck in shop/orders."}
+      - {alertname: RecipesGroupStuck, eval_time: 31m}
+
   - name: RecipesGroupBehind comes and goes
     interval: 1m
     input_series:

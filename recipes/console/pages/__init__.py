@@ -39,7 +39,7 @@ ROUTES = (
     Route("/queues", queues.show, queues.change),
     Route("/pause", queues.show, queue_pause.change),
     Route("/queues/jobs", jobs.show, jobs.change),
-    Route("/topics", topics.show),
+    Route("/topics", topics.show, topics.change),
     Route("/work", worker_pools.show),
     Route("/timetables", cron_jobs.show, cron_jobs.change),
     Route("/partitions", partitions.show),

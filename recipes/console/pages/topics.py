@@ -3,42 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 
 from recipes.console import values
+from recipes.console.formatting import many, readable
+from recipes.console.group_causes import group_cause, oldest_age
+from recipes.console.pages.jobs import valid_arguments
 from recipes.console.pagination import paged
 from recipes.console.recipe_alerts import elsewhere
-from recipes.console.request_context import Page, RequestContext, WatchTarget
+from recipes.console.request_context import Done, Page, RequestContext, WatchTarget
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.topics import ShardState, lost_by_group, read_topic, shards, topic_names
+from recipes.inventory.topics import read_groups, read_topic, topic_names
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
 from recipes.pubsub.keys import CONSUMER_GROUPS, TOPICS, TopicKeys
 from recipes.pubsub.subscriber import to_message
+from recipes.pubsub.topic import Topic
 
 LATEST = 10
 """The number of messages shown, and of dead letters per group."""
-
-
-@dataclass(frozen=True, slots=True)
-class Group:
-    """A consumer group's totals across its shards.
-
-    Attributes:
-        name: The group's name.
-        waiting: Unprocessed messages.
-        failing: Messages that failed and are being retried.
-        dead: Dead-lettered messages.
-        lost: Messages that retention deleted before they were processed.
-        shards: The state of each shard.
-    """
-
-    name: str
-    waiting: int
-    failing: int
-    dead: int
-    lost: int
-    shards: tuple[ShardState, ...]
 
 
 async def show(ctx: RequestContext) -> Page:
@@ -56,16 +37,17 @@ async def show(ctx: RequestContext) -> Page:
             every=5.0,
         )
     keys = TopicKeys(name)
-    topic, states, latest = await asyncio.gather(
+    topic, groups, latest = await asyncio.gather(
         read_topic(ctx.recipes, keys),
-        shards(ctx.recipes, keys),
+        read_groups(ctx.recipes, keys),
         ctx.recipes.range(keys.messages, prefix=True, sort_by="mod", descending=True, limit=LATEST),
     )
-    groups = _groups(states, await lost_by_group(ctx.recipes, keys, {state.group for state in states}))
     details = {
         "topic": topic,
         "keys": keys,
         "groups": groups,
+        "causes": {group.name: group_cause(ctx.namespace, name, group.name, group.state) for group in groups},
+        "oldest_age": oldest_age,
         "dead": {group.name: await _dead_letters(ctx, keys, group.name) for group in groups if group.dead},
         "latest": [(to_message(keys, item), values.brief(item.value)) for item in latest],
     }
@@ -81,18 +63,11 @@ def _follows(ctx: RequestContext, rest: str) -> tuple[WatchTarget, ...]:
     return ctx.below(TOPICS + rest), ctx.below(CONSUMER_GROUPS + rest)
 
 
-def _groups(states: Sequence[ShardState], lost: Mapping[str, int]) -> list[Group]:
-    by_name: dict[str, list[ShardState]] = {}
-    for state in states:
-        by_name.setdefault(state.group, []).append(state)
-    return [
-        Group(
-            name,
-            sum(state.waiting for state in found),
-            sum(state.failing for state in found),
-            sum(state.dead for state in found),
-            lost[name],
-            tuple(found),
-        )
-        for name, found in by_name.items()
-    ]
+async def change(ctx: RequestContext) -> Done:
+    """Redeliver one dead letter of a group, or all."""
+    name = ctx.query.text("topic")
+    group = ctx.form.text("group")
+    message_id = ctx.form.text("retry")
+    with valid_arguments():
+        count = await Topic(ctx.recipes, name).consume(group).retry(*([message_id] if message_id else []))
+    return Done(f"{many(count, 'message')} requeued for {readable(group)}.", ctx.link("/topics", topic=name))

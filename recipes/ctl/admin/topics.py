@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from typing import Literal
 
 from kvserver.system.textfile import readable
 from recipes.client.client import Client
 from recipes.client.types import Json
+from recipes.console.formatting import many
+from recipes.console.group_causes import oldest_age
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
-from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.core.application import connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.topics import lost_by_group, shards, topics
+from recipes.inventory.topics import Group, read_groups, topics
+from recipes.pubsub.consumer_group.seek import seek as seek_group
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic
 
@@ -27,8 +31,10 @@ def run(invocation: Invocation) -> None:
         columns: tuple[str, ...] = ("topic", "messages", "oldest", "newest", "gone", "groups")
         show(invocation, listed(invocation, RecipeKind.TOPIC, _topics), columns)
     else:
-        columns = ("group", "shard", "offset", "waiting", "failing", "dead", "lost")
-        found = listed(invocation, RecipeKind.TOPIC, lambda client: _groups(client, TopicKeys(topic)), topic)
+        columns = ("group", "shard", "offset", "waiting", "failing", "dead", "lost", "state", "oldest")
+        groups = listed(invocation, RecipeKind.TOPIC, lambda client: read_groups(client, TopicKeys(topic)), topic)
+        is_json = invocation.printer().name == "json"
+        found = [record for group in groups for record in _shard_records(group, is_json=is_json)]
         show(invocation, found, columns)
         _print_tracebacks(invocation, [shard["failure"] for shard in found])
 
@@ -65,6 +71,30 @@ def retry(invocation: Invocation) -> None:
         text = f"{count} of {len(set(ids))} requeued: the rest are not dead letters of {group}"
         raise CommandError(EXIT_ERROR, text)
     invocation.line(f"{name}, {group}: {count} given back")
+
+
+def seek(invocation: Invocation) -> None:
+    """Move a consumer group to a position, and print how many messages it will replay and skip."""
+    if len(invocation.words) != 3:
+        raise bad_args("topics seek requires a topic, a consumer group, and oldest, newest or an offset")
+    name, group, text = invocation.words
+    position = _position(text)
+    moved = connected(invocation, lambda client: seek_group(client, TopicKeys(name), group, position))
+    if invocation.printer().name == "json":
+        print_json(invocation, {"replayed": moved.replayed, "skipped": moved.skipped})
+    else:
+        counts = f"{many(moved.replayed, 'message')} to replay, {moved.skipped:,} skipped"
+        invocation.line(readable(f"{name}, {group}: {counts}"))
+
+
+def _position(text: str) -> int | Literal["oldest", "newest"]:
+    if text == "oldest":
+        return "oldest"
+    if text == "newest":
+        return "newest"
+    if not text.isdecimal():
+        raise bad_args(f"the position must be oldest, newest or an offset, got {text!r}")
+    return int(text)
 
 
 def delete(invocation: Invocation) -> None:
@@ -111,19 +141,22 @@ async def _topics(client: Client) -> list[Record]:
     ]
 
 
-async def _groups(client: Client, keys: TopicKeys) -> list[Record]:
-    states = await shards(client, keys)
-    lost = await lost_by_group(client, keys, {one.group for one in states})  # shown in a group's first row
-    return [
-        {
-            "group": one.group,
-            "shard": one.number,
-            "offset": one.offset,
-            "waiting": one.waiting,
-            "failing": one.failing,
-            "dead": one.dead,
-            "lost": lost.pop(one.group, None),
-            "failure": None if one.failure is None else one.failure._asdict(),
+def _shard_records(group: Group, *, is_json: bool) -> Iterator[Record]:
+    """Yield a row for each shard. Only the first has what concerns the whole group."""
+    whole: Record = {"lost": group.lost, "state": group.state.name}
+    if is_json:
+        whole["oldest_seconds"] = group.state.oldest_seconds
+    else:
+        whole["oldest"] = oldest_age(group.state)
+    for shard in group.shards:
+        yield {
+            "group": group.name,
+            "shard": shard.number,
+            "offset": shard.offset,
+            "waiting": shard.waiting,
+            "failing": shard.failing,
+            "dead": shard.dead,
+            "failure": None if shard.failure is None else shard.failure._asdict(),
+            **whole,
         }
-        for one in states
-    ]
+        whole = dict.fromkeys(whole)

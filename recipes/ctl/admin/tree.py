@@ -329,6 +329,12 @@ def recipe_commands() -> tuple[Command, ...]:
                     "Redelivers dead letters to a consumer group (all, unless IDs are given)",
                     "recipes.ctl.admin.topics:retry",
                 ),
+                Command(
+                    "seek <topic> <group> <oldest|newest|offset>",
+                    "Replays or skips messages: a stopped consumer group continues at this position",
+                    "recipes.ctl.admin.topics:seek",
+                    bare_is_name=True,
+                ),
                 _delete(
                     "<topic>",
                     "Deletes a topic with its messages, consumer groups and dead letters",

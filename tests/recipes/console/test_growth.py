@@ -82,7 +82,7 @@ async def test_abandoned_consumer_group_warning_suggests_a_command_that_clears_i
         await member.next(timeout=60)
         assert await warnings(endpoint, "topics", "--namespace", namespace) == ""
         assert "has no member" not in await overview(ann, "1 topic", path=path)
-    await overview(ann, "has no member, and a lag of 20", path=path)
+    await overview(ann, "has no member 20 messages are waiting", path=path)
     command = (await warnings(endpoint, "topics", "--namespace", namespace)).partition("needed: kvctl ")[2]
     await warnings(endpoint, *shlex.split(command))
     await overview(ann, "has no member", has=False, path=path)

@@ -378,7 +378,7 @@ async def test_topic_pool_cron_and_partition_pages_show_current_state(kv: Client
         await (await deliveries.next(timeout=SECONDS)).done()
         assert "orders 3 " in await look("/topics")
         page = await look("/topics", topic="orders")
-        assert "billing 2 0 0 0 1 of 1" in page
+        assert re.search(r"billing ok \d+ s 2 0 0 0 1 of 1", page)
         assert "<i>ada</i> order 2" in page
         assert "<s>acme</s>" in page
     work = Work(kv, "thumbnails")

@@ -136,7 +136,11 @@ async def test_metrics_warn_before_retention_drops_a_consumer_groups_messages_an
         await topic.publish("x" * 10)
     await exported.reach("group_retention_used_ratio", 0.6, group="billing")
     assert exported.values("group_lost_messages") == [0]
-    assert exported.concerns() == [f"Group billing is about to lose messages in orders of {namespace}"]
+    await exported.reach("group_stuck", 1)
+    assert exported.concerns() == [
+        f"Group billing of topic orders of {namespace} has no member",
+        f"Group billing is about to lose messages in orders of {namespace}",
+    ]
     for _ in range(7):
         await topic.publish("x" * 10)
     await exported.reach("group_lost_messages", 3)

@@ -1,0 +1,64 @@
+"""From the overview to a stuck consumer group, its dead letters and a process's problem, in a real browser."""
+
+import logging
+import os
+
+import pytest
+
+from recipes._core.problems import ProblemReporter
+from recipes.service.internals import runtime_of
+from recipes.sync import Service, Topic
+from tests.recipes.console.browser import PHONE
+from tests.recipes.console.test_browser import HOSTILE, _shared_browser, browser, console, url  # noqa: F401
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+
+@pytest.fixture
+def svc(endpoint, namespace, monkeypatch):
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
+    return Service("billing", endpoints=endpoint, namespace=namespace, ttl=600)
+
+
+def test_console_retries_dead_letters_and_flags_a_group_without_members(browser, url, svc, namespace):  # noqa: F811
+    calls = []
+
+    @svc.subscribe("orders", group="invoices", max_tries=1)
+    def record(text: str) -> None:
+        calls.append(text)
+        if calls.count(text) == 1:
+            raise ValueError("the printer is jammed")
+
+    with svc:
+        for text in "abc":
+            svc.publish("orders", text)
+        until(lambda: len(Topic(svc.client, "orders").consume("invoices").dead_letters()) == 3, lambda: str(calls))
+        browser.open(f"{url}/topics?in={namespace}&topic=orders")
+        browser.see("the printer is jammed")
+        browser.click("Retry")
+        browser.see("1 message requeued for invoices")
+        browser.click("Retry all")
+        browser.see("2 messages requeued for invoices")
+        until(lambda: sorted(calls) == list("aabbcc"), lambda: str(calls))
+    browser.open(f"{url}/?in={namespace}", width=PHONE)
+    with browser.comes(f"Group invoices of topic orders of {namespace} has no member"):
+        svc.publish("orders", "d")
+    browser.click("View", within="li[contains(., 'no member')]")
+    browser.see("invoices has no member", "1 message is waiting")
+    assert browser.width <= PHONE
+    assert browser.complaints() == []
+
+
+def test_console_shows_the_problem_of_a_web_process_until_it_ends(browser, url, svc, namespace):  # noqa: F811
+    reporter = ProblemReporter(runtime_of(svc).client, logging.getLogger("recipes.example"), "example", HOSTILE)
+    with svc:
+        browser.open(f"{url}/?in={namespace}", width=PHONE)
+        with browser.comes("has a problem in", f":{os.getpid()}", HOSTILE):
+            reporter.report("it is dry", "fill it")
+        browser.click("View", within="li[contains(., 'has a problem')]")
+        browser.see("Problems", f"{HOSTILE}: it is dry", "fill it")
+        assert browser.width <= PHONE
+        with browser.goes("it is dry"):
+            reporter.clear()
+    assert browser.complaints() == []
