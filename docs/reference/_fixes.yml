@@ -1122,6 +1122,14 @@
         Whatever the [broadcasts](service.md#broadcasts) maintain in this process may be stale; pass `on_gap=` to
         rebuild it.
     - messages:
+        - topic names have no wildcards or placeholders
+      fix: |
+        Use [a prefix](pubsub.md#topic-prefixes). If the name has braces, check for a missing `f` before the string.
+    - messages:
+        - "…: … and … can have the same JSON"
+      fix: |
+        Give each model of the union [a discriminator field](pubsub.md#payloads), and deploy the publishers first.
+    - messages:
         - tracing failed; the operation continues without it
       fix: |
         An OpenTelemetry propagator, sampler or span processor raised. Only traces are affected.

@@ -25,6 +25,7 @@ from recipes.jobs.queue.status import QueueCounts, read_counts
 from recipes.jobs.queue.store import QueueStore, time_ms_in
 from recipes.jobs.work.keys import results_prefix
 from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.expired_messages import uncounted_losses
 from recipes.pubsub.keys import DEAD_LETTERS, TopicKeys
 
 logger = get_logger(__name__)
@@ -63,6 +64,7 @@ class Backlog:
         dead: The dead letters of a topic, by consumer group.
         lags: The lag of each consumer group.
         shards: Its shards with waiting messages.
+        expired: The messages that each consumer group has lost to expiry, beyond its stored count.
         written: The Unix write time of each of :attr:`revisions`.
     """
 
@@ -79,6 +81,7 @@ class Backlog:
     dead: dict[str, Retained] = field(default_factory=dict)
     lags: dict[str, Lag] = field(default_factory=dict)
     shards: dict[str, list[ShardBacklog]] = field(default_factory=dict)
+    expired: dict[str, int] = field(default_factory=dict)
     written: dict[int, float] = field(default_factory=dict)
 
     @property
@@ -200,6 +203,8 @@ async def topic_backlog(client: Client, name: str, shards: Mapping[Shard, ShardP
     for group in {*(shard.group for shard in shards), *await if_permitted(names_below(client, dead), [])}:
         if (retained := await if_permitted(count_retained(client, f"{dead}{group}/"), Retained())).size:
             backlog.dead[group] = retained
+    if shards:
+        backlog.expired = await if_permitted(uncounted_losses(client, keys), {})
     if not (backlog.dead or shards):
         backlog.is_empty = not (await client.range(keys.messages, prefix=True, count_only=True)).count
     return backlog

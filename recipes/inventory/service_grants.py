@@ -69,6 +69,8 @@ def _permissions_of(use: RecipeUse, namespace: bytes) -> Iterable[Permission]:
         case "publish":  # publishers trim the topic, and charge each group with the messages that it loses
             written = prefixes(ALL, topic.messages, topic.buckets, topic.receipts, topic.groups)
             return [*written, Permission(ALL, floor), *prefixes(READ, PARTITIONS + topic.partitioner(""))]
+        case "retention":
+            return [Permission(ALL, namespace + to_bytes(topic.policy))]
         case "broadcast":
             return prefixes(READ, TOPICS + use.name) if use.is_prefix else read
         case "subscribe":

@@ -19,7 +19,7 @@ from recipes.jobs.schedules.record import LATE_SECONDS_MAX
 from recipes.pubsub.consumer_group.lost_messages import lost_count
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
-from recipes.pubsub.retention_policy import RetentionPolicy
+from recipes.pubsub.retention_policy import DEFAULT_POLICY, RetentionPolicy
 
 
 def instances_by_status(service: Resource) -> Counter[str]:
@@ -60,15 +60,17 @@ def retention_used(topic: Resource, group: str, now: float) -> float:
     """Return a consumer group's lag as a fraction of the topic's retention. Messages are lost at 1."""
     record = topic.parts["policy"].get("policy")
     lag = topic.backlog.lags[group]
-    if record is None or not lag.messages:
+    if not lag.messages:
         return 0.0
-    return RetentionPolicy.decode(record.text.encode()).used(lag.oldest, lag.messages, lag_seconds(topic, group, now))
+    policy = DEFAULT_POLICY if record is None else RetentionPolicy.decode(record.text.encode())
+    return policy.used(lag.oldest, lag.messages, lag_seconds(topic, group, now))
 
 
 def lost_messages(topic: Resource, group: str) -> int:
     """Return how many messages retention deleted before a consumer group had handled them."""
     record = topic.parts["lost"].get(group)
-    return 0 if record is None else lost_count(record.text.encode())
+    stored = 0 if record is None else lost_count(record.text.encode())
+    return stored + topic.backlog.expired.get(group, 0)
 
 
 def shards_of(catalog: Catalog, topic: Resource) -> dict[Shard, ShardProgress]:

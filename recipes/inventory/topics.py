@@ -18,6 +18,7 @@ from recipes.inventory.names import names_below
 from recipes.primitives.keys import COUNT, MEMBERS
 from recipes.pubsub.consumer_group.lost_messages import lost_count
 from recipes.pubsub.consumer_group.offsets import Failure, ShardProgress
+from recipes.pubsub.expired_messages import uncounted_losses
 from recipes.pubsub.keys import CONSUMER_GROUPS, DEAD_LETTERS, FLOORS, SHARDS, TOPICS, TopicKeys
 from recipes.pubsub.subscriber import to_message
 
@@ -133,7 +134,9 @@ async def read_topic(client: Client, keys: TopicKeys, groups: Iterable[str] = ()
 
 async def lost_by_group(client: Client, keys: TopicKeys, groups: Iterable[str]) -> dict[str, int]:
     """Return how many messages each of these consumer groups lost to retention."""
-    return {group: lost_count(item.value) if (item := await client.get(keys.lost(group))) else 0 for group in groups}
+    stored = {group: lost_count(item.value) if (item := await client.get(keys.lost(group))) else 0 for group in groups}
+    expired = await if_permitted(uncounted_losses(client, keys), {})
+    return {group: lost + expired.get(group, 0) for group, lost in stored.items()}
 
 
 async def shards(client: Client, keys: TopicKeys) -> list[ShardState]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypeAlias
@@ -50,6 +52,8 @@ TOPIC_BOOKKEEPING = rf"{TOPICS}[^/]+/[0-9a-f]{{8}}[^/]+-\d{{2,3}}(?:/@[^/]+)?\Z|
 )
 """Matches the keys that a topic trims, moves or overwrites in normal operation."""
 
+_BATCH_COUNTER = re.compile(r"(?P<bucket>[^/]+/[^/]+/[0-9a-f]+)/(?P<size>\d+)/live")
+
 Span: TypeAlias = tuple[bytes, bytes]
 """A half-open key range."""
 
@@ -85,6 +89,18 @@ class TopicKeys:
         """Return the key that is written with each message of a time bucket."""
         return f"{self.buckets}{lease_id:x}"
 
+    def batch_counter(self, lease_id: int, size: int) -> str:
+        """Return the key whose version counts a time bucket's batches of this size."""
+        return f"{self.bucket(lease_id)}/{size}/live"
+
+    def batched_messages(self, buckets: Iterable[KeyValue]) -> Counter[str]:
+        """Return, by bucket key, how many more messages than publishes it has, given all time bucket keys."""
+        extra: Counter[str] = Counter()
+        for item in buckets:
+            if counter := _BATCH_COUNTER.fullmatch(item.key):
+                extra[counter["bucket"]] += (int(counter["size"]) - 1) * item.version
+        return extra
+
     @property
     def policy(self) -> str:
         """The key with the retention limits. Existing roles cover it, and earlier releases see a live bucket."""
@@ -116,6 +132,10 @@ class TopicKeys:
     def lost(self, group: str) -> str:
         """Return the key that counts the messages a group lost to retention."""
         return self.group(group) + LOST
+
+    def expiry_counted(self, group: str) -> str:
+        """Return the key with the offset up to which a group has counted its expired messages itself."""
+        return f"{self.group(group)}expired"
 
     def partitioner(self, group: str) -> str:
         """Return the name of the partitioner that assigns a group's shards, which also names its hook's queue."""
@@ -154,7 +174,7 @@ class TopicKeys:
 
         Args:
             floor: The topic's floor key.
-            buckets: All time bucket keys; see :mod:`recipes.pubsub.retention`.
+            buckets: All time bucket keys; see :mod:`recipes.pubsub.time_buckets`.
         """
         return max((0 if floor is None else int(floor.value), *(item.mod_revision for item in self.expired(buckets))))
 

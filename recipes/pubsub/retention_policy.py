@@ -1,23 +1,22 @@
-"""A topic's retention limits, as recorded by its publishers for monitoring. No I/O.
+"""A topic's retention limits, as recorded for other publishers and for monitoring. No I/O.
 
-The record also holds the size index for ``keep_bytes``. The store does not report the size of a range, so publishers
-read each message once and sum the sizes in *segments*, each a twentieth of the limit. The oldest segment is trimmed
-when the others hold enough.
+The record also holds the :mod:`~recipes.pubsub.size_index`.
 """
 
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
+from typing import TypeAlias
 
 from recipes._base.arguments import Undeclared, duration, whole_number
 
 MESSAGES_KEPT: int = Undeclared(100_000)
 """The default number of messages that a topic keeps."""
 
-SEGMENTS = 20
-"""Segments that ``keep_bytes`` is divided into."""
+Segment: TypeAlias = tuple[int, int]
+"""The last offset and the total size of consecutive messages."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,14 +27,14 @@ class RetentionPolicy:
         keep_messages: The number of messages to keep.
         keep_bytes: The total size of the values to keep.
         keep_seconds: How long to keep messages.
-        segments: The last offset and the size of each segment, oldest first.
+        segments: The size index, oldest first.
         is_declared: Whether a program chose the limits. Otherwise they are the defaults.
     """
 
     keep_messages: int | None = None
     keep_bytes: int | None = None
     keep_seconds: float | None = None
-    segments: tuple[tuple[int, int], ...] = ()
+    segments: tuple[Segment, ...] = ()
     is_declared: bool = False
 
     @classmethod
@@ -50,13 +49,25 @@ class RetentionPolicy:
             is_declared=keep_messages is not MESSAGES_KEPT or keep_bytes is not None or keep_seconds is not None,
         )
 
+    def for_undeclared(self) -> RetentionPolicy:
+        """Return the limits of a publisher that declares none, and finds this policy recorded.
+
+        The declaration may have been rolled back since, so tighter limits than the default are left to the programs
+        that declare them. Only a topic without a count needs its other limits to stay bounded.
+        """
+        if not self.is_declared:
+            return DEFAULT_POLICY
+        if self.keep_messages is None:
+            return replace(self, segments=())
+        return RetentionPolicy(max(self.keep_messages, MESSAGES_KEPT))
+
     def encode(self) -> bytes:
         """Return the policy as JSON."""
         return json.dumps(asdict(self)).encode()
 
     @classmethod
     def decode(cls, record: bytes) -> RetentionPolicy:
-        """Parse a record. An invalid one means no limits, and the next publisher overwrites it."""
+        """Parse a record. An invalid one declares nothing."""
         try:
             parsed = json.loads(record)
             messages, size, seconds = (parsed[name] or 0 for name in ("keep_messages", "keep_bytes", "keep_seconds"))
@@ -81,3 +92,6 @@ class RetentionPolicy:
         size = sum(size for last, size in self.segments if last >= offset)
         pairs = (messages, self.keep_messages), (size, self.keep_bytes), (seconds, self.keep_seconds)
         return max((amount / limit for amount, limit in pairs if limit), default=0.0)
+
+
+DEFAULT_POLICY = RetentionPolicy(MESSAGES_KEPT)

@@ -292,15 +292,6 @@ class Subscriber(Reader):
                 self._first, range_end=self._end, deletes=False, start_revision=self._read_offset + 1, progress=True
             )
 
-    async def _stored(self) -> AsyncIterator[Message]:
-        """Yield the messages that are stored now, a page at a time, without following the topic."""
-        complete = False
-        while not complete:
-            complete = await self._read_page()
-            while self._pending:
-                if isinstance(found := self._pending.popleft(), Message):
-                    yield found
-
     async def _read_page(self) -> bool:
         """Read a page of messages after the offset. Return whether it was the last page."""
         after = self._read_offset

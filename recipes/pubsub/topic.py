@@ -42,7 +42,7 @@ from recipes.client.client import Client
 from recipes.client.idempotent_writes import commit_once
 from recipes.client.internals import default_timeout
 from recipes.client.lease_clock import now
-from recipes.client.txn import CreateRevision, Delete, Operation, Put
+from recipes.client.txn import CreateRevision, Delete, Put
 from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError
 from recipes.primitives.keys import MEMBERS
 from recipes.pubsub.arguments import Publishable, ordering_key, to_payload, topic_name
@@ -100,7 +100,8 @@ class Topic:
             message back once to measure it. None for no limit.
 
     A message is deleted as soon as any limit allows it, even if a consumer group has not processed it. Publishers
-    enforce the limits, also when a full store rejects their messages. Configure all of them alike.
+    enforce the limits, also when a full store rejects their messages. One that is given no limit deletes nothing that
+    another's limits keep.
 
     ::
 
@@ -125,7 +126,10 @@ class Topic:
         self._client = client
         self._keys = TopicKeys(name)
         policy = RetentionPolicy.of(keep_messages, keep_bytes, keep_seconds)
-        self._retention = Retention(client, self._keys, policy)
+        self._retention = self._create_retention(policy)
+
+    def _create_retention(self, policy: RetentionPolicy) -> Retention:
+        return Retention(self._client, self._keys, policy)
 
     async def publish(
         self,
@@ -206,7 +210,7 @@ class Topic:
             except LeaseNotFoundError:
                 if not lease_id:
                     raise
-                self._retention.drop_bucket(lease_id)  # revoked, or this process was paused until it expired
+                await self._retention.drop_bucket(lease_id)  # revoked, or this process was paused until it expired
                 continue
             assert offset is not None, "a publication has no conditions"
             if offset > since:  # otherwise the offset is from an earlier call with this id
@@ -252,7 +256,7 @@ class Topic:
             send.id = message_id
             lease_id = await self._making_room(partial(self._retention.bucket, timeout, verify=True))
             puts = [Put(name, value, lease=lease_id or None) for name, value in batch.messages.items()]
-            bucket = Put(self._keys.bucket(lease_id), "") if lease_id else None
+            bucket = self._retention.bucket_puts(lease_id, 1)[0] if lease_id else None
             stored = [CreateRevision(batch.marker), CreateRevision(f"{batch.marker}/", prefix=True)]
             unless = [] if id is None else stored
             receipts = self._keys.receipts
@@ -296,8 +300,8 @@ class Topic:
         messages = {f"{unique}-{place:02d}{suffix}": value for place, value in enumerate(stored)}
         return _Batch(id, f"{unique}-00", messages, size + len(stored) * len(metadata))
 
-    def _puts(self, batch: _Batch, lease_id: int) -> list[Operation]:
-        puts: list[Operation] = [Put(self._keys.bucket(lease_id), "")] if lease_id else []
+    def _puts(self, batch: _Batch, lease_id: int) -> list[Put]:
+        puts = self._retention.bucket_puts(lease_id, len(batch.messages))
         return puts + [Put(name, value, lease=lease_id or None) for name, value in batch.messages.items()]
 
     def subscribe(self, *, after: int | None = None, replay: bool = False, last: int | None = None) -> Subscriber:
@@ -371,9 +375,9 @@ class Topic:
         if (keep is None) == (through is None):
             raise ValueError("pass exactly one of keep or through")
         if through is not None:
-            return await self._retention.trim(through=whole_number("through", through, least=0))
+            return await self._retention.trimmer.trim(through=whole_number("through", through, least=0))
         assert keep is not None
-        return await self._retention.trim(keep=whole_number("keep", keep, least=0))
+        return await self._retention.trimmer.trim(keep=whole_number("keep", keep, least=0))
 
     async def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
         """Delete the topic with its messages, consumer groups and dead letters. Return the number of keys removed.
@@ -408,7 +412,9 @@ class Topic:
                 prefixes = keys.messages, keys.buckets, keys.groups, *keys.dead_letters()
                 deletes += [Delete(keys.floor), *(Delete(prefix, prefix=True) for prefix in prefixes)]
             removed += await remove(step, deletes, [keys.hook_queue(group) for group in step])
-        for lease_id in {item.lease_id for item in buckets} - {0}:  # running publishers then open a new bucket
+        # Only the buckets' own leases: other topics may share that of the bookkeeping keys.
+        own = {item.lease_id for item in buckets if item.key == f"{keys.bucket(item.lease_id)}/live"}
+        for lease_id in own:  # running publishers then open a new bucket
             with suppress(LeaseNotFoundError):
                 await client.revoke_lease(lease_id, timeout=timeout)
         return removed

@@ -52,6 +52,7 @@ from recipes.service.registration import Announcer
 from recipes.service.reloader_guard import ReloaderGuard
 from recipes.service.runtime import Runtime
 from recipes.service.tasks.task import C, Enqueued, P, R, Task, TaskDecorator
+from recipes.service.topics.declared_limits import DeclaredLimits
 from recipes.service.topics.registry import TopicDeclaration, TopicRegistry
 from recipes.service.worker_info import WorkerInfo, read_workers
 
@@ -128,6 +129,7 @@ class BaseService(Generic[Enqueued]):
         self._sites: dict[str, DeclarationSite] = {}
         self._tasks: dict[str, Task[Any, Any, Enqueued]] = {}
         self._topics = TopicRegistry(self._connection)
+        self._runtime.resources.append(DeclaredLimits(self._runtime.client, self._topics))
         self._limits: dict[tuple[object, ...], Limit] = {}
         self._http_clients: HttpClients | None = None
         self._discovery_caches: dict[str, str | Path] = {}
@@ -244,7 +246,7 @@ class BaseService(Generic[Enqueued]):
     ) -> None:
         """Declare a topic's limits and its number of shards, before the service starts.
 
-        Publishers enforce the limits, so declare the same ones in every service that publishes to the topic. A limit
+        This service enforces the limits, and a publisher that declares none deletes nothing that they keep. A limit
         deletes messages even if a consumer group has not handled them; they are counted as the group's lost messages.
 
         If no limit is declared, the topic keeps 100,000 messages. Those that every consumer group has handled are then

@@ -26,6 +26,9 @@ def recipe_uses(service: BaseService[Any]) -> list[RecipeUse]:
         if topic.is_prefix or topic.name not in subscribed
     }
     is_listed = handlers or runtime.announcer is not None
+    retained = {
+        RecipeUse("retention", one.name) for one in service._topics if one.has_own_limits and one.name in subscribed
+    }
     own = {RecipeUse("service" if is_listed else "problems", runtime.name)}
     limits = {RecipeUse("limit", limit.name) for limit in service._limits.values()}
-    return sorted(runtime.uses | handlers | published | own | limits)
+    return sorted(runtime.uses | handlers | published | retained | own | limits)

@@ -8,10 +8,8 @@ group's count of lost messages (:mod:`recipes.pubsub.consumer_group.lost_message
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable
 
-from kvserver.errors import Code
 from recipes._base.loggers import get_logger
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
@@ -19,7 +17,8 @@ from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry
 from recipes.errors import ClientError
 from recipes.pubsub.consumer_group.layout import read_layout
-from recipes.pubsub.consumer_group.lost_messages import fold_expired, lost_count
+from recipes.pubsub.consumer_group.lost_messages import log_uncounted, lost_count
+from recipes.pubsub.expired_messages import fold_expired
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import Resync
 
@@ -35,13 +34,12 @@ has to be positive in so many reads, each after this delay.
 """
 
 
-async def count_expired(client: Client, keys: TopicKeys) -> None:
-    """Charge the groups with their expired messages. Call it before a record moves past them."""
+async def count_expired(client: Client, keys: TopicKeys, group: str) -> None:
+    """Charge the groups with their expired messages. Call it before a record of ``group`` moves past them."""
     try:
-        await shielded(fold_expired(client, keys))
+        await shielded(fold_expired(client, keys, group=group))
     except ClientError as error:
-        level = logging.INFO if error.code == Code.PERMISSION_DENIED else logging.WARNING  # a role that only subscribes
-        logger.log(level, "topic %s: could not count lost messages: %s", keys.name, error, extra={"topic": keys.name})
+        log_uncounted(keys, error)
 
 
 class LossReport:
@@ -69,7 +67,7 @@ class LossReport:
 
     async def check(self, gap: Resync) -> None:
         """Check a gap, before its shard moves past it."""
-        await count_expired(self._client, self._keys)
+        await count_expired(self._client, self._keys, self._group)
         layout = await Retry(logger, self._subject).call(lambda: read_layout(self._client, self._keys, self._group))
         if layout is None:
             return

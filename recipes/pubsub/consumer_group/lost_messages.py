@@ -5,8 +5,7 @@ count, so the process that raises the topic's floor does: it compares the delete
 of that revision. A running member may have read such a message already, and subtracts it once it is handled. The two
 writes can arrive in either order, so the stored number may be negative for a moment.
 
-Expired messages cannot be listed any more. Their number is estimated from their bucket, assuming a steady rate and one
-message per publish.
+Expiry is counted in :mod:`recipes.pubsub.expired_messages`.
 
 Counting is best effort: a failure is logged, and never fails a trim or a consumer.
 """
@@ -14,17 +13,15 @@ Counting is best effort: a failure is logged, and never fails a trim or a consum
 from __future__ import annotations
 
 import logging
-import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from datetime import timedelta
 
 from kvserver.errors import Code
 from recipes._base.loggers import get_logger
 from recipes._core.redelivery import fits
 from recipes.client.client import Client
-from recipes.client.txn import Delete, Get, ModRevision, Put
+from recipes.client.txn import Get, ModRevision, Put
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError
 from recipes.pubsub.consumer_group.layout import progress_by_shard, shard_finder, start_offset
@@ -32,12 +29,6 @@ from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import BEGIN, TopicKeys
 
 logger = get_logger("recipes.groupsubscriber.losses")
-
-FOLDED_BUCKETS = 50
-"""Expired buckets that are removed in one txn, of at most 128 operations."""
-
-RESTORE_GAP_REVISIONS = 1_000_000_000
-"""A bucket that spans this many revisions has probably seen a restore, which skips revisions."""
 
 
 def lost_count(value: bytes) -> int:
@@ -58,47 +49,21 @@ async def count_trimmed(client: Client, keys: TopicKeys, messages: Sequence[KeyV
     Returns:
         The charges that a full store rejected, for :func:`count_lost`.
     """
-    return await _charge(client, keys, lambda shards: len(unhandled_among(keys, shards, messages)), revision)
+    rejected: Counter[str] = Counter()
+    try:
+        for group, shards in (await group_progress(client, keys, revision)).items():
+            lost = len(unhandled_among(keys, shards, messages))
+            if lost and not await fits(_add(client, keys.lost(group), lost, revision)):
+                rejected[group] = lost
+    except ClientError as error:
+        log_uncounted(keys, error)
+    return rejected
 
 
 def unhandled_among(keys: TopicKeys, shards: Sequence[ShardProgress], messages: Sequence[KeyValue]) -> list[KeyValue]:
     """Return the messages that a group has not handled, given its progress in each shard."""
     shard_of = shard_finder(keys, len(shards))
     return [item for item in messages if not shards[shard_of(item.raw_key)].has_handled(item.mod_revision)]
-
-
-async def fold_expired(client: Client, keys: TopicKeys, *, timeout: float | timedelta | None = None) -> None:
-    """Raise the floor over the expired buckets, remove their keys, and charge the groups that missed their messages."""
-    found = await client.txn(then=[Get(keys.floor), Get(keys.buckets, prefix=True, keys_only=True)], timeout=timeout)
-    floor = found.range(0).first
-    expired = keys.expired(found.range(1))
-    if not expired:
-        return
-    result = await client.txn(
-        when=[ModRevision(keys.floor) == (0 if floor is None else floor.mod_revision)],
-        then=[
-            Put(keys.floor, str(keys.gone(floor, found.range(1)))),
-            *(Delete(bucket.raw_key) for bucket in expired[:FOLDED_BUCKETS]),
-        ],
-        timeout=timeout,
-    )
-
-    def unhandled(shards: Sequence[ShardProgress]) -> int:
-        # Use the furthest shard: an idle shard's record lags although it has missed nothing.
-        reached = max(keys.gone(floor, ()), *(max(shard.offset, shard.through) for shard in shards))
-        return sum(_estimate_after(bucket, reached) for bucket in expired)
-
-    if result:  # else another process is doing the same
-        await count_lost(client, keys, await _charge(client, keys, unhandled, result.revision), result.revision)
-
-
-def _estimate_after(bucket: KeyValue, offset: int) -> int:
-    """Estimate how many of a bucket's messages came after an offset; the key's version counts its publishes."""
-    revisions = bucket.mod_revision - bucket.create_revision + 1
-    later = min(revisions, max(0, bucket.mod_revision - offset))
-    if revisions > RESTORE_GAP_REVISIONS:  # the rate per revision is not steady, so use the upper bound
-        return min(bucket.version, later)
-    return math.ceil(bucket.version * later / revisions)
 
 
 async def count_handled_late(client: Client, keys: TopicKeys, group: str, messages: int) -> None:
@@ -118,19 +83,10 @@ async def count_lost(client: Client, keys: TopicKeys, lost: Mapping[str, int], r
             logger.warning("topic %s: could not count lost messages: %s", keys.name, error, extra={"topic": keys.name})
 
 
-async def _charge(
-    client: Client, keys: TopicKeys, unhandled: Callable[[Sequence[ShardProgress]], int], revision: int
-) -> Counter[str]:
-    """Charge each group; return the charges that a full store rejected."""
-    rejected: Counter[str] = Counter()
-    try:
-        for group, shards in (await group_progress(client, keys, revision)).items():
-            if (lost := unhandled(shards)) and not await fits(_add(client, keys.lost(group), lost, revision)):
-                rejected[group] = lost
-    except ClientError as error:
-        level = logging.INFO if error.code == Code.PERMISSION_DENIED else logging.WARNING  # a role that only publishes
-        logger.log(level, "topic %s: could not count lost messages: %s", keys.name, error, extra={"topic": keys.name})
-    return rejected
+def log_uncounted(keys: TopicKeys, error: ClientError) -> None:
+    """Log that lost messages could not be counted."""
+    level = logging.INFO if error.code == Code.PERMISSION_DENIED else logging.WARNING  # a role that only publishes
+    logger.log(level, "topic %s: could not count lost messages: %s", keys.name, error, extra={"topic": keys.name})
 
 
 async def group_progress(

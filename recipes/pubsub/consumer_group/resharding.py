@@ -24,7 +24,7 @@ from recipes.pubsub.keys import Span, TopicKeys
 async def reshard(client: Client, layout: Layout, count: int, guards: Sequence[Compare] = ()) -> bool:
     """Convert a group to ``count`` shards, atomically. Return False if a shard is claimed or the group has changed."""
     keys = layout.keys
-    await count_expired(client, keys)
+    await count_expired(client, keys, layout.group)
     old_count = len(layout.shards)
     old_shard_of = shard_finder(keys, old_count)
     shards = []

@@ -41,7 +41,7 @@ async def seek(client: Client, keys: TopicKeys, group: str, position: int | Lite
         first = _first_offset(layout, position)
         if layout.is_claimed or (await client.range(members, prefix=True, count_only=True)).count:
             raise InUseError(f"group {group!r} of topic {keys.name!r} has running members: stop them, then seek again")
-        await count_expired(client, keys)
+        await count_expired(client, keys, group)
         progress, result = await _effect(client, layout, first)
         if await layout.replace(client, [progress] * len(layout.shards), [CreateRevision(members, prefix=True) == 0]):
             return result

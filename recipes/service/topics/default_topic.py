@@ -1,15 +1,19 @@
-"""A service's topic whose limits are not declared."""
+"""A service's topic whose limits it does not declare."""
 
 from __future__ import annotations
 
-from recipes.client.client import Client
-from recipes.pubsub.handled_messages import HandledLimit
+from recipes.pubsub.retention import Retention
+from recipes.pubsub.retention_policy import RetentionPolicy
 from recipes.pubsub.topic import Topic
 
 
 class DefaultTopic(Topic):
     """A topic with the default limits, whose publishers also trim :mod:`~recipes.pubsub.handled_messages`."""
 
-    def __init__(self, client: Client, name: str) -> None:
-        super().__init__(client, name)
-        self._retention.handled_limit = HandledLimit(client)
+    def _create_retention(self, policy: RetentionPolicy) -> Retention:
+        return Retention(self._client, self._keys, policy, trims_handled=True)
+
+    def __del__(self) -> None:
+        # The service has evicted this publisher, or its constructor has failed.
+        if hasattr(self, "_retention"):
+            self._retention.close()

@@ -8,13 +8,14 @@ from functools import lru_cache, partial
 
 from recipes._base.arguments import plain_name
 from recipes.client.client import Client
+from recipes.pubsub.retention import Retention
 from recipes.pubsub.retention_policy import RetentionPolicy
 from recipes.pubsub.topic import Topic
 from recipes.service.connection import Connection
 from recipes.service.topics.default_topic import DefaultTopic
 
 CACHED_PUBLISHERS = 1024
-"""How many topics' publishers a connection keeps. A miss costs at most one more request."""
+"""How many topics' publishers a connection keeps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,9 +27,26 @@ class TopicDeclaration:
     policy: RetentionPolicy
     shards: int
 
+    @property
+    def has_own_limits(self) -> bool:
+        """Whether it declares limits for exactly one topic."""
+        return self.policy.is_declared and not self.is_prefix
+
     def covers(self, topic: str) -> bool:
         """Return whether the declaration applies to a topic."""
         return topic.startswith(self.name) if self.is_prefix else topic == self.name
+
+
+class _DeclaredTopic(Topic):
+    """A topic with the limits of a declaration."""
+
+    def __init__(self, client: Client, name: str, declaration: TopicDeclaration) -> None:
+        self._declaration = declaration
+        super().__init__(client, name)
+
+    def _create_retention(self, policy: RetentionPolicy) -> Retention:
+        declared = self._declaration
+        return Retention(self._client, self._keys, declared.policy, prefix=declared.name if declared.is_prefix else "")
 
 
 class TopicRegistry:
@@ -64,13 +82,4 @@ class TopicRegistry:
 
     def _create_publisher(self, client: Client, topic: str) -> Topic:
         declared = next((one for one in self._matches(plain_name("topic", topic)) if one.policy.is_declared), None)
-        if declared is None:
-            return DefaultTopic(client, topic)
-        policy = declared.policy
-        return Topic(
-            client,
-            topic,
-            keep_messages=policy.keep_messages,
-            keep_bytes=policy.keep_bytes,
-            keep_seconds=policy.keep_seconds,
-        )
+        return DefaultTopic(client, topic) if declared is None else _DeclaredTopic(client, topic, declared)

@@ -35,7 +35,8 @@ class Topic(BlockingProxy):
             message back once to measure it. None for no limit.
 
     A message is deleted as soon as any limit allows it, even if a consumer group has not processed it. Publishers
-    enforce the limits, also when a full store rejects their messages. Configure all of them alike.
+    enforce the limits, also when a full store rejects their messages. One that is given no limit deletes nothing that
+    another's limits keep.
 
     ::
 

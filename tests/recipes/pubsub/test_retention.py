@@ -11,9 +11,10 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from recipes import Client, GroupSubscriber, Once, Queue, Resync, Topic
+from recipes import Client, GroupSubscriber, Once, Queue, Resync, Service, Topic
 from recipes.client import shared_lease
-from recipes.pubsub import retention
+from recipes.inventory.topics import lost_by_group
+from recipes.pubsub import expired_messages, retention, trimmer
 from recipes.pubsub.consumer_group.lost_messages import lost_count
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import RetentionPolicy
@@ -118,8 +119,8 @@ async def test_full_topic_is_scanned_for_trimming_only_after_growing_by_a_tenth_
 async def test_concurrent_trims_delete_each_message_once(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(retention, "TRIM_KEYS", 3)
-    monkeypatch.setattr(retention, "SCAN_KEYS", 10)
+    monkeypatch.setattr(trimmer, "TRIM_KEYS", 3)
+    monkeypatch.setattr(trimmer, "SCAN_KEYS", 10)
     topic = Topic(kv, "orders")
     await join_and_leave(kv, "billing")
     for number in range(20):
@@ -244,3 +245,72 @@ async def test_expired_messages_count_as_lost_only_for_groups_that_missed_them(
         async with topic.consume("absent", shards=3) as member:
             await handle(member, 1)
     assert (await lost(kv, "absent"), await lost(kv, "steady")) == (7, 0)
+
+
+async def expire(kv: Client) -> None:
+    for lease in {item.lease_id for item in await kv.range("topics/", prefix=True)} - {0}:
+        await kv.revoke_lease(lease)
+
+
+@pytest.mark.usefixtures("leases")
+@pytest.mark.parametrize("is_compacted", [False, True])
+async def test_expiry_counts_pending_messages_and_batches_while_the_groups_are_away(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, is_compacted: bool
+) -> None:
+    monkeypatch.setattr(expired_messages, "PAGE_KEYS", 3)
+    topic = Topic(kv, "orders", keep_seconds=WEEK)
+    await join_and_leave(kv, "absent")
+    for _ in range(5):
+        await topic.publish("stuck", key="7")
+    await topic.publish_many(["other"] * 3, key="8")
+    async with topic.consume("stuck", shards=1) as member:
+        await member.next(timeout=SECONDS)
+        await handle(member, 3)
+    await expire(kv)
+    if is_compacted:
+        await kv.compact((await kv.put("later", "")).revision)
+    expected = {"absent": 8, "stuck": 5}
+    assert await lost_by_group(kv, KEYS, expected) == expected
+    await topic.publish("next")
+    assert await lost_by_group(kv, KEYS, expected) == expected
+    assert {group: await lost(kv, group) for group in expected} == expected
+    assert not KEYS.batched_messages(await kv.range(KEYS.buckets, prefix=True))
+
+
+@pytest.mark.usefixtures("leases")
+async def test_trims_before_and_after_an_expiry_count_each_message_once(kv: Client) -> None:
+    expiring, permanent = Topic(kv, "orders", keep_seconds=WEEK), Topic(kv, "orders")
+    await join_and_leave(kv, "absent")
+    for topic in (expiring, permanent) * 4:
+        await topic.publish("x")
+    await permanent.trim(keep=6)
+    await expire(kv)
+    assert await lost_by_group(kv, KEYS, ["absent"]) == {"absent": 5}
+    await permanent.trim(keep=0)
+    assert await lost_by_group(kv, KEYS, ["absent"]) == {"absent": 8}
+
+
+# topics of a prefix
+
+
+async def test_expired_topics_of_a_prefix_leave_no_keys_unless_they_have_a_group(
+    kv: Client, endpoint: str, namespace: str, leases: Leases
+) -> None:
+    svc = Service("shop", endpoints=endpoint, namespace=namespace)
+    svc.topic("order", prefix=True, keep_messages=2, keep_seconds=WEEK)
+    await join_and_leave(kv, "absent")
+    async with svc:
+        for _ in range(2):
+            for topic in ["order.1", "order.2", "orders"] * 3:
+                await svc.publish(topic, "x")
+            await expire(kv)
+    await Topic(kv, "order.2").delete()
+    async with Topic(kv, "order.1").subscribe(after=1) as late:
+        assert isinstance(await late.next(SECONDS), Resync)
+    (bookkeeping,) = {item.lease_id for item in await kv.range("topics.", prefix=True)} - {0}
+    assert await kv.lease_ttl(bookkeeping) > 2 * WEEK
+    await kv.revoke_lease(bookkeeping)
+    assert {item.key.split("/")[1] for item in await kv.range("topics", prefix=True)} == {"orders"}
+    assert await lost_by_group(kv, KEYS, ["absent"]) == {"absent": 6}
+    await svc.publish("order.1", "after the revocation")
+    assert len(await Topic(kv, "order.1").messages()) == 1

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from recipes import Client, Message, OutcomeUnknownError, Resync, Subscriber, Topic
-from recipes.pubsub import retention
 from recipes.pubsub import subscriber as subscriber_module
+from recipes.pubsub import trimmer
 from recipes.testing import FaultProxy, compact, drop_connection
 from tests.recipes.conftest import Connect
 
@@ -241,7 +241,7 @@ async def test_subscribing_after_a_future_offset_yields_a_gap_notice_then_replay
 
 
 async def test_topic_trim_deletes_by_offset_or_count(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retention, "TRIM_KEYS", 3)
+    monkeypatch.setattr(trimmer, "TRIM_KEYS", 3)
     topic = Topic(kv, "orders")
     offsets = [await topic.publish(str(number)) for number in range(10)]
     assert await topic.trim(through=offsets[4]) == 5

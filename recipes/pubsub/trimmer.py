@@ -1,0 +1,176 @@
+"""Deletes a topic's oldest messages.
+
+Every deletion raises the topic's *floor* in the same txn, which is how subscribers notice a gap. Conditioning on the
+floor also serializes concurrent trims.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from itertools import groupby
+
+from recipes._base.loggers import get_logger
+from recipes._core.redelivery import fits
+from recipes.client.client import Client
+from recipes.client.txn import Delete, ModRevision, Put
+from recipes.client.types import KeyValue
+from recipes.errors import NO_SPACE_TEXT, ClientError
+from recipes.pubsub.consumer_group.lost_messages import count_lost, count_trimmed
+from recipes.pubsub.expired_messages import fold
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.retention_state import RetentionState, read_state
+
+logger = get_logger("recipes.topic.retention")
+
+TRIM_KEYS = 100
+"""Maximum messages deleted per txn, within the limit of 128 operations."""
+
+SCAN_KEYS = 20_000
+"""Messages that one scan lists for trimming."""
+
+
+class Trimmer:
+    """Trims one topic, also on a full store.
+
+    Args:
+        floor_lease: Returns the lease for the floor, if it expires.
+
+    Attributes:
+        pending_floor: A floor that could not be written because the store was full, or 0.
+    """
+
+    def __init__(self, client: Client, keys: TopicKeys, floor_lease: Callable[[], int | None]) -> None:
+        self.pending_floor = 0
+        self._client = client
+        self._keys = keys
+        self._floor_lease = floor_lease
+
+    async def trim(
+        self,
+        state: RetentionState | None = None,
+        *,
+        keep: int = 0,
+        through: int | None = None,
+        slack: int = 0,
+        handled: Callable[[Sequence[KeyValue]], list[KeyValue]] | None = None,
+    ) -> int:
+        """Delete the oldest messages and return how many were deleted.
+
+        Args:
+            state: The topic's state, if the caller has just read it.
+            keep: Keep this many of the newest messages, rounded up to whole batches.
+            through: Keep the messages after this offset.
+            slack: Do nothing unless more than this many can be deleted.
+            handled: Selects the handled messages among the oldest; only those are deleted.
+        """
+        await self.settle_floor()
+        messages = self._keys.messages
+        deleted = 0
+        while through != 0:  # which would mean "no bound" to the server
+            state = state or await read_state(self._client, self._keys)
+            if state.messages - keep <= slack:
+                break
+            # Expired messages are counted before the floor passes them.
+            if state.expired and await fits(fold(self._client, state, self._floor_lease())):
+                state = await read_state(self._client, self._keys)
+            surplus = max(0, min(state.messages - keep, SCAN_KEYS))
+            page = await self._client.range(
+                messages, prefix=True, max_mod_revision=through or 0, sort_by="mod", limit=surplus + 1, keys_only=True
+            )
+            oldest = list(page)
+            surplus = max(0, min(surplus, page.count - keep))
+            if len(oldest) > surplus:
+                oldest = [item for item in oldest if item.mod_revision < page[surplus].mod_revision]
+            chosen = oldest if handled is None else handled(oldest)
+            count = await self._delete(chosen, state, are_handled=handled is not None)
+            state = None
+            deleted += count
+            has_next_page = count and page.more and surplus == SCAN_KEYS
+            if count == len(chosen) and not has_next_page:
+                break
+        return deleted
+
+    async def _delete(self, oldest: Sequence[KeyValue], state: RetentionState, *, are_handled: bool) -> int:
+        """Delete messages and raise the floor, until another process moves it; return how many were deleted."""
+        key = self._keys.floor
+        deleted = 0
+        highest = state.floor_offset
+        seen = state.floor_revision
+        marks = []
+        if oldest and are_handled:
+            before = unrestricted_floor(state.floor, state.get(self._keys.handled))
+            marks.append(Put(self._keys.handled, str(before)))
+        uncounted: Counter[str] = Counter()
+        for chunk in _chunks(oldest):
+            highest = max(highest, chunk[-1].mod_revision)
+            deletes = [Delete(item.raw_key) for item in chunk]
+            try:
+                result = await self._client.txn(
+                    when=[ModRevision(key) == seen],
+                    then=[Put(key, str(highest), lease=self._floor_lease()), *marks, *deletes],
+                )
+            except ClientError as error:
+                if error.message != NO_SPACE_TEXT:
+                    raise
+                await self._delete_without_floor(oldest[deleted:])
+                deleted = len(oldest)
+                break
+            if not result:
+                break
+            seen = result.revision
+            deleted += len(chunk)
+            uncounted += await count_trimmed(self._client, self._keys, chunk, seen)
+        await count_lost(self._client, self._keys, uncounted, seen)  # the later chunks may have made room
+        return deleted
+
+    async def _delete_without_floor(self, oldest: Sequence[KeyValue]) -> None:
+        """Make room in a store that accepts nothing but plain deletes, as etcd does under its NOSPACE alarm."""
+        for chunk in _chunks(oldest):
+            self.pending_floor = max(self.pending_floor, chunk[-1].mod_revision)
+            await asyncio.gather(*(self._client.delete(item.raw_key) for item in chunk))
+        logger.warning(
+            "topic %s: trimmed through offset %d on a full store; subscribers are not notified of the gap until this "
+            "Topic publishes or trims again, or %s is set to that offset",
+            self._keys.name,
+            self.pending_floor,
+            self._keys.floor,
+            extra={"topic": self._keys.name},
+        )
+
+    async def settle_floor(self) -> None:
+        """Write the floor that a full store rejected, if there is room now."""
+        key = self._keys.floor
+        while owed := self.pending_floor:
+            floor = await self._client.get(key)
+            if floor is None or int(floor.value) < owed:
+                seen = 0 if floor is None else floor.mod_revision
+                try:
+                    await self._client.txn(when=[ModRevision(key) == seen], then=[Put(key, str(owed))])
+                except ClientError as error:
+                    if error.message != NO_SPACE_TEXT:
+                        raise
+                    return
+            elif owed == self.pending_floor:
+                self.pending_floor = 0
+
+
+def _chunks(messages: Sequence[KeyValue]) -> Iterator[list[KeyValue]]:
+    """Split messages into txns, keeping together those that share an offset."""
+    chunk: list[KeyValue] = []
+    for _, group in groupby(messages, key=lambda item: item.mod_revision):
+        together = list(group)
+        if chunk and len(chunk) + len(together) > TRIM_KEYS:
+            yield chunk
+            chunk = []
+        chunk += together
+    if chunk:
+        yield chunk
+
+
+def unrestricted_floor(floor: KeyValue | None, marker: KeyValue | None) -> int:
+    """Return the highest offset that was trimmed whether or not it was handled."""
+    if floor is None:
+        return 0
+    return int(marker.value if marker is not None and marker.mod_revision == floor.mod_revision else floor.value)

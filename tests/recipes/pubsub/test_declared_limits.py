@@ -1,0 +1,97 @@
+"""Whose limits apply when a topic's publishers declare different ones, or none."""
+
+from __future__ import annotations
+
+import pytest
+
+from recipes import Client, Service, Topic
+from recipes.pubsub import handled_messages, retention
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.retention_policy import DEFAULT_POLICY, RetentionPolicy
+from recipes.pubsub.retention_state import read_state
+from recipes.service.topics import declared_limits
+from recipes.service.topics.default_topic import DefaultTopic
+from tests.recipes.lock_costs import Costs
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+KEYS = TopicKeys("orders")
+
+
+@pytest.fixture
+def eager_checks(monkeypatch):
+    monkeypatch.setattr(retention, "TRIM_EVERY_MAX", 1)
+    monkeypatch.setattr(handled_messages, "HANDLED_BYTES_MAX", 100_000)
+
+
+@pytest.fixture
+def svc(endpoint, namespace, monkeypatch):
+    monkeypatch.setattr(declared_limits, "START_SECONDS", 60)
+    return Service("shop", endpoints=endpoint, namespace=namespace)
+
+
+async def store_handled(kv: Client, value: bytes) -> None:
+    """Store 30 messages that the only group does not need."""
+    topic = Topic(kv, "orders")
+    for _ in range(30):
+        await topic.publish(value)
+    async with topic.consume("billing", shards=1, replay=False):
+        pass
+
+
+@pytest.mark.usefixtures("eager_checks")
+@pytest.mark.parametrize(("size", "kept"), [(10, 31), (9_700, 5)])
+async def test_handled_messages_are_trimmed_by_their_real_sizes(kv: Client, size, kept):
+    await store_handled(kv, bytes(size))
+    await DefaultTopic(kv, "orders").publish(bytes(50_000))
+    assert (await read_state(kv, KEYS)).messages == kept
+
+
+@pytest.mark.usefixtures("eager_checks")
+@pytest.mark.parametrize(
+    "limits", [{"keep_seconds": 600_000}, {"keep_messages": 100_000}, {"keep_messages": None}, {"keep_messages": 2}]
+)
+async def test_publisher_without_limits_neither_overwrites_declared_ones_nor_trims(kv: Client, svc, limits):
+    svc.topic("orders", **limits)
+    async with svc:
+        declared = await kv.get(KEYS.policy)
+    await store_handled(kv, bytes(10_000))
+    await DefaultTopic(kv, "orders").publish(bytes(50_000))
+    state = await read_state(kv, KEYS)
+    assert (state.messages, state.policy_revision) == (31, declared.mod_revision)
+
+
+async def test_publisher_without_limits_keeps_a_higher_declared_count():
+    assert RetentionPolicy.of(10**6, None, None).for_undeclared().keep_messages == 10**6
+
+
+@pytest.mark.usefixtures("eager_checks")
+async def test_publisher_without_limits_bounds_a_topic_that_has_no_count(kv: Client):
+    await Topic(kv, "orders", keep_messages=None, keep_bytes=300).publish("x")
+    await store_handled(kv, bytes(100))
+    assert (await read_state(kv, KEYS)).messages == 3
+
+
+async def test_running_service_restores_and_enforces_its_limits_without_publishing(kv: Client, svc, monkeypatch):
+    monkeypatch.setattr(declared_limits, "INTERVAL_SECONDS", 0.02)
+    svc.topic("orders", keep_messages=2)
+
+    async def are_applied():
+        state = await read_state(kv, KEYS)
+        return state.messages == state.policy.keep_messages == 2
+
+    async with svc:
+        await store_handled(kv, b"x")
+        await kv.put(KEYS.policy, DEFAULT_POLICY.encode())
+        await eventually(are_applied)
+
+
+@pytest.mark.parametrize("limits", [{}, {"keep_messages": 10}, {"keep_bytes": 10_000}])
+async def test_first_publish_to_a_new_topic_takes_at_most_two_requests(svc, monkeypatch, limits):
+    svc.topic("user.", prefix=True, **limits)
+    async with svc:
+        await svc.publish("user.1", "connects")
+        costs = Costs(monkeypatch, svc.client)
+        await svc.publish("user.2", "hi")
+        assert 1 <= costs.requests.total() <= 2

@@ -1,0 +1,61 @@
+"""Publishers of 0.6.0 and of this release share a topic."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from recipes.pubsub import handled_messages
+from recipes.pubsub.keys import TopicKeys
+from recipes.sync import Client, Service, Topic
+from recipes.testing import EmbeddedNode
+from tests.released.checkout import SIXTH, checkout
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+KEYS = TopicKeys("orders")
+
+PROGRAM = """
+import sys
+from recipes.sync import Client, Topic
+
+with Client(sys.argv[1], timeout=60) as kv:
+    topic = Topic(kv, "orders", keep_seconds=600_000, keep_bytes=int(sys.argv[2]) or None)
+    for _ in range(3):
+        topic.publish("old")
+    with topic.subscribe(after=1) as subscriber:
+        print(type(subscriber.next(60)).__name__)
+"""
+
+
+def run_old_publisher(endpoint: str, keep_bytes: int = 0) -> str:
+    """Publish three messages with 0.6.0, and return the class of what its subscriber reads first."""
+    command = [sys.executable, "-P", "-c", PROGRAM, endpoint, str(keep_bytes)]
+    environment = {**os.environ, "PYTHONPATH": str(checkout(SIXTH))}
+    return subprocess.check_output(command, env=environment, text=True, timeout=120).strip()
+
+
+def test_publisher_without_limits_respects_those_of_an_old_publisher(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(handled_messages, "HANDLED_BYTES_MAX", 1)
+    with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
+        run_old_publisher(node.endpoint)
+        declared = kv.get(KEYS.policy).value
+        topic = Topic(kv, "orders")
+        with topic.consume("billing", replay=False), Service("importer", endpoints=node.endpoint) as svc:
+            svc.publish("orders", "new")
+        assert (len(topic.messages()), kv.get(KEYS.policy).value) == (4, declared)
+
+
+def test_old_and_current_publishers_share_buckets_and_the_size_index() -> None:
+    with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
+        topic = Topic(kv, "orders", keep_seconds=600_000, keep_bytes=15)
+        topic.publish_many(["new", "new"])
+        assert run_old_publisher(node.endpoint, 15) == "Message"  # it does not take the batch counter for an expiry
+        for _ in range(3):
+            topic.publish("new")
+        assert [message.text for message in topic.messages()] == ["old"] * 2 + ["new"] * 3
+        assert run_old_publisher(node.endpoint, 15) == "Resync"
+        assert [message.text for message in topic.messages()] == ["new"] * 2 + ["old"] * 3
