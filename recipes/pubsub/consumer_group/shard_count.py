@@ -153,6 +153,7 @@ class DeclaredShardCount(FixedShardCount):
                 self._failed.clear()
             await super().monitor()
         finally:
+            self._give_up_at = math.inf  # after rejoining, a pause gets its full time
             self._waiting.discard()
             self._failed.discard()
 
