@@ -526,6 +526,10 @@
         `@svc.locked` is reentrant only within one task, and `asyncio.gather` and `create_task` start new ones. This is
         harmless if the caller does not wait for the task.
     - messages:
+        - "kv_service: kv and sync_kv are not in the namespace of …"
+      fix: |
+        In a test, these fixtures see the service's keys and locks with its namespace as a prefix. Use `svc.client`.
+    - messages:
         - … returned a …
       fix: |
         `@svc.locked` releases its lock when the function returns, and a generator, context manager or future runs

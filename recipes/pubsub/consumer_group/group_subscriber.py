@@ -312,7 +312,7 @@ class GroupSubscriber(Openable):
         return FixedShardCount(self._client, self._keys, self.group, self._shards)
 
     @undone_by(lambda _, delivery: delivery.release())
-    async def next(self, *, timeout: float | timedelta | None = None) -> Delivery:
+    async def next(self, timeout: float | timedelta | None = None) -> Delivery:
         """Wait for the next delivery.
 
         Args:

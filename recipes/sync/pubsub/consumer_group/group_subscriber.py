@@ -142,7 +142,7 @@ class GroupSubscriber(Openable):
         """The number of attempts before a message is dead-lettered."""
         return self._inner.max_tries
 
-    def next(self, *, timeout: float | timedelta | None = None) -> Delivery:
+    def next(self, timeout: float | timedelta | None = None) -> Delivery:
         """Wait for the next delivery.
 
         Args:
@@ -153,7 +153,7 @@ class GroupSubscriber(Openable):
             StopIteration: the subscription was closed.
             ForkedError: the subscription was opened in the parent process.
         """
-        undoable = acquiring(self._inner.next, timeout=timeout)
+        undoable = acquiring(self._inner.next, timeout)
         try:
             return cast("Delivery", self._wrap(undoable.run()))
         except BaseException:
