@@ -36,7 +36,7 @@ def test_the_first_seeds_break_no_rule() -> None:
 @needs_fork
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("scenario", ["config", "discovery", "locks"])
+@pytest.mark.parametrize("scenario", ["pubsub", "config", "discovery", "locks"])
 def test_the_first_seeds_of_a_recipe_break_no_rule(scenario: str) -> None:
     assert run_model(scenario, "--seeds=25", "--no-shrink").startswith("25 seeds, 0 failed")
 
