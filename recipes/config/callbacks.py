@@ -45,6 +45,8 @@ class Callbacks(Generic[Model]):
 
     def tell(self, old: Model, new: Model) -> None:
         """Queue a change for the callbacks."""
+        if not self._functions:
+            return
         if len(self._changes) >= CHANGES_MAX:
             old, _ = self._changes.pop()
         self._changes.append((old, new))

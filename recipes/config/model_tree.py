@@ -12,6 +12,8 @@ from pydantic.fields import FieldInfo
 
 T = TypeVar("T")
 
+_SCALARS = frozenset((str, int, float, bool, type(None)))
+
 
 class DeclaredField(NamedTuple):
     """A field of a model or a dataclass.
@@ -61,7 +63,7 @@ def parts_of(value: Any) -> dict[Any, object] | None:
     if type(value) in (list, tuple):
         return dict(enumerate(value))
     if isinstance(value, pydantic.BaseModel):
-        return dict(pydantic.BaseModel.__iter__(value))  # root models often override it
+        return vars(value) | (value.__pydantic_extra__ or {})
     if dataclasses.is_dataclass(type(value)):
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
     return None
@@ -69,6 +71,8 @@ def parts_of(value: Any) -> dict[Any, object] | None:
 
 def with_parts(value: T, parts: Mapping[Any, object]) -> T:
     """Return a shallow copy with some fields or items replaced. No validator runs."""
+    if not parts:
+        return copy.copy(value)
     if isinstance(value, list | tuple):
         return cast(T, type(value)(parts.get(index, item) for index, item in enumerate(value)))
     result = copy.copy(value)
@@ -94,7 +98,7 @@ def editable_copy(value: T, _inside: tuple[int, ...] = ()) -> T:
     if parts is None or is_compared_by_identity or id(value) in _inside:
         return copy.copy(value) if isinstance(value, set) else value
     inside = (*_inside, id(value))
-    copies = {name: new for name, old in parts.items() if (new := editable_copy(old, inside)) is not old}
+    copies = {name: editable_copy(part, inside) for name, part in parts.items() if type(part) not in _SCALARS}
     return with_parts(value, copies)
 
 

@@ -21,6 +21,7 @@ from recipes._base.lifecycle import first_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.session_source import SharedSession
 from recipes.client.cancellation import closing, past_deadline
+from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.client.internals import is_client_closed
 from recipes.client.retry import Retry, is_transient
 from recipes.client.session import Session
@@ -67,10 +68,15 @@ class ReaderRecord:
         self._sessions = None if shared is None else shared.share(self._key)
         self._readers = 0
         self._may_exist = False
+        self._due = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
+        config._follow_progress(self._schedule)
         self._task = start_detached(self._maintain(), name="recipes-config-record")
 
     async def close(self) -> None:
         """Delete the record, and any rejection. An unreachable cluster does not delay the shutdown."""
+        self._config._follow_progress(None)
+        self._unschedule()
         self._task.cancel()
         await asyncio.wait({self._task})
         with past_deadline(True):
@@ -82,6 +88,7 @@ class ReaderRecord:
         retry = Retry(logger, f"configuration {self._name}: the reader record", max_backoff=RETRY_SECONDS_MAX)
         while True:
             progress = await self._config._settled_progress()
+            self._unschedule()
             session = None
             try:
                 session = None if self._sessions is None else await self._sessions.live()
@@ -98,8 +105,9 @@ class ReaderRecord:
                 raise
             retry.reset()
             lost = [] if session is None else [session.lost.wait()]
-            await first_of(self._config._wait_for_progress(progress), *lost)
-            await asyncio.sleep(self._delay())
+            await first_of(self._due.wait(), *lost)
+            self._schedule()
+            await self._due.wait()
 
     async def _can_retry(self, error: ClientError, session: Session | None) -> bool:
         if isinstance(error, LeaseNotFoundError) and session is not None:
@@ -107,9 +115,17 @@ class ReaderRecord:
             return True
         return is_transient(error) or (self._sessions is not None and await self._sessions.recover(error))
 
-    def _delay(self) -> float:
-        delay = min(max(DELAY_SECONDS_MIN, self._readers * DELAY_SECONDS_PER_READER), DELAY_SECONDS_MAX)
-        return delay * random.uniform(1, 3)
+    def _schedule(self) -> None:
+        """Plan a write. Only a timer is set, because waking the task would delay the change itself."""
+        if self._timer is None:
+            delay = min(max(DELAY_SECONDS_MIN, self._readers * DELAY_SECONDS_PER_READER), DELAY_SECONDS_MAX)
+            self._timer = start_later(delay * random.uniform(1, 3), self._due.set)
+
+    def _unschedule(self) -> None:
+        self._due.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     async def _write(self, progress: Progress, session: Session | None) -> None:
         record = encode_record(self._service, socket.gethostname(), self._config._instance, os.getpid(), progress)

@@ -150,6 +150,7 @@ class Reloader(Openable, Generic[Model]):
         self.refused = 0
         self.last_error = None
         self.unknown_fields = {}
+        self._progress_listener: Callable[[], None] | None = None
         self._seen = (0, 0)  # the active and the canary version that were last applied or rejected
         self._active: _Active[Model] = _Active()
         self._applied: LoadedConfig[Model] | None = None  # the application gets a copy, which it may edit
@@ -167,6 +168,7 @@ class Reloader(Openable, Generic[Model]):
         """Resume in a forked child. The mirrors restart on their own; the parent's tasks are dropped."""
         keep((self._tasks, self._timer, self._catching_up, self._applying))
         self._applying = None
+        self._progress_listener = None
         self._callbacks.forget()
         is_open = bool(self._tasks)
         self._tasks = []
@@ -268,7 +270,7 @@ class Reloader(Openable, Generic[Model]):
         if revision and staged is None:
             self._started_offline = False
         self._seen = seen
-        self._condition.notify_all()
+        self._notify()
 
     async def _read_rollout(self, state: State) -> LoadedConfig[Model] | None:
         """Return the canary rollout if it is valid and targets this instance."""
@@ -298,7 +300,7 @@ class Reloader(Openable, Generic[Model]):
         await self._fall_back()
         if self.last_error is error:
             self._report_document(error)
-        self._condition.notify_all()
+        self._notify()
 
     async def _last_good(self, cached: Snapshot | None) -> LoadedConfig[Model] | None:
         """Return the newest valid version in the store or the cache, or None.
@@ -402,7 +404,7 @@ class Reloader(Openable, Generic[Model]):
         if old is not None and old.model != new.model:
             suffix = " (staged)" if staged else ""
             logger.info("configuration %s: version %d is active%s", self._key, new.version, suffix)
-            self._callbacks.tell(editable_copy(old.model), current)
+            self._callbacks.tell(old.model, current)
 
     def _log_mistakes(self, new: LoadedConfig[Model], old: LoadedConfig[Model] | None) -> None:
         """Warn about content that is valid but probably unintended."""
@@ -453,17 +455,18 @@ class Reloader(Openable, Generic[Model]):
 
     # for the reader record
 
-    def _progress(self) -> Progress:
-        return Progress(*self._seen, self._active.version, self._active.is_staged, self.last_error is not None)
+    def _follow_progress(self, listener: Callable[[], None] | None) -> None:
+        self._progress_listener = listener
+
+    def _notify(self) -> None:
+        self._condition.notify_all()
+        if self._progress_listener is not None:
+            self._progress_listener()
 
     async def _settled_progress(self) -> Progress:
         """Return the progress once the callbacks have seen it."""
         await self._callbacks.wait_until_idle()
-        return self._progress()
-
-    async def _wait_for_progress(self, known: Progress) -> None:
-        while self._progress() == known:
-            await self._condition.wait()
+        return Progress(*self._seen, self._active.version, self._active.is_staged, self.last_error is not None)
 
     # lifecycle
 

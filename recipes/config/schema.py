@@ -236,6 +236,8 @@ class _SchemaWalker:
 
     def unknown(self, value: Json, schema: object, path: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], str]]:
         """Yield the fields that no branch of the schema defines."""
+        if not isinstance(value, dict | list):
+            return
         choices = list(self._choices(schema, 0))
         if len(path) > DEPTH_MAX or not choices:
             return
