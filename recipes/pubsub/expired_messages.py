@@ -14,16 +14,22 @@ A member's role may forbid the fold. It then charges only its own group, and sto
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 
 from kvserver.errors import Code
 from recipes.client.client import Client
-from recipes.client.txn import Delete, ModRevision, Put
+from recipes.client.txn import Delete, ModRevision, Put, Txn
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, CompactedError
-from recipes.pubsub.consumer_group.lost_messages import count_lost, group_progress, log_uncounted, unhandled_among
+from recipes.pubsub.consumer_group.lost_messages import (
+    commit_and_charge,
+    count_lost,
+    group_progress,
+    unhandled_among,
+)
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_state import RetentionState, read_state
@@ -40,13 +46,14 @@ RESTORE_GAP_REVISIONS = 1_000_000_000
 
 async def fold_expired(client: Client, keys: TopicKeys, *, group: str = "") -> None:
     """Count the expired messages. A member of ``group`` calls this before its offsets move past them."""
-    state = await read_state(client, keys)
-    try:
-        await fold(client, state)
-    except ClientError as error:
-        if not group or error.code != Code.PERMISSION_DENIED:
-            raise
-        await _charge_own_group(client, state, group)
+    while (state := await read_state(client, keys)).expired:
+        try:
+            await fold(client, state)
+        except ClientError as error:
+            if not group or error.code != Code.PERMISSION_DENIED:
+                raise
+            await _charge_own_group(client, state, group)
+            return
 
 
 async def fold(
@@ -59,58 +66,46 @@ async def fold(
     # Releases before 0.7.0 leave the batch counters behind when they fold.
     stale = {bucket.key for bucket in state.expired} | keys.batched_messages(state.buckets).keys()
     removed = sorted(bucket for bucket in stale if state.get(f"{bucket}/live") is None)[:FOLDED_BUCKETS]
-    result = await client.txn(
+    txn = Txn(
         when=[ModRevision(keys.floor) == state.floor_revision],
         then=[
             Put(keys.floor, str(keys.gone(state.floor, state.buckets)), lease=floor_lease),
             *(Delete(bucket) for bucket in removed),
             *(Delete(f"{bucket}/", prefix=True) for bucket in removed),
         ],
-        timeout=timeout,
     )
-    if not result:  # another process is doing the same
-        return
-    try:
-        losses = await _losses(client, state, await group_progress(client, keys, result.revision))
-    except ClientError as error:
-        log_uncounted(keys, error)
-    else:
-        await count_lost(client, keys, losses, result.revision)
+    result, owed = await commit_and_charge(client, keys, txn, partial(_losses, client, state), timeout)
+    await count_lost(client, keys, owed, result.revision)
 
 
 async def uncounted_losses(client: Client, keys: TopicKeys) -> dict[str, int]:
     """Return, by group, the expired and unhandled messages that its stored count does not include yet."""
     state = await read_state(client, keys)
-    if not state.expired:
-        return {}
-    return await _losses(client, state, await group_progress(client, keys))
+    return await _losses(client, state, 0) if state.expired else {}
 
 
 async def _charge_own_group(client: Client, state: RetentionState, group: str) -> None:
     keys = state.keys
-    losses = await _losses(client, state, await group_progress(client, keys, state.revision, group=group))
-    if not losses:
-        return
     marker = keys.expiry_counted(group)
-    result = await client.txn(
+    txn = Txn(
         when=[ModRevision(marker) < state.revision + 1, ModRevision(keys.floor) == state.floor_revision],
         then=[Put(marker, str(max(bucket.mod_revision for bucket in state.expired)))],
     )
-    if result:
-        await count_lost(client, keys, losses, result.revision)
+    result, owed = await commit_and_charge(client, keys, txn, partial(_losses, client, state, only=group))
+    await count_lost(client, keys, owed, result.revision)
 
 
-async def _losses(
-    client: Client, state: RetentionState, groups: Mapping[str, Sequence[ShardProgress]]
-) -> dict[str, int]:
-    """Return the groups that missed messages of the expired buckets, and how many."""
+async def _losses(client: Client, state: RetentionState, revision: int, *, only: str = "") -> dict[str, int]:
+    """Return the groups that had missed expired messages just before a revision, or now for 0, and how many."""
+    before = max(0, revision - 1)
+    groups = await group_progress(client, state.keys, before, group=only)
     if not groups:
         return {}
     expired = await _read_expired(client, state, min(shard.offset for shards in groups.values() for shard in shards))
     losses = {}
     for group, shards in groups.items():
         lost = expired.unhandled(shards, after=0)
-        if lost and (counted := await client.get(state.keys.expiry_counted(group))):
+        if lost and (counted := await client.get(state.keys.expiry_counted(group), revision=before)):
             lost = expired.unhandled(shards, after=int(counted.value))
         if lost:
             losses[group] = lost

@@ -178,6 +178,10 @@ class TopicKeys:
         """
         return max((0 if floor is None else int(floor.value), *(item.mod_revision for item in self.expired(buckets))))
 
+    def live(self, buckets: Iterable[KeyValue]) -> list[KeyValue]:
+        """Return the keys that expire with their buckets' messages, given all time bucket keys."""
+        return [item for item in buckets if item.key == f"{self.bucket(item.lease_id)}/live"]
+
     def expired(self, buckets: Iterable[KeyValue]) -> list[KeyValue]:
         """Return the time buckets whose messages have expired, given all time bucket keys."""
         items = {item.key: item for item in buckets}

@@ -412,11 +412,9 @@ class Topic:
                 prefixes = keys.messages, keys.buckets, keys.groups, *keys.dead_letters()
                 deletes += [Delete(keys.floor), *(Delete(prefix, prefix=True) for prefix in prefixes)]
             removed += await remove(step, deletes, [keys.hook_queue(group) for group in step])
-        # Only the buckets' own leases: other topics may share that of the bookkeeping keys.
-        own = {item.lease_id for item in buckets if item.key == f"{keys.bucket(item.lease_id)}/live"}
-        for lease_id in own:  # running publishers then open a new bucket
+        for item in keys.live(buckets):  # running publishers then open a new bucket
             with suppress(LeaseNotFoundError):
-                await client.revoke_lease(lease_id, timeout=timeout)
+                await client.revoke_lease(item.lease_id, timeout=timeout)
         return removed
 
     async def messages(self, *, after: int = 0, limit: int = 0) -> list[Message]:

@@ -9,15 +9,16 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import groupby
 
 from recipes._base.loggers import get_logger
 from recipes._core.redelivery import fits
 from recipes.client.client import Client
-from recipes.client.txn import Delete, ModRevision, Put
+from recipes.client.txn import Delete, ModRevision, Put, Txn, Version
 from recipes.client.types import KeyValue
 from recipes.errors import NO_SPACE_TEXT, ClientError
-from recipes.pubsub.consumer_group.lost_messages import count_lost, count_trimmed
+from recipes.pubsub.consumer_group.lost_messages import commit_and_charge, count_lost, unhandled_by_group
 from recipes.pubsub.expired_messages import fold
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_state import RetentionState, read_state
@@ -102,15 +103,17 @@ class Trimmer:
         if oldest and are_handled:
             before = unrestricted_floor(state.floor, state.get(self._keys.handled))
             marks.append(Put(self._keys.handled, str(before)))
+        # A bucket that expires meanwhile has to be folded first.
+        unexpired = [Version(item.key) > 0 for item in self._keys.live(state.buckets)][:TRIM_KEYS]
         uncounted: Counter[str] = Counter()
         for chunk in _chunks(oldest):
             highest = max(highest, chunk[-1].mod_revision)
             deletes = [Delete(item.raw_key) for item in chunk]
+            raise_floor = Put(key, str(highest), lease=self._floor_lease())
+            txn = Txn([ModRevision(key) == seen, *unexpired], [raise_floor, *marks, *deletes])
+            losses_at = partial(unhandled_by_group, self._client, self._keys, chunk)
             try:
-                result = await self._client.txn(
-                    when=[ModRevision(key) == seen],
-                    then=[Put(key, str(highest), lease=self._floor_lease()), *marks, *deletes],
-                )
+                result, owed = await commit_and_charge(self._client, self._keys, txn, losses_at)
             except ClientError as error:
                 if error.message != NO_SPACE_TEXT:
                     raise
@@ -121,7 +124,7 @@ class Trimmer:
                 break
             seen = result.revision
             deleted += len(chunk)
-            uncounted += await count_trimmed(self._client, self._keys, chunk, seen)
+            uncounted.update(owed)
         await count_lost(self._client, self._keys, uncounted, seen)  # the later chunks may have made room
         return deleted
 

@@ -7,28 +7,33 @@ writes can arrive in either order, so the stored number may be negative for a mo
 
 Expiry is counted in :mod:`recipes.pubsub.expired_messages`.
 
-Counting is best effort: a failure is logged, and never fails a trim or a consumer.
+A count that the store rejects is logged, and never fails a trim or a consumer.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
+from datetime import timedelta
+from itertools import islice
 
 from kvserver.errors import Code
 from recipes._base.loggers import get_logger
-from recipes._core.redelivery import fits
+from recipes._core.redelivery import is_store_full
 from recipes.client.client import Client
-from recipes.client.txn import Get, ModRevision, Put
-from recipes.client.types import KeyValue
-from recipes.errors import ClientError
+from recipes.client.txn import Get, ModRevision, Put, Txn
+from recipes.client.types import KeyValue, TxnResult
+from recipes.errors import ClientError, is_transient
 from recipes.pubsub.consumer_group.layout import progress_by_shard, shard_finder, start_offset
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import BEGIN, TopicKeys
 
 logger = get_logger("recipes.groupsubscriber.losses")
+
+TXN_OPERATIONS_MAX = 128
+"""The servers' default limit. Groups whose charges do not fit into a txn are charged after it."""
 
 
 def lost_count(value: bytes) -> int:
@@ -43,21 +48,65 @@ def _balance(value: bytes) -> int:
         return 0
 
 
-async def count_trimmed(client: Client, keys: TopicKeys, messages: Sequence[KeyValue], revision: int) -> Counter[str]:
-    """Charge messages that were deleted at ``revision`` to each group that had not handled them.
+async def commit_and_charge(
+    client: Client,
+    keys: TopicKeys,
+    txn: Txn,
+    losses_at: Callable[[int], Awaitable[Mapping[str, int]]],
+    timeout: float | timedelta | None = None,
+) -> tuple[TxnResult, Counter[str]]:
+    """Commit a txn that loses messages, together with the charges for them, so that a crash cannot omit those.
+
+    A condition on the groups' progress could fail forever. So the charges are computed before the txn, and again for
+    its revision.
+
+    Args:
+        losses_at: Returns the losses by group as of a revision, or as of now for 0.
 
     Returns:
-        The charges that a full store rejected, for :func:`count_lost`.
+        The txn's result, and the remaining difference, for :func:`count_lost`.
     """
-    rejected: Counter[str] = Counter()
     try:
-        for group, shards in (await group_progress(client, keys, revision)).items():
-            lost = len(unhandled_among(keys, shards, messages))
-            if lost and not await fits(_add(client, keys.lost(group), lost, revision)):
-                rejected[group] = lost
+        losses = await losses_at(0)
+        room = max(0, TXN_OPERATIONS_MAX - 1 - len(txn.then))  # a nested txn needs one to be left
+        charges = {group: await _charge(client, keys.lost(group), losses[group]) for group in islice(losses, room)}
+    except ClientError as error:
+        if is_transient(error):
+            raise
+        log_uncounted(keys, error)
+        return await client.txn(txn.when, txn.then, timeout=timeout), Counter()
+    try:
+        result = await client.txn(txn.when, [*charges.values(), *txn.then], timeout=timeout)
+    except ClientError as error:
+        is_rejected = error.code == Code.PERMISSION_DENIED or is_store_full(error)
+        if not (charges and is_rejected):
+            raise
+        charges = {}
+        result = await client.txn(txn.when, txn.then, timeout=timeout)
+    if not (result and losses):
+        return result, Counter()
+    try:
+        owed = Counter(await losses_at(result.revision))
     except ClientError as error:
         log_uncounted(keys, error)
-    return rejected
+        owed = Counter(losses)
+    owed.subtract({group: losses[group] for group, applied in zip(charges, result.responses, strict=False) if applied})
+    return result, owed
+
+
+async def _charge(client: Client, key: str, messages: int) -> Txn:
+    """Return an operation that adds to a count, unless the count has changed by then."""
+    item = await client.get(key)
+    count, seen = (0, 0) if item is None else (lost_count(item.value), item.mod_revision)
+    return Txn([ModRevision(key) == seen], [Put(key, str(count + messages))])
+
+
+async def unhandled_by_group(
+    client: Client, keys: TopicKeys, messages: Sequence[KeyValue], revision: int
+) -> dict[str, int]:
+    """Return the groups that had not handled some of these messages at a revision, and how many."""
+    groups = await group_progress(client, keys, revision)
+    return {group: len(lost) for group, shards in groups.items() if (lost := unhandled_among(keys, shards, messages))}
 
 
 def unhandled_among(keys: TopicKeys, shards: Sequence[ShardProgress], messages: Sequence[KeyValue]) -> list[KeyValue]:
@@ -71,16 +120,17 @@ async def count_handled_late(client: Client, keys: TopicKeys, group: str, messag
     try:
         await _add(client, keys.lost(group), -messages, 0)
     except ClientError as error:
-        logger.warning("topic %s: could not count lost messages: %s", keys.name, error, extra={"topic": keys.name})
+        log_uncounted(keys, error)
 
 
 async def count_lost(client: Client, keys: TopicKeys, lost: Mapping[str, int], revision: int) -> None:
     """Charge each group with a number of messages that were deleted up to ``revision``."""
     for group, messages in lost.items():
         try:
-            await _add(client, keys.lost(group), messages, revision)
+            if messages:
+                await _add(client, keys.lost(group), messages, revision)
         except ClientError as error:
-            logger.warning("topic %s: could not count lost messages: %s", keys.name, error, extra={"topic": keys.name})
+            log_uncounted(keys, error)
 
 
 def log_uncounted(keys: TopicKeys, error: ClientError) -> None:

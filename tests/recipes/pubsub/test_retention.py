@@ -290,6 +290,47 @@ async def test_trims_before_and_after_an_expiry_count_each_message_once(kv: Clie
     assert await lost_by_group(kv, KEYS, ["absent"]) == {"absent": 8}
 
 
+@pytest.mark.usefixtures("leases")
+@pytest.mark.parametrize("has_expired", [False, True])
+async def test_losses_are_counted_in_the_txn_that_raises_the_floor(kv: Client, has_expired: bool) -> None:
+    topic = Topic(kv, "orders", keep_seconds=WEEK)
+    await join_and_leave(kv, "absent")
+    await topic.publish("x")
+    if has_expired:
+        await expire(kv)
+    await topic.publish("kept")
+    await topic.trim(keep=1)
+    count, floor = await kv.get(KEYS.lost("absent")), await kv.get(KEYS.floor)
+    assert (count.text, count.mod_revision) == ("1", floor.mod_revision)
+
+
+async def test_trim_charges_more_groups_than_fit_into_its_txn(kv: Client) -> None:
+    topic = Topic(kv, "orders")
+    groups = [f"group-{number}" for number in range(30)]
+    for group in groups:
+        await kv.put(f"{KEYS.group(group)}begin", "oldest")
+    for _ in range(2):
+        await topic.publish_many(["x"] * 50)
+    await topic.trim(keep=0)
+    assert await lost_by_group(kv, KEYS, groups) == dict.fromkeys(groups, 100)
+
+
+async def test_message_that_is_acked_during_a_trim_is_not_lost(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    topic = Topic(kv, "orders")
+    count_unhandled = trimmer.unhandled_by_group
+
+    async def count_and_ack(*arguments: Any) -> dict[str, int]:
+        if losses := await count_unhandled(*arguments):
+            await handle(member, 1)
+        return losses
+
+    monkeypatch.setattr(trimmer, "unhandled_by_group", count_and_ack)
+    await topic.publish("x")
+    async with topic.consume("billing", shards=1) as member:
+        await topic.trim(keep=0)
+    assert (await kv.get(KEYS.lost("billing"))).text == "0"
+
+
 # topics of a prefix
 
 
