@@ -133,13 +133,13 @@ two or three window updates per message, and grpc-go's server one ping per reque
 and empty-frame floods (CVE-2019-9511, -9512, -9518) exhaust it. One frame per second is always allowed."""
 
 WIRE_STREAM_WINDOW_BYTES = 1024 * 1024
-"""Receive window of a stream. A maximum-size request needs one WINDOW_UPDATE."""
+"""Receive window of a stream. A server with little memory shrinks it along with that of the connection."""
 
 WIRE_CONNECTION_WINDOW_BYTES = 16 * 1024 * 1024
 """Receive window of a connection. It is replenished on receipt, so streams never block each other."""
 
-WIRE_PARTIAL_BYTES_MAX = 64 * 1024 * 1024
-"""Maximum buffered bytes of incomplete requests per connection. A stream that would exceed it is refused."""
+WIRE_UPLOAD_BYTES = 1024 * 1024
+"""A client begins to send another large request only while less than this remains of those that it has begun."""
 
 WIRE_QUEUED_BYTES_MAX = 128 * 1024 * 1024
 """Maximum queued response bytes for a stalled peer: a few large ranges. More fail, but one response may exceed it."""
@@ -261,6 +261,45 @@ MEMORY_STORE_SHARE = 0.4
 
 MEMORY_RESPONSE_SHARE = 0.2
 """The response budget's share of the remaining budget. Encoding a response as JSON can take a third more."""
+
+MEMORY_REQUEST_SHARE = 1 / 32
+REQUEST_ADMITTED_BYTES_MAX = 32 * 1024 * 1024
+"""The share of admitted large requests; small ones get half as much. A write is copied about five times on its way to
+the log. More than the maximum would only lengthen the disk's queue, in which small writes wait too."""
+
+MEMORY_UNADMITTED_SHARE = 1 / 8
+"""The share of the bytes that waiting and stalled requests have already sent."""
+
+REQUEST_MEMORY_BYTES_IF_UNKNOWN = 4 * 1024 * 1024 * 1024
+"""The memory from which these shares are taken if there is no memory budget."""
+
+REQUEST_WINDOWS = 64
+REQUEST_WINDOW_BYTES_MIN = 1024 * 1024
+"""How many connection windows fit in the unadmitted share, and their minimum, which gives a stream HTTP/2's default."""
+
+REQUEST_UNRESERVED_BYTES = 1024
+"""A request up to this size never waits for the request budget: renewals, locks and nearly all reads."""
+
+REQUEST_SMALL_BYTES = 64 * 1024
+"""A request up to this size does not queue behind larger ones."""
+
+REQUEST_SENDER_SHARE = 0.25
+"""The part of the request budget that one connection's incomplete requests may take, in case it stalls."""
+
+REQUEST_STALL_SECONDS = 0.5
+REQUEST_PROGRESS_BYTES = 64 * 1024
+"""A connection that sends less than this in that time loses its share to waiting requests. Its own do not fail, so the
+time can be short."""
+
+REQUEST_STUCK_SECONDS = 10.0
+"""Waiting requests get "too many requests" if none was admitted for this long, as on a member without a quorum."""
+
+REQUEST_TICK_SECONDS = 0.125
+"""The resolution of the request budget's deadlines."""
+
+REQUEST_SAMPLE_BYTES = 1024 * 1024
+REQUEST_SAMPLE_SECONDS = 0.01
+"""The backlog of writes is measured once per this many bytes read, and at this interval while it is too large."""
 
 RESPONSE_SMALL_BYTES = 32 * 1024
 """A response up to this size never waits for the response budget."""

@@ -185,6 +185,9 @@ kvserver_pressure_compaction_enabled gauge 1 if history is compacted when space 
 kvserver_pressure_compactions_total counter Compactions that this member caused because space was short.
 kvserver_memory_budget_bytes gauge Memory that the store may take on the smallest voter; 0 if there is no limit.
 kvserver_store_memory_bytes gauge Estimated memory of keys, history and leases.
+kvserver_request_memory_bytes gauge Bytes that requests in flight hold or have reserved in the request budget.
+kvserver_requests_waiting gauge Requests that wait for the request budget.
+kvserver_request_rejections_total counter Waiting or stalled requests that the request budget rejected.
 kvserver_response_budget_bytes gauge Memory that this member's responses in flight may take; 0 if there is no limit.
 kvserver_response_memory_bytes gauge Estimated memory of range responses, watch events and backups in flight.
 kvserver_responses_waiting gauge Large responses that wait for the response budget.

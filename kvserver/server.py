@@ -46,6 +46,7 @@ from kvserver.node.start.assembly import Assembly, assemble, peers_to_query
 from kvserver.node.start.bootstrap import ClusterView, encode_members, is_expected
 from kvserver.node.start.revision_bump import bump_revision
 from kvserver.peer import Identity, Network, Pages, fetch_view
+from kvserver.request_budget import RequestBudget, RequestShares
 from kvserver.response_budget import ResponseBudget, response_share
 from kvserver.security.credentials import Credentials
 from kvserver.security.expiry_watch import ExpiryWatch
@@ -200,7 +201,15 @@ class Server:
                 times = CallTimes()
                 methods = times.timed(methods)
                 metrics.add_source(times.samples)
-            grpc_server = GrpcServer(methods, limits=_wire_limits(config), budget=responses, caller_header=VERSION)
+            shares = RequestShares.of(engine.settings.memory_bytes)
+            requests = RequestBudget(shares, asyncio.get_running_loop().call_later, engine.in_flight_bytes)
+            grpc_server = GrpcServer(
+                methods,
+                limits=_wire_limits(config, shares.window_bytes),
+                budget=responses,
+                requests=requests,
+                caller_header=VERSION,
+            )
             web = WebServer(
                 config, service, methods=methods, grpc_server=grpc_server, metrics=metrics, credential=self._credential
             )
@@ -528,11 +537,13 @@ def _response_budget(settings: EngineSettings) -> ResponseBudget:
     return ResponseBudget(response_share(settings.memory_bytes), asyncio.get_running_loop().call_later)
 
 
-def _wire_limits(config: Config) -> WireLimits:
+def _wire_limits(config: Config, window_bytes: int) -> WireLimits:
     streams_max = config.max_concurrent_streams
     return WireLimits(
         streams_max=limits.WIRE_STREAMS_MAX if streams_max == STREAMS_UNLIMITED else streams_max,
         message_bytes_max=config.max_request_bytes + limits.GRPC_OVERHEAD_BYTES,
+        connection_window_bytes=window_bytes,
+        stream_window_bytes=window_bytes * limits.WIRE_STREAM_WINDOW_BYTES // limits.WIRE_CONNECTION_WINDOW_BYTES,
         ping_min_seconds=config.grpc_keepalive_min_time,
         keepalive_interval_seconds=config.grpc_keepalive_interval or inf,
         keepalive_timeout_seconds=config.grpc_keepalive_timeout or inf,

@@ -1281,11 +1281,11 @@
     - messages:
         - "etcdserver: too many requests"
         - … dropped a read index request from …
-        - "grpc: too much unfinished request data on this connection"
       fix: |
         A [limit](limits.md) on pending requests is reached. Reduce concurrency, and retry with backoff. If
         `kvserver_response_rejections_total` grows, large reads wait too long for
-        [memory](server.md#memory-for-responses).
+        [memory](server.md#memory-for-responses); if `kvserver_request_rejections_total` does,
+        [large writes](server.md#memory-for-requests).
     - messages:
         - "kvserver: the response would take … MiB"
       fix: |

@@ -18,6 +18,7 @@ import asyncio
 import logging
 import socket
 import time
+from collections.abc import Awaitable
 from typing import Any, cast
 
 from tornado.http1connection import HTTP1Connection, HTTP1ConnectionParameters
@@ -42,7 +43,7 @@ _HEAD_TOO_LARGE = (
 
 
 class _Stream(IOStream):
-    """A stream that counts received bytes and keeps Nagle's algorithm disabled."""
+    """A stream that counts received bytes, waits for the request budget, and keeps Nagle's algorithm disabled."""
 
     def __init__(self, sock: socket.socket, received: bytes) -> None:
         super().__init__(sock)
@@ -62,6 +63,16 @@ class _Stream(IOStream):
             except OSError:
                 pass
         super().close(exc_info)
+
+    def read_bytes(self, num_bytes: int, partial: bool = False) -> Awaitable[bytes]:
+        """Read a part of a body, once its request is admitted."""
+        if self.exchange is None or self.exchange.admission is None:
+            return super().read_bytes(num_bytes, partial)
+        return self._read_after(self.exchange.admission, num_bytes, partial)
+
+    async def _read_after(self, admission: asyncio.Event, num_bytes: int, partial: bool) -> bytes:
+        await admission.wait()
+        return await super().read_bytes(num_bytes, partial)
 
     def read_from_fd(self, buf: bytearray | memoryview) -> int | None:
         """Read and count bytes, starting with those received before the handover."""
@@ -176,8 +187,11 @@ class HttpConnections:
                 exchange = TornadoExchange(self._site, connection, peer, certificate_name)
                 served.exchange = stream.exchange = exchange
                 served.phase = None
-                if not await connection.read_response(exchange):
-                    break
+                try:
+                    if not await connection.read_response(exchange):
+                        break
+                finally:
+                    exchange.release()
                 self._requests_ended += 1
                 if (
                     exchange.closes
@@ -205,6 +219,9 @@ class HttpConnections:
         for served in list(self._served):
             exchange = served.exchange
             if exchange is None or exchange.phase is Phase.RESPONSE or exchange.is_stream:
+                continue
+            if exchange.admission is not None:
+                served.phase = None  # the server is what it waits for
                 continue
             received = served.stream.bytes_received
             if exchange.phase is Phase.HEAD:

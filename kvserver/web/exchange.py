@@ -27,6 +27,7 @@ from tornado.httputil import (
 )
 
 from kvserver import limits
+from kvserver.request_budget import RequestBudget
 from kvserver.response_budget import Charge, ResponseBudget
 
 __all__ = ["CLOSE", "REASONS", "Exchange", "ParsedHeaders", "Phase", "StreamingExchange", "Target"]
@@ -148,9 +149,11 @@ class Router(Protocol):
         body_bytes_max: the largest body that is buffered; a larger one is only counted.
         is_stopping: the server is shutting down, so HTTP/1.1 responses carry ``Connection: close``.
         budget: is charged for unsent responses.
+        requests: admits request bodies.
     """
 
     budget: ResponseBudget
+    requests: RequestBudget
     body_bytes_max: int
     is_stopping: bool
 
@@ -164,6 +167,10 @@ class Router(Protocol):
 
     def reject_body(self, exchange: Exchange, size: int) -> None:
         """Reject a request whose body exceeds the limit."""
+        ...
+
+    def reject_overload(self, exchange: Exchange) -> None:
+        """Respond with "too many requests"."""
         ...
 
 
@@ -303,6 +310,25 @@ class StreamingExchange(Exchange):
             return self._stream.held_bytes
         return self._body_bytes if self._body else 0
 
+    def expected_bytes(self, content_length: int | None) -> int:
+        """Return how large the incomplete request may become. Without a length, that is the top of its size class."""
+        held_bytes = self.held_bytes
+        if held_bytes and content_length is not None and not self.is_stream:
+            return min(content_length, self._site.body_bytes_max)
+        if held_bytes <= limits.REQUEST_UNRESERVED_BYTES:
+            return held_bytes
+        if held_bytes <= limits.REQUEST_SMALL_BYTES:
+            return limits.REQUEST_SMALL_BYTES
+        return max(self._site.body_bytes_max, held_bytes)
+
+    def reject(self) -> None:
+        """End the request because the request budget has no room for it."""
+        self._body.clear()
+        if self.is_stream:
+            self.abort()
+        else:
+            self._site.reject_overload(self)
+
     def begin(self, start_line: RequestStartLine, headers: ParsedHeaders) -> None:
         """Handle the request head."""
         self.start_line = start_line
@@ -334,7 +360,9 @@ class StreamingExchange(Exchange):
         if data:
             self._body.append(data)
         if is_last:
-            self._target.run(self, b"".join(self._body))
+            body = b"".join(self._body)
+            self._body.clear()
+            self._target.run(self, body)
 
     def on_closed(self) -> None:
         """Handle a client disconnect."""

@@ -16,6 +16,7 @@ from tornado.httputil import HTTPHeaders, HTTPMessageDelegate, RequestStartLine,
 from tornado.iostream import StreamClosedError
 
 from kvserver import limits
+from kvserver.request_budget import Reservation
 from kvserver.response_budget import Charge
 from kvserver.web.exchange import REASONS, ParsedHeaders, Router, StreamingExchange, date_line, take_write
 
@@ -29,6 +30,33 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
         super().__init__(site, peer, certificate_name)
         self._connection = connection
         self._charge: Charge | None = None
+        self._content_length: int | None = None
+        self._reservation: Reservation | None = None
+        self.admission: asyncio.Event | None = None
+        """Present while the body waits for the request budget. Nothing more is read until it is set."""
+
+    # -- the request budget -------------------------------------------------------------------------------------------
+
+    def _reserve(self, size: int) -> None:
+        reservation = self._reservation or Reservation(self, self._resume_reading, self.reject)
+        self._reservation = reservation
+        self._site.requests.update(reservation, size, self.held_bytes)
+        if not reservation.is_waiting:
+            self._resume_reading()
+        elif self.admission is None:  # Tornado may deliver buffered chunks while its next read already waits
+            self.admission = asyncio.Event()
+
+    def _resume_reading(self) -> None:
+        if self.admission is not None:
+            self.admission.set()
+            self.admission = None
+
+    def release(self) -> None:
+        """Return the request's bytes to the budget. Idempotent."""
+        if self._reservation is not None:
+            self._site.requests.release(self._reservation)
+            self._reservation = None
+            self._resume_reading()
 
     # -- Tornado's calls ----------------------------------------------------------------------------------------------
 
@@ -42,15 +70,27 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
             self._connection.set_max_body_size(1 << 62)  # for the whole stream; each message has its own limit
             return
         length = headers.get("Content-Length") or ""
-        if length.isdecimal() and len(length) < 20 and int(length) > limits.HTTP_DRAIN_BYTES_MAX:
-            self._site.reject_body(self, int(length))
+        if length.isdecimal() and len(length) < 20:
+            self._content_length = int(length)
+            if self._content_length > limits.HTTP_DRAIN_BYTES_MAX:
+                self._site.reject_body(self, self._content_length)
 
     def data_received(self, chunk: bytes) -> None:
         """Handle a chunk of the request body."""
         self.on_body(chunk, False)
+        self._site.requests.note_read(len(chunk))
+        size = self.expected_bytes(self._content_length)
+        if size > limits.REQUEST_UNRESERVED_BYTES:
+            self._reserve(size)
+        else:
+            self.release()
 
     def finish(self) -> None:
         """Handle the end of the request body."""
+        if self.is_stream:  # its response may never end
+            self.release()
+        elif self._reservation is not None:
+            self._site.requests.complete(self._reservation)
         self.on_body(b"", True)
 
     def on_connection_close(self) -> None:
@@ -60,6 +100,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
     # -- responses ----------------------------------------------------------------------------------------------------
 
     def _respond(self, status: int, headers: bytes, body: Sequence[bytes], size: int) -> None:
+        self.release()
         head = self._http1_head(status, headers, size)
         if size <= limits.RESPONSE_SMALL_BYTES:
             self._forget_write(self._connection.write(b"".join((head, *body))))
@@ -85,6 +126,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
 
     def abort(self) -> None:
         """Close the connection."""
+        self.release()
         self._connection.stream.close()
 
     def start_stream(self, status: int, headers: bytes) -> None:

@@ -13,7 +13,8 @@ from urllib.parse import urlsplit
 from tornado.httputil import RequestStartLine
 
 from kvserver import limits
-from kvserver.errors import HTTP_STATUS, Code
+from kvserver.errors import HTTP_STATUS, Code, TooManyRequestsError
+from kvserver.request_budget import RequestBudget
 from kvserver.response_budget import ResponseBudget
 from kvserver.web.exchange import CLOSE, Exchange, ParsedHeaders, StreamingExchange, Target
 from kvserver.web.gateway import (
@@ -138,8 +139,10 @@ class Site:
         host_whitelist: Sequence[str] = ("*",),
         metrics_only: bool = False,
         budget: ResponseBudget | None = None,
+        requests: RequestBudget | None = None,
     ) -> None:
         self.budget = budget or ResponseBudget()
+        self.requests = requests or RequestBudget()
         self._routes = {} if metrics_only else build_routes(methods)
         self._message_bytes_max = max_request_bytes + limits.GRPC_OVERHEAD_BYTES
         self.body_bytes_max = 2 * self._message_bytes_max
@@ -202,6 +205,10 @@ class Site:
         if start_line.path.startswith(PREFIXES) and not self._metrics_only and self._content.users_enabled:
             return _NAMED
         return target
+
+    def reject_overload(self, exchange: Exchange) -> None:
+        """Respond with "too many requests"."""
+        _rpc_error_target(TooManyRequestsError.code, TooManyRequestsError.message).run(exchange, b"")
 
     def reject_body(self, exchange: Exchange, size: int) -> None:
         """Reject an oversized body with the gateway's error for an oversized message."""

@@ -92,6 +92,7 @@ class WebServer:
                 cors=config.cors,
                 host_whitelist=host_whitelist,
                 budget=grpc_server.budget,
+                requests=grpc_server.requests,
             )
 
         # TLS requests may name any host: a DNS rebinding attacker's name does not match this server's certificate.
@@ -103,7 +104,9 @@ class WebServer:
         self._encrypted_http2 = Http2Requests(encrypted)
         self._is_grpc_only = bool(config.listen_client_http_urls)
         self._metrics_http = HttpConnections(
-            Site(pages, {}, max_request_bytes=config.max_request_bytes, metrics_only=True)
+            Site(
+                pages, {}, max_request_bytes=config.max_request_bytes, metrics_only=True, requests=grpc_server.requests
+            )
         )
         self._all_http = (self._plain_http, self._encrypted_http, self._metrics_http)
         most = connections_max()
@@ -281,6 +284,9 @@ class WebServer:
                 ("grpc",): grpc.connection_count - grpc.http_connection_count,
                 ("http",): self._http_connection_count + grpc.http_connection_count,
             },
+            "kvserver_request_memory_bytes": grpc.requests.used_bytes,
+            "kvserver_requests_waiting": grpc.requests.waiting,
+            "kvserver_request_rejections_total": grpc.requests.rejections,
             "kvserver_response_budget_bytes": grpc.budget.limit_bytes,
             "kvserver_response_memory_bytes": grpc.budget.used_bytes,
             "kvserver_responses_waiting": grpc.budget.waiting,

@@ -8,6 +8,9 @@ start.
 States of a call: *waiting* (the peer's stream limit is reached; nothing was sent) -> *open* -> *half-closed* (local) ->
 closed (no entry). A call ends exactly once: by trailers, by either side's RST_STREAM, or with the connection.
 
+Large requests are sent a few at a time, in order, and other calls pass them. Interleaving all of them would complete
+none until nearly all had arrived, and the server would have to hold them meanwhile.
+
 Not here: sockets, clocks and request semantics. The fast path runs only while no header block is open.
 """
 
@@ -21,12 +24,12 @@ from typing import Any, NamedTuple, Protocol
 from hpack import Encoder, HeaderTuple, NeverIndexedHeaderTuple
 
 from kvserver.errors import Code
-from kvserver.limits import WIRE_HEADER_BLOCK_CACHED_BYTES_MAX, WIRE_HEADER_BLOCKS_CACHED
+from kvserver.limits import WIRE_HEADER_BLOCK_CACHED_BYTES_MAX, WIRE_HEADER_BLOCKS_CACHED, WIRE_UPLOAD_BYTES
 from kvserver.wire import frames
 from kvserver.wire.errors import GrpcError, PeerFaultError, StreamFaultError, UsageError
 from kvserver.wire.frames import END_STREAM, PREFACE, STREAM_ID_MAX, WINDOW_DEFAULT, ErrorCode
 from kvserver.wire.hpack_decoder import Field, HeaderDecoder
-from kvserver.wire.http2_connection import Http2Connection, OutStream
+from kvserver.wire.http2_connection import FRAME_BYTES_SENT_MAX, Http2Connection, OutStream
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import (
     MessageAssembler,
@@ -243,6 +246,8 @@ class ClientConnection(Http2Connection):
         "_request_blocks",
         "_seen_bytes",
         "_timeouts",
+        "_unsent_uploads",
+        "_uploads",
         "_waiting",
         "draining",
     )
@@ -274,6 +279,10 @@ class ClientConnection(Http2Connection):
         self._next_stream_id = 1
         self._peer_streams_max = 100
         self._waiting: deque[_WaitingCall | CallStream] = deque()
+        self._uploads: set[OutStream] = set()
+        """The large requests that are being sent."""
+        self._unsent_uploads: dict[int, tuple[CallStream, bytes]] = {}
+        """By stream id, the large requests of which only the headers were sent."""
         self._fast_bytes = _NEVER
         self._goaway_reason = ""
         self._keepalive_sent_at: float | None = None
@@ -353,9 +362,34 @@ class ClientConnection(Http2Connection):
         stream = _UnaryStream(self, completion)
         self._streams[completion.stream_id] = stream
         self._out.append(frames.header_frames(stream.stream_id, block, end_stream=False))
-        stream.send_framed(frame_message(message))
-        stream.end_sending()
+        if len(message) > FRAME_BYTES_SENT_MAX:
+            self._unsent_uploads[stream.stream_id] = (stream, message)
+            self._start_uploads()
+        else:
+            stream.send_framed(frame_message(message))
+            stream.end_sending()
         self._wake()
+
+    def _start_uploads(self) -> None:
+        unsent = self._unsent_uploads
+        while unsent and sum(stream.buffered_bytes for stream in self._uploads) < WIRE_UPLOAD_BYTES:
+            stream, message = unsent.pop(next(iter(unsent)))
+            self._uploads.add(stream)
+            stream.send_framed(frame_message(message))
+            stream.end_sending()
+
+    def _end_upload(self, stream: OutStream) -> None:
+        self._unsent_uploads.pop(stream.stream_id, None)
+        if stream in self._uploads:
+            self._uploads.remove(stream)
+            self._start_uploads()
+
+    def _tail_sent(self, stream: OutStream) -> None:
+        self._end_upload(stream)
+
+    def _forget_queue(self, stream: OutStream) -> None:
+        super()._forget_queue(stream)
+        self._end_upload(stream)
 
     def start_stream(
         self, stream: CallStream, path: bytes, timeout_seconds: float | None = None, metadata: tuple[Field, ...] = ()
@@ -786,6 +820,7 @@ class ClientConnection(Http2Connection):
         super()._end_streams(reason)
         self._fast_max = -1
         self._update_fast_path()
+        self._unsent_uploads.clear()
         entries = list(self._streams.values())
         self._streams.clear()
         for entry in entries:

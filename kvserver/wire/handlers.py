@@ -179,6 +179,12 @@ class HttpHandler(Protocol):
     def is_endless(self) -> bool:
         """Whether the request is long-lived; see :class:`StreamMethod`."""
 
+    def expected_bytes(self, content_length: int | None) -> int:
+        """Return how large the incomplete request may become."""
+
+    def reject(self) -> None:
+        """End the request because the request budget has no room for it."""
+
     def on_body(self, data: bytes, is_last: bool) -> None:
         """Handle a chunk of the request body."""
 

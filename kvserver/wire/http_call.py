@@ -9,42 +9,41 @@ Not here: recognizing these requests (``request_headers``) and interpreting them
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 
 from kvserver.limits import HTTP_BODY_PAUSE_SECONDS
 from kvserver.wire import frames
 from kvserver.wire.errors import StreamFaultError
 from kvserver.wire.frames import DATA, END_HEADERS, END_STREAM, HEADERS, ErrorCode
 from kvserver.wire.handlers import HttpHandler
-from kvserver.wire.http2_connection import OutStream
+from kvserver.wire.inbound import InboundStream
 from kvserver.wire.request_headers import HttpHead
 from kvserver.wire.responses import RespondingConnection
 
 _head = frames.HEAD.pack
 
 
-class HttpCall(OutStream):
+class HttpCall(InboundStream):
     """One request; its handler's :class:`~kvserver.wire.handlers.HttpStream`. Hot path: one object per request."""
 
     __slots__ = (
+        "_body_bytes",
         "_conn",
         "_half_closed",
         "_handler",
-        "_held_bytes",
         "_missing_bytes",
         "_quiet_since",
-        "_recv_window",
         "closed",
     )
 
     def __init__(self, conn: RespondingConnection, stream_id: int, head: HttpHead) -> None:
-        super().__init__(stream_id, conn._peer_window)
+        super().__init__(conn, stream_id)
         self._conn = conn
         self._handler: HttpHandler | None = None
         self._half_closed = False
-        self._held_bytes = 0
+        self._body_bytes = head.body_bytes
         self._missing_bytes = head.body_bytes
         self._quiet_since: float | None = None
-        self._recv_window = conn.limits.stream_window_bytes
         self.closed = False
         """Whether the stream is finished, reset or disconnected, so that nothing can be sent."""
 
@@ -66,9 +65,7 @@ class HttpCall(OutStream):
         if self._half_closed:
             raise StreamFaultError(self.stream_id, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
         self._half_closed = end_stream
-        self._recv_window -= size
-        if self._recv_window < 0:
-            raise StreamFaultError(self.stream_id, ErrorCode.FLOW_CONTROL_ERROR, "stream window exceeded")
+        self.consume_window(size)
         if self._missing_bytes is not None:
             self._missing_bytes -= len(payload)
             ends_early = end_stream and self._missing_bytes > 0
@@ -79,31 +76,43 @@ class HttpCall(OutStream):
         handler = self._handler
         if handler is None or self.closed:
             return
-        try:
-            handler.on_body(payload, end_stream)
-        except Exception as error:  # a handler bug must not close the connection
-            self._handler_failed(error)
-        if end_stream or self.closed:
-            if self._held_bytes:
-                self._release_held_bytes()
+        if end_stream and not self.is_waiting:
+            self._finish_body(handler, payload)
+            return
+        self._guard(partial(handler.on_body, payload, False))
+        if self.closed:
             return
         if payload:
             self._quiet_since = None
-        conn = self._conn
-        conn._partial_bytes += handler.held_bytes - self._held_bytes
-        self._held_bytes = handler.held_bytes
-        if conn._partial_bytes > conn.limits.partial_bytes_max:
-            raise StreamFaultError(self.stream_id, ErrorCode.ENHANCE_YOUR_CALM, "too much unfinished request data")
-        limit = conn.limits.stream_window_bytes
-        if self._recv_window * 2 < limit:
-            conn._out.append(frames.window_update(self.stream_id, limit - self._recv_window))
-            self._recv_window = limit
+        self.expect(handler.expected_bytes(self._body_bytes), handler.held_bytes)
+        if end_stream and self.is_waiting:
+            self.when_admitted = partial(self._finish_body, handler, b"")
+        elif end_stream and not self.closed:
+            self._finish_body(handler, b"")
+
+    def _finish_body(self, handler: HttpHandler, payload: bytes) -> None:
+        if self.complete() and handler.is_stream:  # its response may never end
+            self.release()
+        try:
+            handler.on_body(payload, True)
+        except Exception as error:  # a handler bug must not close the connection
+            self._handler_failed(error)
+
+    @property
+    def is_receiving(self) -> bool:
+        """Whether more of the body is wanted."""
+        return not self._half_closed and not self.closed
+
+    def reject(self) -> None:
+        """End the request with "too many requests"."""
+        if self._handler is not None:
+            self._guard(self._handler.reject)
 
     def on_tick(self, now: float) -> None:
         """Reset a unary request whose body has stalled."""
         if self._half_closed or self._handler is None or self._handler.is_stream:
             return
-        if self._quiet_since is None or self._conn._paused:  # nothing is read while paused
+        if self._quiet_since is None or self._conn._paused or self.is_waiting:  # the server is what it waits for
             self._quiet_since = now
         elif now - self._quiet_since > HTTP_BODY_PAUSE_SECONDS:
             self._conn._reset_stream(self.stream_id, ErrorCode.CANCEL)
@@ -129,12 +138,7 @@ class HttpCall(OutStream):
     def _close(self) -> None:
         self.closed = True
         self._handler = None
-        if self._held_bytes:
-            self._release_held_bytes()
-
-    def _release_held_bytes(self) -> None:
-        self._conn._partial_bytes -= self._held_bytes
-        self._held_bytes = 0
+        self.release()
 
     def _guard(self, call: Callable[[], None]) -> None:
         try:

@@ -33,7 +33,6 @@ class WireLimits(NamedTuple):
     idle_frames_per_work: int = limits.WIRE_IDLE_FRAMES_PER_WORK
     stream_window_bytes: int = limits.WIRE_STREAM_WINDOW_BYTES
     connection_window_bytes: int = limits.WIRE_CONNECTION_WINDOW_BYTES
-    partial_bytes_max: int = limits.WIRE_PARTIAL_BYTES_MAX
     queued_bytes_max: int = limits.WIRE_QUEUED_BYTES_MAX
     stall_seconds: float = limits.WIRE_STALL_SECONDS
     high_water_bytes: int = limits.WIRE_STREAM_HIGH_WATER_BYTES

@@ -136,6 +136,11 @@ class MessageAssembler:
         self.held_bytes = 0
         """The buffered size of an incomplete message, including its prefix."""
 
+    @property
+    def declared_bytes(self) -> int:
+        """The full size of the incomplete message, or that of a prefix if its own has not arrived."""
+        return self._needed
+
     def feed(self, data: bytes) -> Iterator[bytes]:
         """Consume one DATA payload and yield the completed messages.
 

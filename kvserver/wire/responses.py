@@ -12,14 +12,18 @@ from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import partial
 from itertools import groupby
+from math import inf
 
-from kvserver.errors import Code, KvError
+from kvserver.errors import Code, KvError, TooManyRequestsError
+from kvserver.limits import RESPONSE_SMALL_BYTES
+from kvserver.request_budget import RequestBudget
 from kvserver.response_budget import Charge, ResponseBudget
 from kvserver.wire import frames
 from kvserver.wire.errors import UsageError
 from kvserver.wire.frames import ErrorCode
 from kvserver.wire.handlers import StreamHandler
-from kvserver.wire.http2_connection import Http2Connection, OutStream
+from kvserver.wire.http2_connection import OutStream
+from kvserver.wire.inbound import InboundConnection, InboundStream
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import PREFIX, MessageAssembler, frame_message
 from kvserver.wire.request_headers import RoutedHead
@@ -57,27 +61,32 @@ class _TableSizeUpdate(Enum):
     SENT = 2
 
 
-class UnaryCall(OutStream):
+class UnaryCall(InboundStream):
     """A unary call off the hot path."""
 
-    __slots__ = ("assembler", "head", "message", "recv_window", "responded", "route")
+    __slots__ = ("assembler", "conn", "deadline", "head", "message", "responded", "route")
 
     def __init__(self, conn: RespondingConnection, stream_id: int, route: Route, head: RoutedHead | None) -> None:
-        super().__init__(stream_id, conn._peer_window)
+        super().__init__(conn, stream_id)
+        self.conn = conn
+        self.deadline = inf
         self.route = route
         self.head = head
         self.assembler: MessageAssembler | None = None  # present while the request is being received
         self.message: bytes | None = None
-        self.recv_window = conn.limits.stream_window_bytes
         self.responded = False
 
-    def partial_bytes(self) -> int:
-        """Return the buffered size of an incomplete request."""
-        held = self.assembler.held_bytes if self.assembler is not None else 0
-        return held if self.message is None else held + len(self.message)
+    @property
+    def is_receiving(self) -> bool:
+        """Whether the client has yet to end the request."""
+        return self.assembler is not None
+
+    def reject(self) -> None:
+        """End the call with "too many requests"."""
+        self.conn.fail(self.stream_id, TooManyRequestsError.code, TooManyRequestsError.message)
 
 
-class StreamingCall(OutStream):
+class StreamingCall(InboundStream):
     """A streaming call; to its handler a :class:`~kvserver.wire.handlers.ServerStream`."""
 
     __slots__ = (
@@ -90,12 +99,11 @@ class StreamingCall(OutStream):
         "half_closed",
         "handler",
         "head",
-        "recv_window",
         "route",
     )
 
     def __init__(self, conn: RespondingConnection, stream_id: int, head: RoutedHead) -> None:
-        super().__init__(stream_id, conn._peer_window)
+        super().__init__(conn, stream_id)
         self.conn = conn
         self.head = head
         self.route = head.route
@@ -103,16 +111,27 @@ class StreamingCall(OutStream):
         self.handler: StreamHandler | None = None
         self.assembler: MessageAssembler | None = MessageAssembler(conn.limits.message_bytes_max, gzip=head.gzip)
         """Set while messages can arrive: neither side has ended the stream."""
-        self.recv_window = conn.limits.stream_window_bytes
         self._headers_sent = False
         self.half_closed = False
         """Whether the client has half-closed the stream."""
         self._finished = False
         self._above_high_water = False
 
-    def partial_bytes(self) -> int:
-        """Return the buffered size of an incomplete message."""
-        return self.assembler.held_bytes if self.assembler is not None else 0
+    @property
+    def is_receiving(self) -> bool:
+        """Whether messages can arrive."""
+        return self.assembler is not None
+
+    def reject(self) -> None:
+        """End the call with "too many requests"."""
+        self.abort(TooManyRequestsError.code, TooManyRequestsError.message)
+
+    def abort(self, code: int, message: str) -> None:
+        """End the call with an error that its handler did not cause, and notify the handler."""
+        if not self.closed:
+            self.finish(code, message)
+            if self.handler is not None:
+                self.conn._guard(self, self.handler.on_closed)
 
     def send(self, message: bytes) -> None:
         """Send one message. Does nothing when the stream is closed. Hot: "lease keepalives"."""
@@ -178,7 +197,7 @@ class StreamingCall(OutStream):
         if self.closed:
             return
         conn = self.conn
-        if conn._queued_bytes > conn.limits.queued_bytes_max:
+        if conn._is_queue_full(self, message):
             conn._reset_stream(self.stream_id, ErrorCode.ENHANCE_YOUR_CALM)
             return
         if not self._headers_sent:
@@ -234,7 +253,7 @@ class StreamingCall(OutStream):
                 self.conn._guard(self, self.handler.on_closed)
 
 
-class RespondingConnection(Http2Connection):
+class RespondingConnection(InboundConnection):
     """The half of a server connection that sends responses and ends calls.
 
     It implements :class:`~kvserver.wire.handlers.Responder` for unary handlers.
@@ -244,15 +263,16 @@ class RespondingConnection(Http2Connection):
         "_budget",
         "_charges",
         "_closed_locally",
-        "_partial_bytes",
         "_responses",
         "_table_size_update",
         "peer",
         "peer_name",
     )
 
-    def __init__(self, limits: WireLimits, clock: Callable[[], float], budget: ResponseBudget) -> None:
-        super().__init__(limits, clock)
+    def __init__(
+        self, limits: WireLimits, clock: Callable[[], float], budget: ResponseBudget, requests: RequestBudget
+    ) -> None:
+        super().__init__(limits, clock, requests)
         self._budget = budget
         self._charges: dict[OutStream, Charge] = {}
         """The charge of each stream that has queued data."""
@@ -261,7 +281,6 @@ class RespondingConnection(Http2Connection):
         self.peer_name = ""
         """The common name of the client's verified certificate; empty if there is none."""
         self._responses = 0
-        self._partial_bytes = 0
         self._table_size_update: _TableSizeUpdate | None = None
         self._closed_locally: dict[int, None] = {}
 
@@ -317,16 +336,25 @@ class RespondingConnection(Http2Connection):
         call = self._pending_call(stream_id)
         if call is None:
             return
-        if self._queued_bytes > self.limits.queued_bytes_max:
+        if self._is_queue_full(call, message):
             self._fail_call(
                 call, Code.RESOURCE_EXHAUSTED, "grpc: the client is not reading its responses", half_closed=True
             )
             return
         call.responded = True
+        call.release()
         call.route.ok += 1
         self._append_headers(initial_frame(stream_id))
         self._send_message(call, *message)
         self._send_tail(call, pack_response_end(TRAILERS_HEAD, 5, stream_id, TRAILERS_OK))
+
+    def _is_queue_full(self, stream: OutStream, message: tuple[bytes, ...]) -> bool:
+        """Return whether a message must not be queued. Small ones have extra room, so large reads end no watch."""
+        limit = self.limits.queued_bytes_max
+        if self._queued_bytes <= limit:
+            return False
+        is_small = stream.buffered_bytes + sum(map(len, message)) <= RESPONSE_SMALL_BYTES
+        return not is_small or self._queued_bytes > 2 * limit
 
     def _send_message(self, stream: OutStream, *parts: bytes) -> None:
         """Send or queue a message."""
@@ -462,13 +490,16 @@ class RespondingConnection(Http2Connection):
         call = UnaryCall(self, stream_id, head.route, head)
         self._streams[stream_id] = call
         call.assembler = MessageAssembler(self.limits.message_bytes_max, gzip=head.gzip)
+        call.deadline = self._deadline_of(head)
         return call
+
+    def _deadline_of(self, head: RoutedHead) -> float:
+        return inf if head.timeout_seconds is None else self._clock() + head.timeout_seconds
 
     def _drop_partial(self, stream: UnaryCall | StreamingCall) -> None:
         """Discard the incomplete message of a stream that accepts no more data."""
-        if stream.assembler is not None:
-            self._partial_bytes -= stream.partial_bytes()
-            stream.assembler = None
+        stream.assembler = None
+        stream.release()
 
     # -- faults --------------------------------------------------------------------------------------------------------
 

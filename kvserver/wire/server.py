@@ -25,6 +25,7 @@ from kvserver.limits import (
     WIRE_LINGER_SECONDS,
     WIRE_SOCKET_HIGH_WATER_BYTES,
 )
+from kvserver.request_budget import RequestBudget
 from kvserver.response_budget import Charge, ResponseBudget
 from kvserver.system.tcp import configure_tcp
 from kvserver.wire.busy_poll import BusyPoller
@@ -96,6 +97,7 @@ class GrpcServer:
         methods: handlers by path, such as ``b"/etcdserverpb.KV/Put"``.
         limits: the limits of each connection.
         budget: is charged for unsent responses; unlimited by default.
+        requests: admits requests; unlimited by default.
         clock: returns monotonic seconds.
         caller_header: a header whose values get separate counters.
         on_open: called with each new connection.
@@ -108,6 +110,7 @@ class GrpcServer:
         *,
         limits: WireLimits | None = None,
         budget: ResponseBudget | None = None,
+        requests: RequestBudget | None = None,
         clock: Callable[[], float] = time.monotonic,
         caller_header: bytes = b"",
         on_open: Callable[[ServerConnection], None] | None = None,
@@ -115,6 +118,7 @@ class GrpcServer:
     ) -> None:
         self.limits = limits or WireLimits()
         self.budget = budget or ResponseBudget()
+        self.requests = requests or RequestBudget()
         self._routes = Routes(methods, caller_header)
         self._clock = clock
         self._on_open = on_open
@@ -327,7 +331,7 @@ class _Protocol(ServerConnection, asyncio.Protocol):
     )
 
     def __init__(self, server: GrpcServer, http: HttpRouter | None) -> None:
-        super().__init__(server._routes, server.limits, server._clock, http, server.budget)
+        super().__init__(server._routes, server.limits, server._clock, http, server.budget, server.requests)
         self._socket_charge = Charge(server.budget, self._evict_connection)
         """The transport's buffer, while it is above the high-water mark."""
         self._server = server
@@ -362,6 +366,8 @@ class _Protocol(ServerConnection, asyncio.Protocol):
         server = self._server
         poller = server._poller
         is_small = len(data) <= WIRE_GATHERED_BYTES_MAX
+        if not is_small and self._requests.note_read(len(data)):
+            self.throttle()
         if poller.last is self:
             poller.arrived()
             joins_batch = self._is_batched

@@ -32,6 +32,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from struct import Struct
 
@@ -44,6 +45,7 @@ from kvserver.limits import (
     WIRE_SLICE_CHECK_BYTES,
     WIRE_STREAMS_MAX,
 )
+from kvserver.request_budget import RequestBudget
 from kvserver.response_budget import ResponseBudget
 from kvserver.wire import frames
 from kvserver.wire.errors import GrpcError, PeerFaultError, StreamFaultError
@@ -52,7 +54,7 @@ from kvserver.wire.handlers import HttpRouter
 from kvserver.wire.http2_connection import OutStream
 from kvserver.wire.http_call import HttpCall
 from kvserver.wire.limits import WireLimits
-from kvserver.wire.messages import MessageAssembler
+from kvserver.wire.messages import PREFIX, MessageAssembler
 from kvserver.wire.request_headers import HeadReader, HttpHead, RoutedHead
 from kvserver.wire.response_encoding import rejection_block
 from kvserver.wire.responses import RespondingConnection, StreamingCall, UnaryCall
@@ -81,6 +83,7 @@ class ServerConnection(RespondingConnection):
         clock: returns monotonic seconds; not read for every frame.
         http: routes non-gRPC requests; without it they are rejected.
         budget: is charged for queued responses; unlimited by default.
+        requests: admits requests that arrive in pieces; unlimited by default.
     """
 
     __slots__ = (
@@ -111,8 +114,9 @@ class ServerConnection(RespondingConnection):
         clock: Callable[[], float],
         http: HttpRouter | None = None,
         budget: ResponseBudget | None = None,
+        requests: RequestBudget | None = None,
     ) -> None:
-        super().__init__(limits, clock, budget or ResponseBudget())
+        super().__init__(limits, clock, budget or ResponseBudget(), requests or RequestBudget())
         self._head_reader = HeadReader(routes, limits, http)
         self.serves_http = False
         """Whether the connection has carried a non-gRPC request."""
@@ -179,7 +183,7 @@ class ServerConnection(RespondingConnection):
         blocks = self._blocks
         message_max = self._fast_message_max
         streams_max = self.limits.streams_max
-        stream_window_low = self.limits.stream_window_bytes >> 1
+        stream_window_low = (self.limits.stream_window_bytes >> 1) + self._window_cut
         fast = self._fast_bytes
         # Requests that end before this position are handled without a look at the clock.
         in_time = WIRE_SLICE_CHECK_BYTES if self._until and not self.deferred_bytes else 0
@@ -273,6 +277,7 @@ class ServerConnection(RespondingConnection):
                 return
             if self.deferred_bytes:
                 in_time = 0
+            stream_window_low = (self.limits.stream_window_bytes >> 1) + self._window_cut
             fast = self._fast_bytes
         self._buffer = data[position:] if position < size else b""
         if consumed:
@@ -285,8 +290,8 @@ class ServerConnection(RespondingConnection):
         size = WIRE_DEFERRED_OVERHEAD_BYTES + len(message or b"")
         deadline = inf
         if head is not None:
-            if head.timeout_seconds is not None:
-                deadline = self._clock() + head.timeout_seconds
+            call = self._streams[stream_id]
+            deadline = call.deadline if isinstance(call, UnaryCall) else self._deadline_of(head)
             previous = self._deferred[-1][1] if self._deferred else None
             if previous is None or previous.metadata is not head.metadata:  # calls with equal headers share them
                 size += head.list_bytes
@@ -446,90 +451,76 @@ class ServerConnection(RespondingConnection):
         assembler = call.assembler
         if assembler is None:
             raise StreamFaultError(call.stream_id, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
-        call.recv_window -= size
-        if call.recv_window < 0:
-            raise StreamFaultError(call.stream_id, ErrorCode.FLOW_CONTROL_ERROR, "stream window exceeded")
-        self._partial_bytes -= call.partial_bytes()  # counted again below
-        fault: GrpcError | None = None
+        call.consume_window(size)
         try:
             for message in assembler.feed(payload):
                 if call.message is not None:
-                    raise GrpcError(Code.INTERNAL, "grpc: more than one request message for a unary call")
+                    raise _second_message()
                 call.message = message
-        except GrpcError as caught:
-            fault = caught
-        self._partial_bytes += call.partial_bytes()
-        if fault is None:
-            fault = self._check_partial(assembler, end_stream)
-            if fault is None and end_stream and call.message is None:
-                fault = GrpcError(Code.INTERNAL, "grpc: a unary call without a request message")
-        if fault is not None:
+            if end_stream:
+                _check_ended(assembler)
+                if call.message is None:
+                    raise GrpcError(Code.INTERNAL, "grpc: a unary call without a request message")
+            elif call.message is not None and assembler.held_bytes:
+                raise _second_message()
+        except GrpcError as fault:
             self._fail_call(call, fault.code, fault.message, half_closed=end_stream)
             return
-        if not end_stream:
-            limit = self.limits.stream_window_bytes
-            if call.recv_window * 2 < limit:
-                self._out.append(frames.window_update(call.stream_id, limit - call.recv_window))
-                call.recv_window = limit
+        if call.message is None:
+            call.expect(assembler.declared_bytes, assembler.held_bytes)
             return
-        self._drop_partial(call)
+        if end_stream:
+            call.assembler = None
+        message_bytes = PREFIX.size + len(call.message)
+        call.expect(message_bytes, message_bytes)
+        if not end_stream or call.responded:
+            return
+        if call.is_waiting:
+            call.when_admitted = partial(self._dispatch, call, may_defer=False)
+        else:
+            self._dispatch(call, may_defer=True)
+
+    def _dispatch(self, call: UnaryCall, *, may_defer: bool) -> None:
+        """Handle a unary call that is complete and admitted. The shell notices deferred calls only after a read."""
         request = call.message
         head = call.head
         assert request is not None and head is not None  # noqa: PT018
         call.message = None
         call.head = None
-        if call.send_window == self._peer_window:
+        is_reserved = call.complete()
+        if not is_reserved and call.send_window == self._peer_window:
             self._streams[call.stream_id] = call.route
-        if not self._defer_if_late(call.stream_id, head, request):
+        if self._fail_if_expired(call.stream_id, call.deadline):
+            return
+        if not (may_defer and self._defer_if_late(call.stream_id, head, request)):
             self._handle(call.stream_id, head, request)
-
-    def _check_partial(self, assembler: MessageAssembler, end_stream: bool) -> GrpcError | None:
-        if self._partial_bytes > self.limits.partial_bytes_max:
-            return GrpcError(Code.RESOURCE_EXHAUSTED, "grpc: too much unfinished request data on this connection")
-        if end_stream and assembler.held_bytes:
-            return GrpcError(Code.INTERNAL, "unexpected EOF")
-        return None
 
     def _stream_data(self, stream: StreamingCall, payload: bytes, size: int, end_stream: bool) -> None:
         if stream.half_closed:
             raise StreamFaultError(stream.stream_id, ErrorCode.STREAM_CLOSED, "DATA after END_STREAM")
-        stream.recv_window -= size
-        if stream.recv_window < 0:
-            raise StreamFaultError(stream.stream_id, ErrorCode.FLOW_CONTROL_ERROR, "stream window exceeded")
-        handler = stream.handler
+        stream.consume_window(size)
+        stream.half_closed = end_stream
         assembler = stream.assembler
-        if handler is None or assembler is None:  # finished, but the trailers are still queued
-            stream.half_closed = end_stream
+        if stream.handler is None or assembler is None:  # finished, but the trailers are still queued
             return
-        self._partial_bytes -= assembler.held_bytes  # counted again below
-        fault: GrpcError | None = None
-        if end_stream:
-            stream.half_closed = True
         try:
             for message in assembler.feed(payload):
                 if stream.closed:
                     break
+                stream.release()
                 stream.head.route.messages_received += 1
                 self._deliver(stream, message)
-        except GrpcError as caught:
-            fault = caught
+            if end_stream:
+                _check_ended(assembler)
+        except GrpcError as fault:
+            stream.abort(fault.code, fault.message)
         if stream.closed:
-            return
-        self._partial_bytes += assembler.held_bytes
-        if fault is None:
-            fault = self._check_partial(assembler, end_stream)
-        if fault is not None:
-            stream.finish(fault.code, fault.message)
-            self._guard(stream, handler.on_closed)
             return
         if end_stream:
             self._drop_partial(stream)
             self._deliver(stream, None)
-            return
-        limit = self.limits.stream_window_bytes
-        if stream.recv_window * 2 < limit and not stream.closed:
-            self._out.append(frames.window_update(stream.stream_id, limit - stream.recv_window))
-            stream.recv_window = limit
+        else:
+            stream.expect(assembler.declared_bytes, assembler.held_bytes)
 
     # -- streams that end early ----------------------------------------------------------------------------------------
 
@@ -635,10 +626,7 @@ class ServerConnection(RespondingConnection):
 
     def _stop_stream(self, stream: StreamingCall) -> None:
         """End a streaming call because the server is shutting down."""
-        if not stream.closed:
-            stream.finish(StoppedError.code, StoppedError.message)
-            if stream.handler is not None:
-                self._guard(stream, stream.handler.on_closed)
+        stream.abort(StoppedError.code, StoppedError.message)
 
     def stop_calls(self) -> None:
         """End all open calls because the shutdown grace period has expired."""
@@ -673,6 +661,7 @@ class ServerConnection(RespondingConnection):
             if now - self._started_at > limits.handshake_seconds:
                 return "timed out waiting for the HTTP/2 preface"
             return None
+        self._maybe_unthrottle()
         if self.serves_http:
             for stream in list(self._streams.values()):
                 if isinstance(stream, HttpCall):
@@ -694,3 +683,12 @@ class ServerConnection(RespondingConnection):
         elif now - self._stalled_since > limits.stall_seconds:
             return "the client stopped reading its responses"
         return None
+
+
+def _second_message() -> GrpcError:
+    return GrpcError(Code.INTERNAL, "grpc: more than one request message for a unary call")
+
+
+def _check_ended(assembler: MessageAssembler) -> None:
+    if assembler.held_bytes:
+        raise GrpcError(Code.INTERNAL, "unexpected EOF")

@@ -22,6 +22,7 @@ from kvserver.proto.rpc_pb2 import (
     RangeResponse,
     ResponseHeader,
 )
+from kvserver.request_budget import RequestBudget
 from kvserver.web import WebServer
 from kvserver.wire.server import GrpcServer, RequestHead, Responder, ServerStream, StreamMethod, UnaryMethod
 from tests.api.fakes import FakeUsers
@@ -208,10 +209,12 @@ class Raw:
 
 
 @asynccontextmanager
-async def serving(url: str = "http://127.0.0.1:0", *more: str, **flags: object) -> AsyncIterator[Served]:
+async def serving(
+    url: str = "http://127.0.0.1:0", *more: str, requests: RequestBudget | None = None, **flags: object
+) -> AsyncIterator[Served]:
     config = Config(listen_client_urls=(url, *more), **flags)  # type: ignore[arg-type]
     rpcs, node = Rpcs(), FakeNode()
-    grpc = GrpcServer(rpcs.table())
+    grpc = GrpcServer(rpcs.table(), requests=requests)
     web = WebServer(config, cast(NodeService, node), methods=rpcs.table(), grpc_server=grpc)
     web.start()
     try:

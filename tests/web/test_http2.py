@@ -18,7 +18,6 @@ from h2.settings import SettingCodes
 
 from kvserver import limits
 from kvserver.proto.rpc_pb2 import RangeResponse
-from kvserver.wire.limits import WireLimits
 from tests.support.certificates import TestAuthority
 from tests.web.support import Answer, Raw, Served, serving
 from tests.web.test_tls import REFUSAL, secure
@@ -193,34 +192,6 @@ async def test_http2_body_that_contradicts_content_length_is_rejected(length: st
 async def test_http2_rejects_headers_that_are_invalid_in_http1(path: str, headers: dict[str, str]) -> None:
     async with serving() as served, connected(served) as client:
         assert (await client.request("GET", path, b"", headers)).status == 400
-
-
-@pytest.mark.parametrize("path", ["/v3/kv/put", "/v3/lease/keepalive"])
-async def test_http2_limits_the_bytes_of_unfinished_bodies_per_connection(path: str) -> None:
-    async with serving() as served:
-        served.grpc.limits = WireLimits(partial_bytes_max=1500)
-        async with connected(served) as client:
-            for _ in range(3):
-                kept, refused = client.begin("POST", path), client.begin("POST", path)
-                for stream in (kept, refused):
-                    client.h2.send_data(stream, b'{"a":"' + b"a" * 1000)
-                client.h2.send_data(kept, b'"}', end_stream=True)
-                await client.until(lambda: client.ended and client.resets)
-                assert client.resets.popitem() == (refused, ErrorCodes.ENHANCE_YOUR_CALM)
-                assert client.answers[client.ended.pop()].status == 200
-
-
-@pytest.mark.parametrize("path", ["/v3/kv/compaction", "/v3/watch"])
-async def test_http2_partial_body_limit_excludes_complete_bodies_awaiting_a_response(path: str) -> None:
-    async with serving() as served:
-        served.grpc.limits = WireLimits(partial_bytes_max=1500)
-        async with connected(served) as client:
-            for _ in range(3):
-                stream = client.begin("POST", path)
-                client.h2.send_data(stream, b'{"a":"' + b"a" * 1000)
-                client.h2.send_data(stream, b'"}', end_stream=True)
-            await client.round_trip()
-            assert not client.resets
 
 
 async def test_http2_resets_only_unary_requests_whose_body_stalls() -> None:

@@ -333,7 +333,7 @@ def test_server_completes_a_random_mix_of_calls_from_an_h2_client(
     client.exchange()
     assert client.goaway is None
     assert client.server.machine._queued_bytes == 0
-    assert client.server.machine._partial_bytes == 0
+    assert client.server.machine._requests.used_bytes == 0
     assert client.server.machine.stream_count == 0
     for stream_id, (method, _, reset) in ids.items():
         if not reset:

@@ -299,29 +299,12 @@ def test_grpc_server_resets_its_count_of_excess_client_pings_whenever_it_sends_a
 def test_grpc_server_reports_a_flow_control_error_when_a_client_exceeds_its_window() -> None:
     server = Server(WireLimits(stream_window_bytes=20_000, message_bytes_max=1 << 20))
     server.feed(frame(HEADERS, 4, 1, server.block()))
-    server.feed(frame(DATA, 0, 1, message(bytes(1 << 20))[:9_000]))
+    server.feed(frame(DATA, 0, 1, message(bytes(10_000))[:9_000]))
     out = server.feed(frame(DATA, 0, 1, bytes(12_000)))
     assert of(out, RST, 1)[0].code == ErrorCode.FLOW_CONTROL_ERROR
     server = Server(WireLimits(connection_window_bytes=70_000))
     out = server.feed(b"".join(server.request(stream_id, body=bytes(16_000)) for stream_id in range(1, 11, 2)))
     assert _goaway(out)[0] == ErrorCode.FLOW_CONTROL_ERROR
-
-
-def test_server_bounds_the_total_bytes_of_partially_received_requests() -> None:
-    server = Server(WireLimits(partial_bytes_max=20_000, message_bytes_max=1 << 20))
-    for stream_id in (1, 3):
-        server.feed(frame(HEADERS, 4, stream_id, server.block()))
-        out = server.feed(frame(DATA, 0, stream_id, message(bytes(100_000))[:9_000]))
-        assert of(out, HEADERS) == []
-    server.feed(frame(HEADERS, 4, 5, server.block("/test.Echo/Chat")))
-    out = server.feed(frame(DATA, 0, 5, message(bytes(100_000))[:9_000]))
-    assert answer(out, 5)[1]["grpc-status"] == "8"
-    assert server.machine._partial_bytes == 18_000
-    server.feed(frame(HEADERS, 4, 7, server.block()))
-    out = server.feed(frame(DATA, 0, 7, message(bytes(9_000))))  # whole, but the request has not ended
-    assert answer(out, 7)[1]["grpc-status"] == "8"
-    server.feed(frame(RST, 0, 1, bytes(4)) + frame(RST, 0, 3, bytes(4)))
-    assert server.machine._partial_bytes == 0
 
 
 def test_server_fails_calls_once_unread_responses_exceed_the_queue_limit() -> None:
@@ -332,12 +315,12 @@ def test_server_fails_calls_once_unread_responses_exceed_the_queue_limit() -> No
         server.feed(server.request(2 * number + 1, "/test.Echo/Hold"))
         server.machine.respond(2 * number + 1, bytes(30_000))
         statuses.append(answer(server.out(), 2 * number + 1)[1].get("grpc-status"))
-    assert statuses == [None] * 4 + ["8"] * 16
-    assert server.machine._queued_bytes == 4 * 30_005
+    assert statuses == [None] * 7 + ["8"] * 13  # small responses get twice the limit
+    assert server.machine._queued_bytes == 7 * 30_005
     server.machine.pause()
     server.feed(server.request(99, "/test.Echo/Hold"))
     server.machine.respond(99, bytes(30_000))
-    assert server.machine._queued_bytes == 4 * 30_005
+    assert server.machine._queued_bytes == 7 * 30_005
 
 
 def test_grpc_server_resets_a_stream_whose_handler_keeps_sending_past_the_buffer_limit() -> None:
@@ -425,3 +408,13 @@ def test_deferred_call_is_not_run_after_its_timeout() -> None:
     server.machine.run_deferred(2)
     assert [body for *_, body in server.calls] == [b"patient"]
     assert answer(server.out(), 1)[1]["grpc-status"] == "4"
+
+
+def test_unread_large_response_fails_neither_a_small_call_nor_a_stream() -> None:
+    server = Server(WireLimits(queued_bytes_max=100_000))
+    server.feed(server.request(1, "/test.Echo/Hold") + frame(HEADERS, 4, 3, server.block("/test.Echo/Chat")))
+    server.machine.respond(1, bytes(200_000))
+    out = server.out() + server.feed(frame(DATA, 0, 3, message(b"echo")) + server.request(5))
+    out += server.feed(frame(WINDOW, 0, 0, (1000).to_bytes(4, "big")))
+    assert answer(out, 3)[0] == message(b"echo")
+    assert answer(out, 5)[0] == message(b"hi")

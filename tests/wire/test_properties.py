@@ -18,7 +18,6 @@ _LIMITS = WireLimits(
     streams_max=5,
     stream_window_bytes=3_000,
     connection_window_bytes=70_000,
-    partial_bytes_max=4_000,
     queued_bytes_max=5_000,
     high_water_bytes=500,
     low_water_bytes=100,
@@ -56,10 +55,9 @@ _block_of = {path: bytes(Server().block(path)) for path in _paths}
 
 def _sound(server: Server) -> None:
     machine = server.machine
-    assert machine._partial_bytes >= 0
+    assert machine._requests.used_bytes >= 0
     assert machine._queued_bytes >= 0
     assert machine._queued_bytes <= _LIMITS.queued_bytes_max + 16_384
-    assert machine._partial_bytes <= _LIMITS.partial_bytes_max
     assert len(machine._streams) <= _LIMITS.streams_max
     if machine.closing:
         assert not machine._streams
@@ -93,7 +91,7 @@ def test_server_connection_never_raises_or_leaks_streams_on_random_frames(sent: 
     server.machine.connection_failed("end")
     server.out()
     assert not server.machine._streams
-    assert server.machine._partial_bytes == 0
+    assert server.machine._requests.used_bytes == 0
     assert server.machine._queued_bytes == 0
     assert server.errors == []
     for chat in server.chats:

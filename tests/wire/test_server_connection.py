@@ -370,7 +370,7 @@ def test_unary_call_without_exactly_one_request_message_fails(data: list[bytes],
     server = Server()
     out = server.feed(frame(HEADERS, 4, 1, server.block()) + frame(DATA, 1, 1, data[0]))
     assert answer(out, 1)[1]["grpc-message"] == text
-    assert server.machine._partial_bytes == 0
+    assert server.machine._requests.used_bytes == 0
 
 
 def test_grpc_server_rejects_an_oversized_message_before_it_fully_arrives() -> None:
@@ -675,8 +675,9 @@ def test_server_batches_window_updates_while_receiving_a_large_request() -> None
             else:
                 connection += increment
         assert connection <= 100_000
-        assert stream <= 50_000
+        assert stream <= 50_000 + len(body) - at
         out += frames
+    assert len(of(out, WINDOW, 1)) == 1
     assert 3 <= len(of(out, WINDOW, 0)) <= 8
 
 

@@ -147,7 +147,7 @@ class Engine:
         )
         self.space = SpaceManager(machine, member_id, settings, self.propose, self._propose_as_leader)
         self.admission = Admission(
-            self.space, self._in_flight_bytes, lambda: len(self._proposals), settings.request_timeout_ticks
+            self.space, self.in_flight_bytes, lambda: len(self._proposals), settings.request_timeout_ticks
         )
         self.member_changes = MemberChanges(
             raft,
@@ -262,7 +262,7 @@ class Engine:
         self._own[self.raft.propose_conf_change(change)] = (None, None, done, self._ticks)
         self.wake()
 
-    def _in_flight_bytes(self) -> int:
+    def in_flight_bytes(self) -> int:
         """Return the approximate size of the writes that are proposed but not yet applied."""
         applied = self.machine.applied_index
         in_log = self.raft.bytes_after(applied) if self.raft.last_index() > applied else 0
