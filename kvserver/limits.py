@@ -263,9 +263,9 @@ MEMORY_RESPONSE_SHARE = 0.2
 """The response budget's share of the remaining budget. Encoding a response as JSON can take a third more."""
 
 MEMORY_REQUEST_SHARE = 1 / 32
-REQUEST_ADMITTED_BYTES_MAX = 32 * 1024 * 1024
+REQUEST_ADMITTED_BYTES_MAX = 8 * 1024 * 1024
 """The share of admitted large requests; small ones get half as much. A write is copied about five times on its way to
-the log. More than the maximum would only lengthen the disk's queue, in which small writes wait too."""
+the log. More than the maximum only lengthens the queues to disk and peers, where small writes and heartbeats wait."""
 
 MEMORY_UNADMITTED_SHARE = 1 / 8
 """The share of the bytes that waiting and stalled requests have already sent."""
@@ -287,7 +287,7 @@ REQUEST_SENDER_SHARE = 0.25
 """The part of the request budget that one connection's incomplete requests may take, in case it stalls."""
 
 REQUEST_STALL_SECONDS = 0.5
-REQUEST_PROGRESS_BYTES = 64 * 1024
+REQUEST_PROGRESS_BYTES = 256 * 1024
 """A connection that sends less than this in that time loses its share to waiting requests. Its own do not fail, so the
 time can be short."""
 

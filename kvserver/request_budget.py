@@ -42,7 +42,7 @@ class RequestShares(NamedTuple):
         """Return the shares of the memory that a process may use, which is 0 if unknown.
 
         >>> [size >> 20 for size in RequestShares.of(1 << 30)]
-        [30, 120]
+        [8, 120]
         """
         known_bytes = process_bytes or limits.REQUEST_MEMORY_BYTES_IF_UNKNOWN
         usable = max(known_bytes, limits.MEMORY_BUDGET_BYTES_MIN) - limits.MEMORY_BASE_BYTES

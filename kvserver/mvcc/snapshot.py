@@ -22,6 +22,7 @@ from __future__ import annotations
 import struct
 import sys
 from array import array
+from collections import deque
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import islice
 from operator import is_not, itemgetter
@@ -62,7 +63,7 @@ def take(store: Versions, removed_revision: int) -> Iterator[bytes]:
         removed_revision: The progress of physical compaction.
     """
     header = encode_header(store.revision, store.compact_revision, removed_revision)
-    return _chunks(header, store.log.view(0, store.revision + 1), store.revision)
+    return _chunks(header, deque(store.log.view(0, store.revision + 1)), store.revision)
 
 
 def encode_header(revision: int, compact_revision: int, removed_revision: int, *, has_elements: bool = False) -> bytes:
@@ -78,7 +79,7 @@ def encode_header(revision: int, compact_revision: int, removed_revision: int, *
     return _HEADER.pack(_MAGIC, version, revision, compact_revision, removed_revision)
 
 
-def _chunks(header: bytes, chunks: list[Chunk], revision: int) -> Iterator[bytes]:
+def _chunks(header: bytes, chunks: deque[Chunk], revision: int) -> Iterator[bytes]:
     yield header
     mains: list[int] = []
     subs: list[int] = []
@@ -94,8 +95,11 @@ def _chunks(header: bytes, chunks: list[Chunk], revision: int) -> Iterator[bytes
         records.clear()
         return encoded
 
-    for chunk in chunks:
-        for main, entry in chunk.items(0, revision + 1):
+    # Drop each record once it is encoded, so that a concurrent compaction frees its memory before the snapshot ends.
+    while chunks:
+        entries = deque(chunks.popleft().items(0, revision + 1))
+        while entries:
+            main, entry = entries.popleft()
             if isinstance(entry, tuple):
                 for sub, record in enumerate(entry):
                     if record is not None:
