@@ -457,6 +457,9 @@ PENDING_READS_MAX = 100_000
 RENEWALS_WAITING_MAX = 2 * PENDING_READS_MAX
 """Maximum lease renewals that a follower holds for its leader: as many as the leader itself lets wait."""
 
+RENEWAL_BATCH_LEASES_MAX = 10_000
+"""Maximum leases in one call to the leader: some tens of milliseconds of its time."""
+
 READS_AT_ONCE = 500
 """Confirmed reads served per turn: 5 to 50 ms. The rest wait for the next turn, and lease renewals overtake them."""
 

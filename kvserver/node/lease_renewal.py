@@ -10,10 +10,6 @@ A renewal must also reflect every entry that was committed before it arrived: a 
 and given the lock to another client, before the leader does. But it does not wait behind a backlog of other writes.
 Only a grant, a revocation or a checkpoint of its own lease can change its result, so it waits only if one of these may
 be unapplied.
-
-A follower has at most one call to the leader in flight for each lease. Renewals that arrive meanwhile share the next
-call, so a client that repeats its unanswered renewals adds no load. They cannot share the current one, which the leader
-may have served before they were sent.
 """
 
 from __future__ import annotations
@@ -21,16 +17,14 @@ from __future__ import annotations
 from collections.abc import Callable, Generator
 from functools import partial
 
-from kvserver import errors, limits
+from kvserver import errors
 from kvserver.errors import KvError
 from kvserver.node.core import leader_calls, log_records
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.read_index import Reader
 from kvserver.node.core.transport import Done, Result, whole
+from kvserver.node.renewal_forwarding import SKIPPED, RenewalForwarder, Renewed, decode_numbers, encode_numbers
 from kvserver.proto.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
-
-Renewed = Callable[[int | KvError], None]
-"""Gets a lease's TTL in seconds, 0 if it does not exist, or an error."""
 
 
 class Leases:
@@ -49,9 +43,8 @@ class Leases:
         self._revocations: dict[int, int] = {}
         """The index of each lease's last revocation among the entries that were unapplied at the last scan."""
         self._scanned_index = 0
-        self._next_batches: dict[int, list[Renewed]] = {}
-        """For each lease with a call to the leader in flight, the renewals that wait for the next call."""
-        self._forwarded_count = 0
+        self._forwarder = RenewalForwarder(engine)
+        engine.register_call(leader_calls.LEASE_KEEP_ALIVE_BATCH, self._answer_batch)
         engine.register_call(leader_calls.LEASE_KEEP_ALIVE, self._answer_renewal)
         engine.register_call(leader_calls.LEASE_TIME_TO_LIVE, self._answer_time_to_live)
 
@@ -65,7 +58,7 @@ class Leases:
         if self._engine.is_leader:
             self._confirm_renewal(lease_id, partial(self._confirmed, lease_id, done))
         else:
-            self._ask_leader(lease_id, done)
+            self._forwarder.renew(lease_id, done)
 
     def _confirmed(self, lease_id: int, done: Renewed, error: KvError | None) -> None:
         """Continue a renewal after the read index has completed or failed."""
@@ -77,31 +70,9 @@ class Leases:
         except errors.NotLeaderError:
             ttl = None  # the read index came from a new leader
         if ttl is None:
-            self._ask_leader(lease_id, done)
+            self._forwarder.renew(lease_id, done)
         else:
             done(ttl)
-
-    def _ask_leader(self, lease_id: int, done: Renewed) -> None:
-        if self._forwarded_count >= limits.RENEWALS_WAITING_MAX:
-            done(errors.TooManyRequestsError())
-            return
-        self._forwarded_count += 1
-        if lease_id in self._next_batches:
-            self._next_batches[lease_id].append(done)
-        else:
-            self._forward(lease_id, [done])
-
-    def _forward(self, lease_id: int, batch: list[Renewed]) -> None:
-        def answered(result: Result) -> None:
-            self._forwarded_count -= len(batch)
-            ttl = result if isinstance(result, KvError) else int.from_bytes(whole(result), "big")
-            for done in batch:
-                done(ttl)
-            if next_batch := self._next_batches.pop(lease_id):
-                self._forward(lease_id, next_batch)
-
-        self._next_batches[lease_id] = []
-        self._engine.ask_leader(leader_calls.LEASE_KEEP_ALIVE, lease_id.to_bytes(8, "big", signed=True), answered)
 
     def time_to_live(
         self, request: LeaseTimeToLiveRequest, done: Callable[[LeaseTimeToLiveResponse | KvError], None]
@@ -117,6 +88,22 @@ class Leases:
             self._engine.ask_leader(leader_calls.LEASE_TIME_TO_LIVE, request.SerializeToString(), answered)
 
     # -- leading --------------------------------------------------------------------------------------------------
+
+    def _answer_batch(self, payload: bytes, done: Done) -> None:
+        lease_ids = decode_numbers(payload)
+
+        def renew_or_skip(lease_id: int) -> int:
+            ttl = None if self._may_be_stale(lease_id) else self.renew_here(lease_id)
+            return SKIPPED if ttl is None else ttl
+
+        def confirmed(error: KvError | None) -> None:
+            try:
+                result = error or encode_numbers([renew_or_skip(lease_id) for lease_id in lease_ids])
+            except errors.NotLeaderError as deposed:
+                result = deposed
+            done(result)
+
+        self._confirm(confirmed, urgent=True)
 
     def _answer_renewal(self, payload: bytes, done: Done) -> None:
         lease_id = int.from_bytes(payload, "big", signed=True)

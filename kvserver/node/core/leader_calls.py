@@ -19,6 +19,8 @@ LEASE_KEEP_ALIVE = 2
 """Renew a lease. Request: the 8-byte lease id; response: the 8-byte TTL."""
 LEASE_TIME_TO_LIVE = 3
 """Get a lease's remaining TTL. Request: LeaseTimeToLiveRequest; response: LeaseTimeToLiveResponse."""
+LEASE_KEEP_ALIVE_BATCH = 4
+"""Renew several leases; see ``node.renewal_forwarding``. Releases up to 0.6.0 respond with "not capable"."""
 MEMBER_CHANGE = 32
 """Change the membership. Request: a single-member ConfChange; response: MemberListResponse without a header."""
 HASH = 33
@@ -59,7 +61,7 @@ class LeaderCalls:
     """Pending calls to the leader.
 
     Each call is retried after an election or a lost connection until it times out, so it must be idempotent.
-    Renewals do not count towards the limit, so that other calls cannot crowd them out. ``lease_renewal`` bounds them.
+    Renewals do not count towards the limit, so that other calls cannot crowd them out. Their sender bounds them.
     """
 
     def __init__(self) -> None:
@@ -76,7 +78,7 @@ class LeaderCalls:
 
     def add(self, kind: int, payload: bytes, done: Done, now: int) -> None:
         """Queue a call."""
-        if kind != LEASE_KEEP_ALIVE:
+        if kind not in (LEASE_KEEP_ALIVE, LEASE_KEEP_ALIVE_BATCH):
             if len(self._limited) >= limits.FORWARDED_MAX:
                 done(errors.TooManyRequestsError())
                 return

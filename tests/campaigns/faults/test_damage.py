@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -123,8 +124,7 @@ def test_startup_fails_on_a_flipped_wal_bit_and_names_the_file_and_offset(node: 
     assert contents(node) == dict(sample(60))
 
 
-@pytest.mark.parametrize("how", ["truncated", "zeroed"])
-def test_startup_truncates_a_torn_wal_tail_and_keeps_acknowledged_writes(node: NodeProcess, how: str) -> None:
+def test_startup_truncates_a_torn_wal_tail_and_keeps_acknowledged_writes(node: NodeProcess) -> None:
     node.start()
     put(node, *sample(40))
     node.kill()
@@ -138,12 +138,9 @@ def test_startup_truncates_a_torn_wal_tail_and_keeps_acknowledged_writes(node: N
     # A restart wrote its term before the last put; the tear is in the put's own frame.
     content = path.read_bytes()
     value_at = content.rindex(b"last")
-    with path.open("r+b") as file:
-        if how == "truncated":
-            file.truncate(value_at + 100)
-        else:
-            file.seek(value_at + 100)
-            file.write(bytes(written_bytes(path) - value_at - 100))
+    os.truncate(path, value_at + 100)
+    assert "was cut short" in refused(node), "a power loss does not shrink a preallocated file"
+    os.truncate(path, len(content))
     node.log_path.unlink()
     node.start()
     assert any(str(path) in line and "truncated a torn write" in line for line in warnings_of(node)), node.log_tail()
