@@ -133,7 +133,7 @@ two or three window updates per message, and grpc-go's server one ping per reque
 and empty-frame floods (CVE-2019-9511, -9512, -9518) exhaust it. One frame per second is always allowed."""
 
 WIRE_STREAM_WINDOW_BYTES = 1024 * 1024
-"""Receive window of a stream. A server with little memory shrinks it along with that of the connection."""
+"""Receive window of a client's stream; the server uses ``REQUEST_STREAM_WINDOW_BYTES``."""
 
 WIRE_CONNECTION_WINDOW_BYTES = 16 * 1024 * 1024
 """Receive window of a connection. It is replenished on receipt, so streams never block each other."""
@@ -275,7 +275,11 @@ REQUEST_MEMORY_BYTES_IF_UNKNOWN = 4 * 1024 * 1024 * 1024
 
 REQUEST_WINDOWS = 64
 REQUEST_WINDOW_BYTES_MIN = 1024 * 1024
-"""How many connection windows fit in the unadmitted share, and their minimum, which gives a stream HTTP/2's default."""
+"""How many connection windows fit in the unadmitted share, and their minimum."""
+
+REQUEST_STREAM_WINDOW_BYTES = 64 * 1024
+"""What a stream may send before its request is admitted. It also holds back etcd's Go client, which repeats unanswered
+renewals twice a second: with a larger window, a member resumes from a pause behind seconds of duplicates."""
 
 REQUEST_UNRESERVED_BYTES = 1024
 """A request up to this size never waits for the request budget: renewals, locks and nearly all reads."""

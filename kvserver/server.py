@@ -543,7 +543,7 @@ def _wire_limits(config: Config, window_bytes: int) -> WireLimits:
         streams_max=limits.WIRE_STREAMS_MAX if streams_max == STREAMS_UNLIMITED else streams_max,
         message_bytes_max=config.max_request_bytes + limits.GRPC_OVERHEAD_BYTES,
         connection_window_bytes=window_bytes,
-        stream_window_bytes=window_bytes * limits.WIRE_STREAM_WINDOW_BYTES // limits.WIRE_CONNECTION_WINDOW_BYTES,
+        stream_window_bytes=limits.REQUEST_STREAM_WINDOW_BYTES,
         ping_min_seconds=config.grpc_keepalive_min_time,
         keepalive_interval_seconds=config.grpc_keepalive_interval or inf,
         keepalive_timeout_seconds=config.grpc_keepalive_timeout or inf,
