@@ -19,6 +19,11 @@ pytestmark = [pytest.mark.asyncio, pytest.mark.processes, pytest.mark.slow]
 BUDGET_BYTES = 256 << 20
 
 
+def peak_bytes(pid: int) -> int:
+    (kibibytes,) = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return int(kibibytes) << 10
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the peak from /proc")
 async def test_concurrent_large_puts_all_succeed_within_the_memory_budget() -> None:
     document = Random(0).randbytes(1_000_000)
@@ -30,5 +35,4 @@ async def test_concurrent_large_puts_all_succeed_within_the_memory_budget() -> N
     with closing(NodeProcess(args=[f"--memory-budget-bytes={BUDGET_BYTES}"])) as node:
         node.start()
         await asyncio.gather(*(save(node.endpoint, f"documents/{number}") for number in range(8)))
-        (peak_kib,) = re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{node.process.pid}/status").read_text())
-    assert int(peak_kib) << 10 <= BUDGET_BYTES
+        assert peak_bytes(node.pid) <= BUDGET_BYTES
