@@ -16,9 +16,9 @@ from recipes.inventory.consumer_lag import Lag, Shard, read_lags
 from recipes.inventory.group_state import GroupState, ShardBacklog, dated_revisions, group_state, read_shard_backlogs
 from recipes.inventory.names import names_below
 from recipes.primitives.keys import COUNT, MEMBERS
+from recipes.pubsub.consumer_group.expired_messages import uncounted_losses
 from recipes.pubsub.consumer_group.lost_messages import lost_count
 from recipes.pubsub.consumer_group.offsets import Failure, ShardProgress
-from recipes.pubsub.expired_messages import uncounted_losses
 from recipes.pubsub.keys import CONSUMER_GROUPS, DEAD_LETTERS, FLOORS, SHARDS, TOPICS, TopicKeys
 from recipes.pubsub.subscriber import to_message
 

@@ -25,7 +25,7 @@ from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.client.txn import Put, Txn, Version
 from recipes.errors import ClientError
-from recipes.pubsub.expired_messages import fold
+from recipes.pubsub.consumer_group.expired_messages import fold
 from recipes.pubsub.handled_messages import HandledLimit
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import RetentionPolicy, Segment

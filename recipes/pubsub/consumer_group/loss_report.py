@@ -16,9 +16,9 @@ from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry
 from recipes.errors import ClientError
+from recipes.pubsub.consumer_group.expired_messages import fold_expired
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.lost_messages import log_uncounted, lost_count
-from recipes.pubsub.expired_messages import fold_expired
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import Resync
 

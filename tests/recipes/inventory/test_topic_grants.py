@@ -9,7 +9,7 @@ import pytest
 from recipes import Client, ClientError, Service, Topic
 from recipes.inventory.service_grants import grants_for
 from recipes.inventory.topics import lost_by_group
-from recipes.pubsub.expired_messages import fold_expired
+from recipes.pubsub.consumer_group.expired_messages import fold_expired
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.internals import recipe_uses
 from recipes.service.topics import broadcast, declared_limits
