@@ -78,14 +78,14 @@ class RenewalForwarder:
                 self._engine.ask_leader(leader_calls.LEASE_KEEP_ALIVE_BATCH, encode_numbers(batch), answered)
 
     def _batch_answered(self, batch: dict[int, list[Renewed]], result: Result) -> None:
-        outcomes: Collection[int | KvError]
+        outcomes: list[int | KvError]
         if isinstance(result, errors.NotCapableError):
             self._term_without_batches = self._engine.raft.term
             outcomes = [SKIPPED] * len(batch)
         elif isinstance(result, KvError):
             outcomes = [result] * len(batch)
         else:
-            outcomes = decode_numbers(whole(result))
+            outcomes = list(decode_numbers(whole(result)))
         for (lease_id, waiters), outcome in zip(batch.items(), outcomes, strict=True):
             if outcome == SKIPPED:
                 self._send_alone(lease_id, waiters)
