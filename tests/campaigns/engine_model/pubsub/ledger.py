@@ -155,13 +155,16 @@ class GroupLedger:
 
     def lost_range(self) -> range:
         """Return the right counts of lost messages."""
-        deleted = [self.histories[message] for message in self._topic.published.values() if message.is_deleted]
-        least = sum(not history.is_settled for history in deleted)
-        most = sum(not self._is_known_as_settled(history) for history in deleted)
-        return range(least, most + 1)
+        deleted = [message for message in self._topic.published.values() if message.is_deleted]
+        least = sum(not self.histories[message].is_settled for message in deleted)
+        return range(least, least + sum(map(self._is_in_doubt, deleted)) + 1)
+
+    def _is_in_doubt(self, message: Message) -> bool:
+        """Return whether a message is settled, but the group may not know. It commits whole offsets."""
+        batch = [self.histories[other] for other in self._topic.published.values() if other.offset == message.offset]
+        return self.histories[message].is_settled and not all(map(self._is_known_as_settled, batch))
 
     def _is_known_as_settled(self, history: History) -> bool:
-        """The group cannot know of a success that was not committed."""
         return history.is_dead or history.is_skipped or any(map(self._is_committed, history.ended("handled")))
 
     def note_seek(self, first: float, retained_before: list[Message], replayed: int, skipped: int) -> None:
@@ -170,10 +173,8 @@ class GroupLedger:
         ahead = [self.histories[message] for message in retained_before if message.offset >= first]
         behind = [self.histories[message] for message in retained_before if message.offset < first]
         raced = set(retained_before).symmetric_difference(self._topic.retained)
-        is_certain = not raced and all(one.is_settled == self._is_known_as_settled(one) for one in ahead + behind)
+        is_certain = not raced and not any(map(self._is_in_doubt, retained_before))
         expected = (sum(one.is_settled for one in ahead), sum(not one.is_settled for one in behind))
-        open_offsets = {message.offset for message in self.waiting}  # a batch is committed as a whole
-        is_certain &= not any(self.histories[one].is_settled and one.offset in open_offsets for one in retained_before)
         if is_certain and (replayed, skipped) != expected:
             self._simulation.report("conservation/seek", f"a seek counts {replayed, skipped} instead of {expected}")
         for message in retained_before:
