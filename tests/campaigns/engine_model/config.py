@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
+import re
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -31,6 +33,9 @@ CONVERGE_SECONDS = 30.0
 
 SCHEMA_SECONDS = 0.3
 """How long a new process may take to store its schema."""
+
+OTHER_BASE = re.compile(r"this change starts from (?:version (\d+)|the default)")
+"""An update's warning that it edits what the processes use, since they have all rejected the active version."""
 
 Values = dict[str, int]
 """Settings by dotted name."""
@@ -257,6 +262,14 @@ class HotReload(Simulation):
         change = {name: old for name, old in self._active.items() if name.startswith(group)} | {field: value}
         members = {name.partition(".")[2]: new for name, new in change.items()}
         return await self._store.update({group: members}), change
+
+    def on_warning(self, record: logging.LogRecord) -> None:
+        super().on_warning(record)
+        if base := OTHER_BASE.search(record.getMessage()):
+            for worker in self.fleet.running:
+                if self._intended(worker) is self._active and self._notified.get(worker) == self._active:
+                    self.report("commands/base", f"an update discards the version that {worker.name} uses")
+            self._active = dict(self._history)[int(base[1])] if base[1] else DEFAULTS
 
     def _must_accept(self, values: Values) -> bool:
         since = self.world.now - SCHEMA_SECONDS
