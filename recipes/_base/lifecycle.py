@@ -174,6 +174,8 @@ class Condition:
 
     def notify_all(self) -> None:
         """Wake all current waiters."""
+        if not self._waiters:
+            return
         self._drop_inherited_waiters()
         for waiter in self._waiters:
             if not waiter.done():

@@ -143,6 +143,8 @@ class Binding(Generic[Model]):
 
     def _scrubbed(self, messages: list[str], raw: Mapping[bytes, bytes]) -> list[str]:
         """Return messages about a stored configuration without its secrets."""
+        if not messages:
+            return messages
         try:
             document = json.dumps(nest(raw)) if self._format is None else decode_text(raw.get(b"", b""))
         except ValueError:  # then no validator has seen a value

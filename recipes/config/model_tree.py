@@ -71,8 +71,6 @@ def parts_of(value: Any) -> dict[Any, object] | None:
 
 def with_parts(value: T, parts: Mapping[Any, object]) -> T:
     """Return a shallow copy with some fields or items replaced. No validator runs."""
-    if not parts:
-        return copy.copy(value)
     if isinstance(value, list | tuple):
         return cast(T, type(value)(parts.get(index, item) for index, item in enumerate(value)))
     result = copy.copy(value)
@@ -99,7 +97,7 @@ def editable_copy(value: T, _inside: tuple[int, ...] = ()) -> T:
         return copy.copy(value) if isinstance(value, set) else value
     inside = (*_inside, id(value))
     copies = {name: editable_copy(part, inside) for name, part in parts.items() if type(part) not in _SCALARS}
-    return with_parts(value, copies)
+    return with_parts(value, copies) if copies else copy.copy(value)
 
 
 def is_volatile(field: DeclaredField) -> bool:

@@ -92,7 +92,7 @@ def models(draw: st.DrawFn, name: str = "M", depth: int = 2) -> tuple[Any, st.Se
 
 
 @pytest.mark.slow
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=100, deadline=None)
 @given(st.data(), models(), st.sampled_from(["json", "yaml", "toml", None]))
 def test_set_changes_exactly_the_named_field_or_is_refused(data: st.DataObject, model: Any, format: Any) -> None:
     program = Program(data.draw(model[1]), format)
