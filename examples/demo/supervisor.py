@@ -88,6 +88,11 @@ class Supervisor:
         """Show the title of a scenario."""
         print(f"\n{self._paint(text, 1)}", flush=True)
 
+    def code(self, *lines: str) -> None:
+        """Show the calls that a scenario demonstrates."""
+        for line in lines:
+            self.note(self._paint(f">>> {line}", 2))
+
     def note(self, text: str) -> None:
         """Show what the demo itself does or observes."""
         print(f"  {text}", flush=True)
