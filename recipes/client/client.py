@@ -160,7 +160,7 @@ class Client:
 
     @property
     def maintenance(self) -> Maintenance:
-        """The maintenance API: status, defragmentation, snapshots and alarms."""
+        """The maintenance API, for status, defragmentation, snapshots and alarms."""
         from recipes.client.maintenance import Maintenance
 
         return Maintenance(self._core.config, self._channel)

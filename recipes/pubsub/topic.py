@@ -339,7 +339,7 @@ class Topic:
         """Return a member of a consumer group. Each message is delivered to one member, at least once.
 
         Messages with the same key are processed sequentially, in order. All others can be processed concurrently, so a
-        slow message does not block them.
+        slow message blocks them only once its key's backlog fills the shard's buffer.
 
         Args:
             group: The group's name, without slashes.

@@ -545,7 +545,7 @@ class BaseService(Generic[Enqueued]):
                 service starts again, as in tests, pass a function that returns one, or a function that yields once.
 
         Returns:
-            The argument: ``pool = svc.resource(ConnectionPool(...))``.
+            The argument, as in ``pool = svc.resource(ConnectionPool(...))``.
         """
         self._runtime.check_not_running("resource")
         declared = AppResource(resource, allow_async=not self._is_blocking)

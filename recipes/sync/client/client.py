@@ -118,7 +118,7 @@ class Client(BlockingProxy):
 
     @property
     def maintenance(self) -> Maintenance:
-        """The maintenance API: status, defragmentation, snapshots and alarms."""
+        """The maintenance API, for status, defragmentation, snapshots and alarms."""
         return cast("Maintenance", self._wrap(self._inner.maintenance))
 
     @property
