@@ -33,6 +33,9 @@ var Scorer = {
       if (`.${name}`.endsWith(`.${query.toLowerCase()}`)) return 1000;
     }
 
+    // Otherwise, the API's entries come after the guides' sections.
+    if (/^#(module-)?(recipes|kvserver)\./.test(anchor)) return score / 2;
+
     // Several words that all occur in the index of messages are probably an error's text. That page then ranks below
     // the guides' sections about them, but above mere mentions.
     if (page === "reference/messages" && !anchor && splitQuery(query).length >= 3) return 30;

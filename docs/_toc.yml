@@ -1,21 +1,29 @@
 # The order of the pages. It stands here and not in the pages, which a git host shows as well.
 root: index
 subtrees:
-  - caption: Write an application
+  - caption: Tutorials
     entries:
       - file: getting-started
-      - file: how-to/background-tasks
-      - file: tutorials/locks
-      - file: tutorials/hot-configuration
       - file: tutorials/discover-services
+      - file: tutorials/locks
+        title: Distributed locks
+      - file: tutorials/leader-election
       - file: tutorials/publish-subscribe
+        title: Pub/sub
+      - file: tutorials/hot-configuration
+        title: Hot reload
+      - file: tutorials/build-a-shop
+        title: Build a shop
+  - caption: Write an application
+    entries:
+      - file: how-to/background-tasks
+      - file: how-to/push-to-browsers
       - file: how-to/rate-limiting
       - file: etcd-client
       - file: how-to/use-with-web-frameworks
       - file: how-to/use-with-gunicorn
       - file: how-to/use-with-django
       - file: how-to/migrate-from-celery
-      - file: tutorials/build-a-shop
       - file: how-to/test-your-code
       - file: how-to/trace-and-monitor-services
       - file: how-to/shut-down-and-deploy
@@ -67,6 +75,7 @@ subtrees:
               - file: reference/server
               - file: reference/alerts
               - file: reference/server-benchmarks
+      - file: glossary
   - caption: Develop
     entries:
       - file: architecture

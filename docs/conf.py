@@ -16,6 +16,7 @@ author = copyright = "The kvserver authors"
 version = release = __version__
 extensions = [
     "api_reference",
+    "labelled_blocks",
     "myst_parser",
     "sphinx.ext.autodoc",
     "sphinx.ext.intersphinx",
@@ -36,16 +37,19 @@ html_title = f"kvserver {__version__}"
 exclude_patterns = ["_build"]
 smartquotes = False  # they would turn the -- of a flag into a dash
 nitpicky = True
+nitpick_ignore_regex = [
+    ("py:.*", r"'\w+'|typing\.~P"),  # the values of a Literal, and a ParamSpec
+    ("py:class", "Json|timedelta"),  # names that autodoc leaves unqualified in some signatures
+]
 
 autodoc_default_options = {
     "members": True,
-    "show-inheritance": True,
     # Inherited members are listed, except those of these classes.
     "inherited-members": "object, str, BaseException, OSError, Enum, HTTPAdapter",
     "exclude-members": "after_fork, engine",
 }
 autodoc_member_order = "bysource"
-python_maximum_signature_line_length = 88
+python_maximum_signature_line_length = 120  # counted with fully qualified types
 python_use_unqualified_type_names = True
 python_display_short_literal_types = True
 toc_object_entries_show_parents = "hide"

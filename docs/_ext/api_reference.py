@@ -14,24 +14,31 @@ from sphinx.util.nodes import make_refnode
 from sphinx.util.typing import ExtensionMetadata, stringify_annotation
 
 
-def specialize_return_type(
-    app: Sphinx,
-    kind: str,
-    name: str,
-    member: object,
-    options: object,
-    parameters: str,
-    returns: str,
-) -> tuple[str, str] | None:
-    """Fill in the type variables of an inherited method, so that ``Lock.acquire`` returns ``HeldLock``."""
-    if kind != "method" or not returns:
-        return None
+def skip_module_members(app: Sphinx, parent_kind: str, *details: object) -> bool | None:
+    """Limit ``automodule`` to the docstring, because pages list a module's classes under their public names."""
+    return True if parent_kind == "module" else None
+
+
+def tidy_signature(
+    app: Sphinx, kind: str, name: str, member: object, options: object, parameters: str | None, returns: str | None
+) -> tuple[str | None, str | None]:
+    """Hide private parameters, and defaults such as ``<factory>``, which Sphinx cannot parse."""
+    if parameters:
+        parameters = re.sub(r", _\w+: [^=]+= None", "", parameters)
+        parameters = re.sub(r"<(?:[^<>]|<[^<>]*>)*>", "...", parameters)
+    if kind == "method" and returns:
+        returns = specialize(name, returns)
+    return parameters, returns
+
+
+def specialize(name: str, returns: str) -> str:
+    """Fill in the type variables of an inherited method's result, so that ``Lock.acquire`` returns ``HeldLock``."""
     owner = pkgutil.resolve_name(name.rpartition(".")[0])
     for base in getattr(owner, "__orig_bases__", ()):
         variables = getattr(typing.get_origin(base), "__parameters__", ())
         for variable, argument in zip(variables, typing.get_args(base), strict=False):
             returns = re.sub(rf"[~\w.]*\b{variable.__name__}\b", stringify_annotation(argument, "smart"), returns)
-    return parameters, returns
+    return returns
 
 
 def register_anchors(app: Sphinx, doctree: nodes.document) -> None:
@@ -42,25 +49,42 @@ def register_anchors(app: Sphinx, doctree: nodes.document) -> None:
             slugs[anchor] = (signature.line, anchor, anchor)
 
 
+def typeset_dashes(app: Sphinx, doctree: nodes.document) -> None:
+    """Put a dash between a parameter and its description. Sphinx leaves that to ``smartquotes``, which is off."""
+    for field in doctree.findall(nodes.field_body):
+        for text in [text for text in field.findall(nodes.Text) if text == " -- "]:
+            text.parent.replace(text, nodes.Text(" – "))
+
+
+def exists(name: str) -> bool:
+    try:
+        pkgutil.resolve_name(name)
+    except (AttributeError, ImportError, ValueError):
+        return False
+    return True
+
+
 def resolve_public_name(
     app: Sphinx, env: BuildEnvironment, reference: addnodes.pending_xref, text: nodes.Element
 ) -> nodes.Element | None:
     """Link a name as its own module spells it to the entry under its public name.
 
-    Docstrings and annotations also name internals, such as type variables. Those have no entry, and stay plain text.
+    Internals and other libraries' classes have no entry, and stay plain text. A name that does not exist is a warning.
     """
     if reference["refdomain"] != "py":
         return None
     name = re.sub(r"^recipes\.([a-z_]+\.)*(?=[A-Z])", "", reference["reftarget"])
     entry = env.domains.python_domain.objects.get(f"recipes.{name}")
     if entry is None:
-        return text
+        return text if exists(reference["reftarget"]) else None
     return make_refnode(app.builder, reference.get("refdoc", entry.docname), entry.docname, entry.node_id, text)
 
 
 def setup(app: Sphinx) -> ExtensionMetadata:
     app.setup_extension("sphinx.ext.autodoc")
-    app.connect("autodoc-process-signature", specialize_return_type)
+    app.connect("autodoc-skip-member", skip_module_members)
+    app.connect("autodoc-process-signature", tidy_signature)
     app.connect("doctree-read", register_anchors)
+    app.connect("doctree-read", typeset_dashes)
     app.connect("missing-reference", resolve_public_name, priority=950)  # after intersphinx
     return {"parallel_read_safe": True}

@@ -626,7 +626,7 @@
         - group … of topic … is new
       fix: |
         The group starts with the oldest message that is left. To keep more for later groups,
-        [declare the topic's limits](../tutorials/publish-subscribe.md#retention).
+        [declare the topic's limits](pubsub.md#retention).
     - messages:
         - "…: the store is full"
       fix: |

@@ -6,7 +6,6 @@ the code itself, not a directive, so that a git host shows it too.
 
 from __future__ import annotations
 
-import ast
 import hashlib
 import io
 import pkgutil
@@ -28,7 +27,7 @@ D2 = "oss.terrastruct.com/d2@v0.7.1"
 D2_FLAGS = ["--layout=elk", "--elk-nodeNodeBetweenLayers=30", "--elk-edgeNodeBetweenLayers=15", "--pad=10", "--scale=1"]
 DARK = "--dark-theme=200"
 CODE = re.compile(r"^```([^`\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-TAKEN = re.compile(r"^(<!-- (\S+) -->\n+```\w*\n)(.*?)(^```$)", re.MULTILINE | re.DOTALL)
+TAKEN = re.compile(r"^(<!-- (\S+/\S+) -->\n+```\w*\n)(.*?)(^```$)", re.MULTILINE | re.DOTALL)
 """A block of code below the name of the file that it comes from."""
 GENERATED = re.compile(r"^(<!-- generated (\w+) -->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
 """Generated text: the ``index`` of classes, or that of ``messages``."""
@@ -77,22 +76,6 @@ def _generate(match: re.Match[str]) -> str:
     return "\n\n".join([match[1].rstrip(), *filter(None, parts), "<!-- end -->"])
 
 
-def excerpt(reference: str) -> str:
-    """Return the code at ``FILE``, ``FILE::NAME`` or ``FILE::FIRST..LAST``; the names are top-level definitions."""
-    path, _, names = reference.partition("::")
-    source = (ROOT / path).read_text()
-    if not names:
-        return source
-    spans = {}
-    for node in ast.parse(source).body:
-        if isinstance(node, ast.Assign):
-            spans[ast.unparse(node.targets[0])] = node.lineno, node.end_lineno
-        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            spans[node.name] = (*node.decorator_list, node)[0].lineno, node.end_lineno
-    first, _, last = names.partition("..")
-    return "".join(source.splitlines(keepends=True)[spans[first][0] - 1 : spans[last or first][1]])
-
-
 def amount(name: str) -> str:
     """Return the value of a constant, given by its dotted name, in the largest unit that gives a round number."""
     value = pkgutil.resolve_name(name)
@@ -104,7 +87,8 @@ def amount(name: str) -> str:
 def with_code(text: str) -> str:
     """Return a page's text with the present code of the files that it names, and the present indexes."""
     text = CONSTANT.sub(lambda match: match[1] + amount(match[2]) + match[3], text)
-    return GENERATED.sub(_generate, TAKEN.sub(lambda match: match[1] + excerpt(match[2]) + match[4], text))
+    text = TAKEN.sub(lambda match: match[1] + (ROOT / match[2]).read_text() + match[4], text)
+    return GENERATED.sub(_generate, text)
 
 
 def digest(source: Path) -> str:

@@ -7,10 +7,12 @@ import threading
 from collections.abc import Iterator
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
 from selenium.webdriver.support.ui import WebDriverWait
+from sphinx.util.inventory import InventoryFile
 
 from tests.recipes.console.browser import PHONE, SECONDS_MAX, Browser, start
 
@@ -48,7 +50,11 @@ def browser() -> Iterator[Browser]:
         ("failover", "explanation/guarantees.html"),
         ("throughput", "explanation/speed.html"),
         ("service discovery", "tutorials/discover-services.html"),
-        ("leader election", "tutorials/locks.html"),
+        ("leader election", "tutorials/leader-election.html"),
+        ("locks", "tutorials/locks.html"),
+        ("mutex", "tutorials/locks.html"),
+        ("websocket", "how-to/push-to-browsers.html"),
+        ("pytest", "how-to/test-your-code.html"),
         ("feature flag", "tutorials/hot-configuration.html"),
         ("pub/sub", "tutorials/publish-subscribe.html"),
         ("background task", "how-to/background-tasks.html"),
@@ -119,3 +125,9 @@ def test_docs_site_redirects_urls_of_past_releases_to_the_current_section(
 def test_docs_site_pages_fit_the_width_of_a_phone_screen(browser: Browser, site: str, page: str) -> None:
     browser.open(f"{site}{page}.html", width=PHONE)
     assert browser.width == PHONE
+
+
+def test_inventory_has_the_classes_under_their_public_names() -> None:
+    with Path(os.environ["TESTS_SITE"], "objects.inv").open("rb") as inventory:
+        classes = InventoryFile.load(inventory, "", os.path.join)["py:class"]
+    assert {"recipes.Lock", "recipes.Service", "recipes.Topic", "recipes.HotConfig"} <= classes.keys()

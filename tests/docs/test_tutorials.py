@@ -7,6 +7,7 @@ A page is run on a node of its own, named in the environment, its blocks one aft
   the width of columns may differ.
 
 Code that stands in a file (:mod:`tests.docs.pages`) has tests of its own. ``sh`` blocks: :mod:`tests.docs.guides`.
+Blocks that are labelled with a file or a terminal: :mod:`tests.docs.walkthroughs`.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from typing import NamedTuple
 
 import pytest
 
+from docs._ext.labelled_blocks import LABELLED
 from recipes.testing import EmbeddedNode
 from tests.docs.pages import CODE, ROOT, TAKEN, pages
 from tests.support.embedded import end_servers
@@ -53,8 +55,11 @@ class Step(NamedTuple):
 
 
 def own_text(page: Path) -> str:
-    """Return a page's text with nothing in the place of code that is taken from files."""
-    return TAKEN.sub(lambda match: "\n" * match[0].count("\n"), page.read_text())
+    """Return a page's text with nothing in the place of code that is taken from files or is part of a walkthrough."""
+    text = page.read_text()
+    for tested_elsewhere in (TAKEN, LABELLED):
+        text = tested_elsewhere.sub(lambda match: "\n" * match[0].count("\n"), text)
+    return text
 
 
 def steps(text: str) -> list[Step]:
@@ -136,7 +141,7 @@ async def test_tutorial_code_blocks_and_commands_print_the_documented_output(
 
 
 @pytest.mark.usefixtures("terminal")
-def test_readme_sample_runs_its_task_with_the_live_setting_and_elects_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_readme_sample_handles_events_elects_a_leader_and_runs_its_task(monkeypatch: pytest.MonkeyPatch) -> None:
     readme = ROOT / "README.md"
     blocks = CODE.findall(readme.read_text())
     Path("shop.py").write_text("".join(code for kind, code in blocks if kind == "python"))
@@ -149,11 +154,18 @@ def test_readme_sample_runs_its_task_with_the_live_setting_and_elects_a_leader(m
         try:
             for command, comment in others:
                 subprocess.run(shlex.split(command), check=True, timeout=60)
-                if "enqueue" in command:
+                if "publish" in command:
                     until(lambda line=comment: line in printed.read_text(), f"the worker did not print {comment!r}")
             until(lambda: "leading" in printed.read_text(), "no leader was elected")
+            subprocess.run(["python", "-c", "import shop; shop.send_receipt.enqueue(1)"], check=True, timeout=60)
+            until(lambda: "receipt 1" in printed.read_text(), "the task did not run")
         finally:
             worker.kill()
+
+
+def test_landing_page_shows_the_tested_sample_of_the_readme() -> None:
+    [(_, sample)] = CODE.findall((DOCS / "index.md").read_text())
+    assert sample in (ROOT / "README.md").read_text()
 
 
 def test_etcd_client_example_prints_a_short_error_if_no_server_runs() -> None:

@@ -24,6 +24,7 @@ long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make test-gu
 
 NOT_RUN = {
     "use-with-django",  # tests/docs/test_django_guide.py follows it without containers
+    "push-to-browsers",  # tests/docs/walkthroughs does the same
     "run-on-kubernetes",  # it pushes the image to a registry
     # These need the reader's application. The tests of kvctl run the same commands on their own.
     "secure-a-cluster#give-a-service-its-own-role",
@@ -33,9 +34,9 @@ NOT_RUN = {
 
 def test_every_how_to_section_with_shell_commands_is_run_by_a_test_or_explicitly_exempt() -> None:
     guides = [*(DOCS / "how-to").glob("*.md"), DOCS / "troubleshooting.md"]
-    # Blocks with a prompt and output are all run by tests/docs/test_tutorials.py.
+    # Blocks with a prompt and output are all run by tests/docs/test_tutorials.py or tests/docs/walkthroughs.
     names = [name for page in guides for name in sections(page)]
-    printed = {name for name in names if any(not code.startswith("$ ") for code in blocks(name))}
+    printed = {name for name in names if any(not code.startswith(("$ ", "# Terminal")) for code in blocks(name))}
     # Its commands need a broken application; tests/recipes/ctl runs each with real workers.
     printed -= sections(DOCS / "how-to" / "on-call.md").keys()
     files = [*Path(__file__).parent.glob("*.py"), *DOCS.parent.glob("tests/foreign/*/steps.py")]
@@ -335,10 +336,8 @@ def test_celery_guide_starts_a_worker_and_a_beat_scheduler_that_records_its_last
 
 
 @long
-def test_documented_shell_scripts_roll_back_a_config_and_run_a_daily_job_only_once(developer: Reader) -> None:
+def test_documented_shell_script_runs_a_daily_job_only_once(developer: Reader) -> None:
     desk = developer.desk
-    developer.follow("hot-configuration#roll-back")
-    assert '"pool_size": 8' in desk.run("kvctl get config/checkout")
     desk.run(r"printf '#!/bin/sh\necho made >> backups\n' > backup; chmod +x backup")
     for _ in range(3):
         developer.type(blocks("kvctl#run-a-script-once")[-1])

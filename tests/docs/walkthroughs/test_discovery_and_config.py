@@ -1,0 +1,19 @@
+"""The tutorials on discovery and hot reload print what they show."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.docs.walkthroughs.walkthrough import MARKS, both_forms, follow
+
+pytestmark = MARKS
+
+
+@both_forms
+def test_discovery_tutorial(tmp_path: Path, form: str) -> None:
+    follow("tutorials/discover-services.md", tmp_path, form)
+
+
+@both_forms
+def test_hot_reload_tutorial(tmp_path: Path, form: str) -> None:
+    follow("tutorials/hot-configuration.md", tmp_path, form)

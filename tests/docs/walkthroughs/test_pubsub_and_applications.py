@@ -1,0 +1,28 @@
+"""The pub/sub tutorial, and the pages that combine recipes, print what they show."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.docs.walkthroughs.walkthrough import MARKS, both_forms, follow
+
+pytestmark = MARKS
+
+
+@both_forms
+def test_pubsub_tutorial(tmp_path: Path, form: str) -> None:
+    follow("tutorials/publish-subscribe.md", tmp_path, form)
+
+
+@both_forms
+def test_getting_started(tmp_path: Path, form: str) -> None:
+    follow("getting-started.md", tmp_path, form)
+
+
+@both_forms
+def test_testing_guide(tmp_path: Path, form: str) -> None:
+    follow("how-to/test-your-code.md", tmp_path, form)
+
+
+def test_shop_tutorial(tmp_path: Path) -> None:
+    follow("tutorials/build-a-shop.md", tmp_path)

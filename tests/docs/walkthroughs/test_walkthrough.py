@@ -1,0 +1,36 @@
+"""A page that shows other output than its commands print fails, and no sample of a tutorial goes untested."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from docs._ext.labelled_blocks import LABELLED
+from tests.docs.pages import CODE, ROOT
+from tests.docs.walkthroughs.walkthrough import Walkthrough
+
+TUTORIALS = [ROOT / "docs/getting-started.md", *sorted(ROOT.glob("docs/tutorials/*.md"))]
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(sys.platform != "linux", reason="needs setsid and /proc")
+@pytest.mark.parametrize(
+    ("shown", "error"),
+    [("1\n3", "shows '3' for '2'"), ("2\n1", "shows '2' for '1'"), ("1", "omits"), ("...\n1", "omits")],
+)
+def test_wrong_output_fails(tmp_path: Path, shown: str, error: str) -> None:
+    with closing(Walkthrough(tmp_path)) as reader, pytest.raises(AssertionError, match=error):
+        reader.read(f"```console\n# Terminal 1\n$ seq 2\n{shown}\n```")
+        reader.finish()
+
+
+@pytest.mark.parametrize("page", TUTORIALS, ids=lambda page: page.stem)
+def test_every_sample_is_a_complete_file_or_a_terminal(page: Path) -> None:
+    for block in CODE.finditer(page.read_text()):
+        language, code = block.groups()
+        assert language == "sh" or LABELLED.fullmatch(block[0])
+        if language == "python":
+            compile(code, page.name, "exec")
