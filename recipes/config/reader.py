@@ -17,6 +17,7 @@ from typing import Any
 from kvserver.errors import Code
 from kvserver.system.textfile import decode_text
 from recipes._base.arguments import duration, whole_number
+from recipes._base.lifecycle import any_thread
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
@@ -196,6 +197,7 @@ class ConfigReader:
         )
         return "\n".join(lines)
 
+    @any_thread
     def show(self, entry: ConfigVersion, before: ConfigVersion | None = None) -> str:
         """Return the document of a version with its secrets redacted.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from recipes.config import reader as source
-from recipes.sync.bridge import BlockingProxy, call, run
+from recipes.sync.bridge import BlockingProxy, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -68,7 +68,7 @@ class ConfigReader(BlockingProxy):
             entry: A version that was read from this store.
             before: The version that it is compared with. Secrets that differ from it are marked as changed.
         """
-        return call(self._inner.show, entry, before)
+        return self._inner.show(entry, before)
 
     def schema(self, *, timeout: float | timedelta | None = None) -> dict[str, Json] | None:
         """Return the JSON schema stored by the application, or None if there is none."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -15,6 +17,7 @@ from recipes._core import prefix_mirror
 from recipes.discovery import removal_grace
 from recipes.testing import FaultProxy, compact
 from tests.recipes.discovery.both_apis import both_apis, entered
+from tests.support.platforms import needs_fork
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -121,3 +124,38 @@ async def test_cached_instances_get_the_grace_period(
         fleet.link.restore()
         await lists(view, "abcd")
     assert "a:1" in cache.read_text()
+
+
+FORKS_DURING_THE_GRACE_PERIOD = """
+import asyncio, os, sys
+from recipes.discovery import removal_grace
+from recipes.sync import Client, Registry, Session
+from recipes.sync.bridge import call, run
+
+async def read():
+    return view.instances
+
+removal_grace.GRACE_SECONDS = 600
+with Client(sys.argv[1], namespace=sys.argv[2], timeout=60) as kv, Session(kv, ttl=60) as session:
+    kv.put("services/web/a", {"address": "a:1"}, lease=session)
+    with Registry(kv).discover("web") as view:
+        mirror = view._inner._mirror
+        call(mirror._subscription.pause)
+        kv.delete("services/web/a")
+        run(mirror.resync())
+        removal_grace.GRACE_SECONDS = 0.05
+        if not (child := os.fork()):
+            asyncio.run(read())  # the view must resume on the background loop, not on this one
+            view.wait_for(lambda view: not view.instances, timeout=60)
+            os._exit(0)
+        assert os.waitpid(child, 0)[1] == 0
+        assert view.pick().id == "a"
+"""
+
+
+@needs_fork
+async def test_grace_period_ends_in_a_forked_child(endpoint: str, namespace: str) -> None:
+    program = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", FORKS_DURING_THE_GRACE_PERIOD, endpoint, namespace
+    )
+    assert await program.wait() == 0
