@@ -279,7 +279,7 @@ async def test_registry_accepts_a_tcp_or_http_health_check(kv: Client, scheme):
     async with Registry(kv).register("web", f"127.0.0.1:{port}", check=check) as registration:
         assert not registration.healthy
         async with await asyncio.start_server(respond, "127.0.0.1", port):
-            assert await registration._check._check() is (scheme == "tcp")
+            assert (await registration._check._call() is None) is (scheme == "tcp")
             status = b"200"
             await registration.registered()
 
