@@ -184,8 +184,12 @@ class Mirror(WatchSink):
         return 0.0 if since is None else now() - since
 
     def was_missed(self, change: Change) -> bool:
-        """Return whether a change that is being reported happened while the mirror was disconnected."""
-        return change.revision <= self._missed_through
+        """Return whether a change that is being reported happened while the mirror was cut off.
+
+        A stall that breaks no connection shows only in the renewals of the client's leases, if it has any.
+        """
+        hubs = core_of(self._client).keepalive_hubs()
+        return change.revision <= self._missed_through or any(hub.was_stalled() for hub in hubs)
 
     def check_started(self) -> None:
         """Reject reads before the first listing, because an unknown state is not an empty state.

@@ -31,6 +31,7 @@ from recipes.client.event_loops.background import close_at_exit, lease_loop
 from recipes.client.event_loops.cross_thread import run_on_loop
 from recipes.client.lease_clock import LeaseClock, SessionState, now
 from recipes.client.retry import Retry, StreamBackoff
+from recipes.client.transport.connection_pool import PING_SECONDS, PING_TIMEOUT_SECONDS
 from recipes.errors import ClientError, LeaseNotFoundError
 
 if TYPE_CHECKING:
@@ -63,6 +64,12 @@ RECONNECT_SECONDS_MAX = 0.5
 
 CLOSE_SECONDS_MAX = 1.0
 """How long closing waits for revocations in flight; the leases expire anyway."""
+
+STALL_SECONDS_MAX = PING_SECONDS + PING_TIMEOUT_SECONDS
+"""How long an overdue renewal indicates a stalled network. By then, each connection's pings have noticed it."""
+
+CATCH_UP_SECONDS = 2.0
+"""How long after a stall the client's other connections may still deliver what it has held up."""
 
 _REJECTIONS = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
 
@@ -130,6 +137,7 @@ class KeepaliveHub:
         self._revoking: set[asyncio.Task[bool]] = set()
         self._hedges: set[asyncio.Task[None]] = set()
         self._failed_over_at = 0.0
+        self._stalled_until = -inf
 
     # from any thread
 
@@ -157,6 +165,10 @@ class KeepaliveHub:
         """Return whether leases are waiting for a server to become reachable."""
         return bool(self._keepers) and self._channel.is_unreachable
 
+    def was_stalled(self) -> bool:
+        """Return whether renewals are overdue, or were a moment ago."""
+        return now() < self._stalled_until
+
     def drop(self) -> None:
         """Abort the connection to simulate a network failure in tests."""
         self._call(self._channel.drop)
@@ -179,11 +191,15 @@ class KeepaliveHub:
     # on the hub's loop
 
     def _add(self, keeper: LeaseKeeper) -> None:
+        self._end_stall()  # a server has granted the lease
         self._keepers[keeper.lease_id] = keeper
         keeper.due_at = keeper.clock.acknowledged_at + self._interval(keeper)
         if self._task is None or self._task.done():
             self._task = self._loop.create_task(self._run(), name="recipes-keepalive")
         self._tick(keeper)
+
+    def _end_stall(self) -> None:
+        self._stalled_until = min(self._stalled_until, now() + CATCH_UP_SECONDS)
 
     def _remove(self, keeper: LeaseKeeper) -> None:
         if self._keepers.get(keeper.lease_id) is keeper:
@@ -271,7 +287,11 @@ class KeepaliveHub:
     def _report(self, keeper: LeaseKeeper, state: SessionState, *, gone: bool = False) -> SessionState:
         if state is not keeper.state:
             keeper.state = state
-            if state is SessionState.LOST:
+            if state is SessionState.SUSPENDED:
+                self._stalled_until = now() + STALL_SECONDS_MAX
+            elif state is SessionState.CONNECTED:
+                self._end_stall()
+            elif state is SessionState.LOST:
                 self._remove(keeper)
                 if not gone:  # the server may still hold it; spare other clients the wait
                     self._begin_revoke(keeper.lease_id, keeper.clock.ttl)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from recipes import Client, Registry, Session
+from recipes import Client, Registry, Session, SessionState
 from recipes._core import prefix_mirror
 from recipes.discovery import removal_grace
 from recipes.testing import FaultProxy, compact
@@ -106,6 +106,26 @@ async def test_drained_replaced_and_unleased_instances_get_no_grace(fleet: Fleet
         await fleet.kv.put("services/web/c", {"address": "c:1"})
         await fleet.remove("abc")
     await lists(view, "d")
+
+
+@pytest.mark.slow
+async def test_overdue_renewal_reveals_a_stall_that_breaks_no_connection(
+    fleet: Fleet, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.client.transport.keepalive.CATCH_UP_SECONDS", 600)
+    async with (
+        Client(fleet.link.endpoint, namespace=namespace) as kv,
+        Registry(kv).discover("web") as view,
+        Session(kv, ttl=4) as session,
+    ):
+        states: list[SessionState] = []
+        session.add_listener(states.append)
+        fleet.link.freeze()
+        await fleet.remove("a")
+        await fleet.add("d")
+        await eventually(lambda: SessionState.SUSPENDED in states)
+        fleet.link.restore()
+        await lists(view, "abcd")
 
 
 async def test_cached_instances_get_the_grace_period(
