@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
-import shlex
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -27,7 +26,7 @@ from kvserver.config.options import DEFAULT_NAME
 from kvserver.errors import KvError, StartupError
 from kvserver.security.cert_directory import CERTIFICATE_DAYS, check_name
 from kvserver.security.issuing import new_key, public_key_of, replace_file
-from kvserver.security.settings import client_environment
+from kvserver.security.settings import client_environment, shell_exports
 
 _DEFAULT_DATA = Path(f"{DEFAULT_NAME}.etcd")
 
@@ -206,8 +205,7 @@ def _client(member: LocalMember, options: argparse.Namespace) -> str:
     )
     _write(folder, {"client.key": key.decode(), **only(answer["files"], (MEMBERS_CA, "client.crt"))})
     variables = {"ETCDCTL_ENDPOINTS": ",".join(answer["endpoints"]), **client_environment(folder)}
-    exports = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
-    return f"{folder} is for {options.name} alone. etcdctl and kvctl use it with\n{exports}"
+    return f"{folder} is for {options.name} alone. etcdctl and kvctl use it with\n{shell_exports(variables)}"
 
 
 def _write(folder: Path, files: Mapping[str, str]) -> None:

@@ -12,7 +12,6 @@ Without the directory, ``client``, ``revoke`` and ``list`` use the running clust
 from __future__ import annotations
 
 import argparse
-import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -21,7 +20,7 @@ from pathlib import Path
 from kvserver.cluster import commands
 from kvserver.errors import KvError, StartupError
 from kvserver.security.cert_directory import AUTHORITY_DAYS, CERTIFICATE_DAYS, CertDirectory, listing
-from kvserver.security.settings import client_environment
+from kvserver.security.settings import client_environment, shell_exports
 
 
 def parser() -> argparse.ArgumentParser:
@@ -118,8 +117,8 @@ def _run(options: argparse.Namespace) -> str:
             f"To renew it within {days} days, repeat the command without hosts, and copy it again.\n"
         )
     folder = directory.client(options.name, options.days or CERTIFICATE_DAYS, names_user=not options.no_user)
-    exports = [f"export {name}={shlex.quote(path)}\n" for name, path in client_environment(folder).items()]
-    return f"{folder} is for {options.name} alone. etcdctl and kvctl use it with\n{''.join(exports)}"
+    exports = shell_exports(client_environment(folder))
+    return f"{folder} is for {options.name} alone. etcdctl and kvctl use it with\n{exports}"
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -135,3 +137,15 @@ def client_environment(folder: Path) -> dict[str, str]:
         "ETCDCTL_CERT": str(folder / "client.crt"),
         "ETCDCTL_KEY": str(folder / "client.key"),
     }
+
+
+def shell_exports(variables: Mapping[str, str], unset: Iterable[str] = ()) -> str:
+    """Return shell commands that export ``ETCDCTL_`` variables, and unset the ``KVCTL_`` ones that would override them.
+
+    Args:
+        variables: The values by name.
+        unset: More variables to unset.
+    """
+    overriding = [name.replace("ETCDCTL_", "KVCTL_") for name in variables]
+    exports = "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
+    return f"unset {' '.join((*overriding, *unset))}\n{exports}"

@@ -548,9 +548,9 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         if self._out or can_send_queued:
             self._wake()
         elif self.closing or (self.draining and not self._streams):
-            if self.fault is not None:
+            if self.fault is not None and self.greeted:  # otherwise the caller gets it as a connection error
                 _log.warning("closing the connection to %s: %s", self._common[1][1].decode(), self.fault)
-                self.fault = None
+            self.fault = None
             transport.close()
 
     def _arm(self, deadline: float) -> None:

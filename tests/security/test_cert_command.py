@@ -30,6 +30,7 @@ def test_cert_command_writes_only_the_files_that_members_and_clients_need(
     assert {file.name for file in member.iterdir()} == {"member.crt", "member.key", "members-ca.crt", "clients-ca.crt"}
     assert {file.name for file in client.iterdir()} == {"client.crt", "client.key", "members-ca.crt"}
     assert f"export ETCDCTL_CERT={client / 'client.crt'}\n" in said
+    assert "\nunset KVCTL_CACERT KVCTL_CERT KVCTL_KEY\n" in said
     secrets = list(certs.rglob("*.key"))
     assert {path.stat().st_mode & 0o777 for path in secrets} == {0o600}
     assert certs.stat().st_mode & 0o777 == 0o700

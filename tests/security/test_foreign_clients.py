@@ -59,6 +59,26 @@ def test_etcdctl_works_over_mutual_tls(node: NodeProcess, folder: Path) -> None:
     assert run([newest().etcdctl, "endpoint", "health", "--cluster", "-w", "json"], node, folder).count("true") == 1
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("command", ["get a", "services"])
+@pytest.mark.parametrize(
+    ("scheme", "has_ca", "remedy"),
+    [("http", False, "use https://"), ("https", False, "ETCDCTL_CACERT"), ("https", True, "kvserver cert client")],
+)
+def test_kvctl_without_tls_settings_prints_the_remedy_once(
+    node: NodeProcess, folder: Path, command: str, scheme: str, has_ca: bool, remedy: str
+) -> None:
+    port = node.client_url.rpartition(":")[2]
+    flags = [f"--endpoints={scheme}://127.0.0.1:{port},{scheme}://localhost:{port}", "--command-timeout=2s"]
+    if has_ca:
+        flags.append(f"--cacert={folder / 'members-ca.crt'}")
+    done = subprocess.run([*KVCTL, *command.split(), *flags], capture_output=True, text=True, timeout=60, check=False)
+    first, *rest = done.stderr.splitlines()
+    assert done.returncode != 0
+    assert remedy in first
+    assert all(line.startswith("Error: ") for line in rest), done.stderr
+
+
 def test_grpcio_client_writes_over_mutual_tls(node: NodeProcess, folder: Path) -> None:
     credentials = grpc.ssl_channel_credentials(
         (folder / "members-ca.crt").read_bytes(),

@@ -18,7 +18,6 @@ from __future__ import annotations
 import logging
 import os
 import secrets
-import shlex
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -32,6 +31,7 @@ from kvserver.config.join_flags import ARCHIVE_PREFIX, CLUSTER_FOLDER
 from kvserver.errors import DataDirError
 from kvserver.node.start.force_new_cluster import FORCED
 from kvserver.security.issuing import new_key, public_key_of, replace_file
+from kvserver.security.settings import shell_exports
 from kvserver.storage import Lock, OsFileSystem
 
 log = logging.getLogger("kvserver.cluster.home")
@@ -184,11 +184,9 @@ class ClusterDir:
             "ETCDCTL_CERT": str(self.path / "admin.crt"),
             "ETCDCTL_KEY": str(self.path / "admin.key"),
         }
-        # Earlier settings would take precedence: each KVCTL_ variable over its twin, and a login over the certificate.
-        overriding = [name.replace("ETCDCTL_", "KVCTL_") for name in variables]
-        overriding += [prefix + name for prefix in ("KVCTL_", "ETCDCTL_") for name in _LOGIN_VARIABLES]
-        text = f"unset {' '.join(overriding)}\n"
-        text += "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
+        # A login would take precedence over the certificate.
+        logins = [prefix + name for prefix in ("KVCTL_", "ETCDCTL_") for name in _LOGIN_VARIABLES]
+        text = shell_exports(variables, unset=logins)
         replace_file(self.admin_env, os.fsencode(text), 0o600)
 
     def was_member(self) -> bool:

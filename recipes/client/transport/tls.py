@@ -175,6 +175,8 @@ def explain_handshake_error(error: ssl.SSLError, ca_setting: str) -> str:
     if is_unknown_ca(error):
         reason = describe_handshake_error(error)
         return f"{reason}; set {ca_setting} to the CA certificate that signed the server's"
+    if error.reason == "TLSV13_ALERT_CERTIFICATE_REQUIRED":
+        return f"{describe_handshake_error(error)}; 'kvserver cert client' issues one and prints the variables to set"
     return describe_handshake_error(error)
 
 

@@ -123,18 +123,20 @@ def _code_name(code: int) -> str:
     return _CODE_NAMES.get(known) or "".join(part.capitalize() for part in known.name.split("_"))
 
 
+def _tls_reason(error: OSError) -> str:
+    """Return the reason for a failed TLS handshake with its remedy, or an empty string for any other error."""
+    import ssl
+
+    from recipes.client.transport.tls import explain_handshake_error
+
+    return explain_handshake_error(error, "--cacert or ETCDCTL_CACERT") if isinstance(error, ssl.SSLError) else ""
+
+
 def _reason(error: OSError, target: Target) -> str:
     """Return the reason for a connection failure, with a hint."""
     if isinstance(error, ConnectionRefusedError):
         reason = f"{error.strerror}; is a node running there?"
         return f"{reason} {EMBEDDED_HINT}" if target.text == DEFAULT_ENDPOINT else reason
-    if target.secure:
-        import ssl
-
-        from recipes.client.transport.tls import explain_handshake_error
-
-        if isinstance(error, ssl.SSLError):
-            return explain_handshake_error(error, "--cacert")
     return error.strerror or str(error)
 
 
@@ -381,7 +383,7 @@ class Client:
         self._dial_timeout = dial_timeout
         self.keepalive = (max(PING_SECONDS_MIN, keepalive_seconds), keepalive_timeout_seconds)
         self._warn = warn
-        self._warned = ""
+        self._warned: set[str] = set()
         self._next = 0
         self._embedded: EmbeddedUser | None = None
         self._connection: Connection | None = None
@@ -639,6 +641,7 @@ class Client:
         return 0.0 if self._embedded is None else self._embedded.start_seconds
 
     def _connect(self, deadline: float | None) -> Connection:
+        failed: set[str] = set()
         while True:
             connection = self._connection
             if connection is not None:
@@ -656,7 +659,10 @@ class Client:
                     return self._connection
                 except OSError as error:
                     self._next += 1
-                    self._warn_once(f"cannot reach {target.text}: {_reason(error, target)}")
+                    is_cut_short = isinstance(error, TimeoutError) and limit < self._dial_timeout
+                    if not (is_cut_short and target.text in failed):  # the earlier failure has the real reason
+                        self._warn_unreachable(target, error)
+                    failed.add(target.text)
             self.backoff(deadline)
 
     def _dial_embedded(self, data_dir: str, deadline: float | None) -> socket.socket:
@@ -703,15 +709,29 @@ class Client:
             self._next += 1
         fault = connection.machine.fault
         if fault is not None and not connection.machine.greeted:  # not a gRPC server, or it expects TLS
-            self._warn_once(f"cannot reach {connection.target.text}: {fault.message}")
+            self._warn_misconfigured(connection.target, fault.message)
         connection.close()
 
-    def _warn_once(self, text: str) -> None:
-        if text != self._warned:
-            self._warned = text
-            from recipes.ctl.core.gotext import json_string
+    def _warn_unreachable(self, target: Target, error: OSError) -> None:
+        """Warn once per endpoint and reason, in JSON like etcdctl's log lines, which scripts filter out."""
+        from recipes.ctl.core.gotext import json_string
 
-            self._warn(f'{{"level":"warn","logger":"kvctl","msg":{json_string(text)}}}')
+        if target.secure and (reason := _tls_reason(error)):
+            self._warn_misconfigured(target, reason)
+            return
+        text = f"cannot reach {target.text}: {_reason(error, target)}"
+        self._warn_once(text, f'{{"level":"warn","logger":"kvctl","msg":{json_string(text)}}}')
+
+    def _warn_misconfigured(self, target: Target, reason: str) -> None:
+        """Warn once per reason, because all endpoints share the settings."""
+        from kvserver.system.textfile import readable
+
+        self._warn_once(reason, readable(f"cannot reach {target.text}: {reason}"))
+
+    def _warn_once(self, cause: str, line: str) -> None:
+        if cause not in self._warned:
+            self._warned.add(cause)
+            self._warn(line)
 
     def close(self) -> None:
         """Close the connection."""
