@@ -71,14 +71,13 @@ _USAGE = """Usage:
     Print a systemd unit for this node; see kvserver systemd-unit --help.
 
   kvserver --version
-    Show the version of kvserver, and of etcd that it is compatible with.
+    Print kvserver's release and the etcd version that it is compatible with.
 
   kvserver -h | --help
-    Show the help information about kvserver.
+    Print this text.
 
-  kvserver --config-file
-    Path to the server configuration file. Note that if a configuration file is provided, other command line flags and \
-environment variables will be ignored.
+  kvserver --config-file FILE
+    Take all settings from this YAML file, and none from flags or the environment.
 """
 
 _LEVELS = {
@@ -408,7 +407,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return EXIT_USAGE
     except StartupError as error:
         set_up_logging()
-        log.critical("failed to verify flags", extra={"error": str(error)})
+        log.critical("the server settings are invalid", extra={"error": str(error)})
         return EXIT_FAILURE
     log.info(
         "running", extra={"arguments": arguments, "kvserver-version": KVSERVER_VERSION, "etcd-version": ETCD_VERSION}
@@ -416,7 +415,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     for notice in (*platform_notices(), *config.notices):
         log.warning("%s", notice)
     if not config.data_dir:
-        log.warning("'data-dir' was empty; using default", extra={"data-dir": str(config.data_path)})
+        log.warning("--data-dir is not set; deriving it from --name", extra={"data-dir": str(config.data_path)})
     raise_descriptor_limit()
     if sys.stderr is not None and sys.stderr is sys.__stderr__:
         faulthandler.enable()  # a crash in a C library, as when memory runs out, leaves the stacks on stderr

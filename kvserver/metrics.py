@@ -100,72 +100,72 @@ def _table(text: str) -> dict[str, Definition]:
 
 
 DEFINITIONS = _table("""
-etcd_cluster_version{cluster_version} gauge Which version is running. 1 for 'cluster_version' label with current cluster version
-etcd_server_version{server_version} gauge Which version is running. 1 for 'server_version' label with current version.
-etcd_server_id{server_id} gauge Server or member ID in hexadecimal format. 1 for 'server_id' label with current ID.
-etcd_server_has_leader gauge Whether or not a leader exists. 1 is existence, 0 is not.
-etcd_server_is_leader gauge Whether or not this member is a leader. 1 if is, 0 otherwise.
-etcd_server_is_learner gauge Whether or not this member is a learner. 1 if is, 0 otherwise.
-etcd_server_leader_changes_seen_total counter The number of leader changes seen.
-etcd_server_proposals_committed_total gauge The total number of consensus proposals committed.
-etcd_server_proposals_applied_total gauge The total number of consensus proposals applied.
-etcd_server_proposals_pending gauge The current number of pending proposals to commit.
-etcd_server_proposals_failed_total counter The total number of failed proposals seen.
-etcd_server_heartbeat_send_failures_total counter The total number of leader heartbeat send failures (likely overloaded from slow disk).
-etcd_server_slow_apply_total counter The total number of slow apply requests (likely overloaded from slow disk).
-etcd_server_slow_read_indexes_total counter The total number of pending read indexes not in sync with leader's or timed out read index requests.
-etcd_server_read_indexes_failed_total counter The total number of failed read indexes seen.
-etcd_server_quota_backend_bytes gauge Current backend storage quota size in bytes.
-etcd_server_health_success counter The total number of successful health checks
-etcd_server_health_failures counter The total number of failed health checks
-etcd_server_healthcheck{type,name} gauge The result of each kind of healthcheck.
-etcd_server_healthchecks_total{type,name,status} counter The total number of each kind of healthcheck.
-etcd_disk_wal_fsync_duration_seconds histogram The latency distributions of fsync called by WAL.
-etcd_disk_backend_commit_duration_seconds histogram The latency distributions of commits: the WAL is the backend, so this equals the WAL fsync latency.
-etcd_server_apply_duration_seconds{version,op,success} histogram The latency distributions of applying committed entries; those committed together count once.
+etcd_cluster_version{cluster_version} gauge Always 1, labelled with the protocol version that the members agreed on.
+etcd_server_version{server_version} gauge Always 1, labelled with the etcd version that this member is compatible with.
+etcd_server_id{server_id} gauge Always 1, labelled with this member's hex ID.
+etcd_server_has_leader gauge 1 while this member knows a leader.
+etcd_server_is_leader gauge 1 while this member leads.
+etcd_server_is_learner gauge 1 while this member replicates without a vote.
+etcd_server_leader_changes_seen_total counter Times that this member learned of a new leader.
+etcd_server_proposals_committed_total gauge This member's Raft commit index.
+etcd_server_proposals_applied_total gauge This member's Raft applied index.
+etcd_server_proposals_pending gauge Writes proposed by this member that await their result.
+etcd_server_proposals_failed_total counter Writes proposed by this member that were rejected or timed out.
+etcd_server_heartbeat_send_failures_total counter Heartbeats that this member sent late as leader.
+etcd_server_slow_apply_total counter Applies that took longer than --warning-apply-duration.
+etcd_server_slow_read_indexes_total counter Quorum confirmations for linearizable reads that had to be requested again.
+etcd_server_read_indexes_failed_total counter Linearizable reads that got no quorum confirmation.
+etcd_server_quota_backend_bytes gauge Size limit of the store, history included.
+etcd_server_health_success counter Requests to /health that reported a healthy member.
+etcd_server_health_failures counter Requests to /health that reported a problem.
+etcd_server_healthcheck{type,name} gauge 1 if this /livez or /readyz check passed when it last ran.
+etcd_server_healthchecks_total{type,name,status} counter Runs of each /livez and /readyz check, by outcome.
+etcd_disk_wal_fsync_duration_seconds histogram Time to make a batch of WAL records durable.
+etcd_disk_backend_commit_duration_seconds histogram Equals the WAL fsync latency, because the WAL is the backend.
+etcd_server_apply_duration_seconds{version,op,success} histogram Time to apply committed entries; those committed together count once.
 etcd_server_request_duration_seconds{type,success} histogram Latency of request handlers.
 etcd_server_range_duration_seconds{success} histogram Latency of Range requests in the store, excluding the wait for the leader.
 etcd_disk_wal_write_duration_seconds histogram Latency of WAL writes. Writes are synchronous, so this equals the WAL fsync latency.
 etcd_snap_fsync_duration_seconds histogram Time to make a snapshot of this member durable.
 etcd_snap_db_fsync_duration_seconds histogram Time to make a snapshot received from the leader durable.
 etcd_snap_db_save_total_duration_seconds histogram Time to receive and save a snapshot from the leader.
-etcd_server_client_requests_total{type,client_api_version} counter The total number of client requests per client version.
-etcd_network_known_peers{Local,Remote} gauge The current number of known peers.
-etcd_disk_wal_write_bytes_total gauge Total number of bytes written in WAL.
-etcd_network_client_grpc_sent_bytes_total counter The total number of bytes sent to grpc clients.
-etcd_network_client_grpc_received_bytes_total counter The total number of bytes received from grpc clients.
-etcd_network_peer_sent_bytes_total{To} counter The total number of bytes sent to peers.
-etcd_network_peer_received_bytes_total{From} counter The total number of bytes received from peers.
-etcd_network_peer_sent_failures_total{To} counter The total number of send failures from peers.
-etcd_network_peer_received_failures_total{From} counter The total number of receive failures from peers.
-etcd_network_peer_round_trip_time_seconds{To} histogram Round-Trip-Time histogram between peers
-etcd_network_active_peers{Local,Remote} gauge The current number of active peer connections.
-etcd_network_disconnected_peers_total{Local,Remote} counter The total number of disconnected peers.
-etcd_mvcc_db_total_size_in_bytes gauge Total size of the underlying database physically allocated in bytes.
-etcd_mvcc_db_total_size_in_use_in_bytes gauge Total size of the underlying database logically in use in bytes.
-etcd_mvcc_range_total counter Total number of ranges seen by this member.
-etcd_mvcc_put_total counter Total number of puts seen by this member.
-etcd_mvcc_delete_total counter Total number of deletes seen by this member.
-etcd_mvcc_txn_total counter Total number of txns seen by this member.
-etcd_mvcc_keys_total gauge Total number of keys.
-etcd_debugging_mvcc_keys_total gauge Total number of keys.
-etcd_debugging_mvcc_current_revision gauge The current revision of store.
-etcd_debugging_mvcc_compact_revision gauge The revision of the last compaction in store.
-etcd_debugging_mvcc_watch_stream_total gauge Total number of watch streams.
-etcd_debugging_mvcc_watcher_total gauge Total number of watchers.
-etcd_debugging_mvcc_slow_watcher_total gauge Total number of unsynced slow watchers.
-etcd_debugging_snap_save_total_duration_seconds histogram The total latency distributions of save called by snapshot.
-etcd_debugging_lease_granted_total counter The total number of granted leases.
-etcd_debugging_lease_revoked_total counter The total number of revoked leases.
-etcd_debugging_lease_renewed_total counter The number of renewed leases seen by the leader.
-etcd_debugging_server_lease_expired_total counter The total number of expired leases.
-grpc_server_started_total{grpc_type,grpc_service,grpc_method} counter Total number of RPCs started on the server.
-grpc_server_handled_total{grpc_type,grpc_service,grpc_method,grpc_code} counter Total number of RPCs completed on the server, regardless of success or failure.
+etcd_server_client_requests_total{type,client_api_version} counter Calls received, by type and by the API version that the client declared.
+etcd_network_known_peers{Local,Remote} gauge 1 for each member that this one knows, itself included.
+etcd_disk_wal_write_bytes_total gauge Bytes appended to the write-ahead log.
+etcd_network_client_grpc_sent_bytes_total counter Outgoing gRPC client traffic.
+etcd_network_client_grpc_received_bytes_total counter Incoming gRPC client traffic.
+etcd_network_peer_sent_bytes_total{To} counter Outgoing traffic, by member.
+etcd_network_peer_received_bytes_total{From} counter Incoming traffic, by member.
+etcd_network_peer_sent_failures_total{To} counter Messages that could not be sent, by member.
+etcd_network_peer_received_failures_total{From} counter Errors on incoming connections, by member.
+etcd_network_peer_round_trip_time_seconds{To} histogram Time until a member responds to a ping.
+etcd_network_active_peers{Local,Remote} gauge 1 while the connection to a member is up.
+etcd_network_disconnected_peers_total{Local,Remote} counter Times that the connection to a member was lost.
+etcd_mvcc_db_total_size_in_bytes gauge Store size that counts against the quota, history included.
+etcd_mvcc_db_total_size_in_use_in_bytes gauge Equals etcd_mvcc_db_total_size_in_bytes, because the store has no free pages.
+etcd_mvcc_range_total counter Reads that this member executed.
+etcd_mvcc_put_total counter Puts that this member applied.
+etcd_mvcc_delete_total counter Deletes that this member applied.
+etcd_mvcc_txn_total counter Transactions that this member executed.
+etcd_mvcc_keys_total gauge Keys in the store.
+etcd_debugging_mvcc_keys_total gauge Keys in the store.
+etcd_debugging_mvcc_current_revision gauge Newest revision that this member has applied.
+etcd_debugging_mvcc_compact_revision gauge Revision before which the history is discarded.
+etcd_debugging_mvcc_watch_stream_total gauge Open Watch calls; each may carry many watchers.
+etcd_debugging_mvcc_watcher_total gauge Watchers that this member serves.
+etcd_debugging_mvcc_slow_watcher_total gauge Watchers that are behind the newest revision.
+etcd_debugging_snap_save_total_duration_seconds histogram Time to write a snapshot of this member.
+etcd_debugging_lease_granted_total counter Leases that were created.
+etcd_debugging_lease_revoked_total counter Leases that were ended.
+etcd_debugging_lease_renewed_total counter Lease keep-alives that this member handled as leader.
+etcd_debugging_server_lease_expired_total counter Leases whose TTL ran out.
+grpc_server_started_total{grpc_type,grpc_service,grpc_method} counter Calls that began, by method.
+grpc_server_handled_total{grpc_type,grpc_service,grpc_method,grpc_code} counter Calls that ended, by method and status code.
 grpc_server_handling_seconds{grpc_type,grpc_service,grpc_method} histogram Response latency of unary RPCs in seconds, with --metrics=extensive.
-grpc_server_msg_received_total{grpc_type,grpc_service,grpc_method} counter Total number of RPC stream messages received on the server.
-grpc_server_msg_sent_total{grpc_type,grpc_service,grpc_method} counter Total number of gRPC stream messages sent by the server.
-os_fd_limit gauge The file descriptor limit.
-os_fd_used gauge The number of used file descriptors.
+grpc_server_msg_received_total{grpc_type,grpc_service,grpc_method} counter Request messages, by method.
+grpc_server_msg_sent_total{grpc_type,grpc_service,grpc_method} counter Response messages, by method.
+os_fd_limit gauge How many files and sockets the process may open.
+os_fd_used gauge Files and sockets that the process has open.
 kvserver_info{version,python_version} gauge Always 1, labelled with the kvserver and Python versions.
 kvserver_client_connections{protocol} gauge Open client connections by protocol.
 kvserver_refused_connections_total counter Connections closed because they spoke neither gRPC nor HTTP.

@@ -94,10 +94,10 @@ def test_kvserver_help_lists_every_flag() -> None:
     [
         (("--bogus",), 2, "flag provided but not defined: -bogus"),
         (("--lissten-client-urls=x",), 2, "did you mean --listen-client-urls?"),
-        (("--listen-client-urls", "foo"), 2, "URL scheme must be http, https, unix, or unixs: foo"),
+        (("--listen-client-urls", "foo"), 2, "expected http://, https://, unix:// or unixs:// at the start: foo"),
         (("--snapshot-count", "abc"), 2, 'invalid value "abc" for flag -snapshot-count'),
-        (("--heartbeat-interval", "300"), 1, "should be at least as 5 times as"),
-        (("--listen-client-urls", "http://127.0.0.1:1"), 1, "--advertise-client-urls is required"),
+        (("--heartbeat-interval", "300"), 1, "at least 5 times"),
+        (("--listen-client-urls", "http://127.0.0.1:1"), 1, "needs --advertise-client-urls"),
         (("extra",), 1, "'extra' is not a valid flag"),
         (("--config-file", "/no/such"), 1, "open /no/such: no such file or directory"),
         (("--log-outputs", "/no/such/dir/log"), 1, "--log-outputs=/no/such/dir/log: no such file or directory"),

@@ -91,7 +91,7 @@ def test_dev_cluster_exits_with_restart_instructions_when_a_member_fails(
     out, err = capfd.readouterr()
     assert "m1 ended with exit code 1. To start it again:" in out
     assert "m1 | " in err
-    assert "--snapshot-count must be >0" in err
+    assert "--snapshot-count must be positive" in err
 
 
 def test_local_dev_cluster_reuses_its_saved_size_and_ports_and_rejects_different_ones(tmp_path: Path) -> None:

@@ -83,7 +83,7 @@
         Another service is listening there, or a proxy closed the stream. Use the client port. A proxy must pass HTTP/2,
         and [keep idle streams open](../how-to/deploy-a-cluster.md#behind-a-reverse-proxy).
     - messages:
-        - conflicting environment variable … is shadowed by corresponding command-line flag (either unset environment variable or disable flag)
+        - "… and --… are both set: remove one of them"
       fix: |
         A flag and its `ETCDCTL_` variable are both set. Override the variable instead:
         `ETCDCTL_ENDPOINTS=10.0.0.1:2379 kvctl ...`.
@@ -560,7 +560,7 @@
     `kvctl queue` shows whether a queue is [paused](jobs.md#pause-a-queue) or has no worker.
   fixes:
     - messages:
-        - "warning: consumers before 0.5.0 ignore the pause"
+        - "warning: outdated consumers ignore the pause"
       fix: |
         The queue is paused, but these processes keep taking its items.
     - messages:
@@ -1417,7 +1417,7 @@
   fixes:
     - messages:
         - "etcdserver: corrupt cluster"
-        - found data inconsistency with peers
+        - the members' hashes disagree
         - "other members are corrupt: …"
         - found hash mismatch
         - … and … differ at revision …
@@ -1433,7 +1433,7 @@
 - heading: "## A member does not start"
   fixes:
     - messages:
-        - failed to verify flags
+        - the server settings are invalid
         - the member is shutting down
         - failed to start or keep running
         - "member … rejected this member: …"
@@ -1490,7 +1490,7 @@
         The members belong to different clusters. They must bootstrap with the same `--initial-cluster` and token, or
         [restore](../how-to/back-up-and-restore.md#restore-a-backup) the same file.
     - messages:
-        - the member has been permanently removed from the cluster
+        - this member was removed from the cluster
         - member … was removed from the cluster
         - member … has been removed from the running cluster …
       fix: |
@@ -1513,7 +1513,7 @@
         [Use the flag](../how-to/back-up-and-restore.md#force-a-single-member-cluster) on one member that has data, and
         remove it after one start. If the message names an archive, that may be the last copy of the data.
     - messages:
-        - "'data-dir' was empty"
+        - "--data-dir is not set"
       fix: |
         The data goes to the current directory. Set `--data-dir` in production.
   self_explanatory:

@@ -107,9 +107,9 @@ def _check_urls(name: str, urls: tuple[str, ...]) -> None:
             continue
         if name.startswith("listen-"):
             if address.host != "localhost" and not _is_ip(address.host):
-                raise ConfigError(f"--{name}: expected IP in URL for binding ({url})")
+                raise ConfigError(f"--{name}: can listen only on an IP address or localhost ({url})")
         elif not address.host:
-            raise ConfigError(f"--{name}: unexpected empty host ({url})")
+            raise ConfigError(f"--{name}: the host is missing ({url})")
 
 
 def _is_ip(host: str) -> bool:
@@ -123,36 +123,34 @@ def _is_ip(host: str) -> bool:
 def _check_timing(config: Options) -> None:
     heartbeat, election = config.heartbeat_interval, config.election_timeout
     if heartbeat <= 0:
-        raise ConfigError(f"--heartbeat-interval must be >0 (set to {heartbeat}ms)")
+        raise ConfigError(f"--heartbeat-interval must be positive (got {heartbeat}ms)")
     if election <= 0:
-        raise ConfigError(f"--election-timeout must be >0 (set to {election}ms)")
+        raise ConfigError(f"--election-timeout must be positive (got {election}ms)")
     if 5 * heartbeat > election:
         raise ConfigError(
-            f"--election-timeout[{election}ms] should be at least as 5 times as --heartbeat-interval[{heartbeat}ms]"
+            f"--election-timeout={election} is too short: at least 5 times --heartbeat-interval={heartbeat}"
         )
     if election > ELECTION_TIMEOUT_MS_MAX:
-        raise ConfigError(
-            f"--election-timeout[{election}ms] is too long, and should be set less than {ELECTION_TIMEOUT_MS_MAX}ms"
-        )
+        raise ConfigError(f"--election-timeout={election} is too long: at most {ELECTION_TIMEOUT_MS_MAX}ms")
 
 
 def _check_sizes(config: Options) -> None:
     for name in ("snapshot_count", "max_txn_ops", "max_request_bytes", "max_concurrent_streams", "auth_token_ttl"):
         if getattr(config, name) <= 0:
-            raise ConfigError(f"--{name.replace('_', '-')} must be >0 (set to {getattr(config, name)})")
+            raise ConfigError(f"--{name.replace('_', '-')} must be positive (got {getattr(config, name)})")
     if config.max_request_bytes > limits.REQUEST_BYTES_CONFIGURABLE_MAX:
         raise ConfigError(
             f"--max-request-bytes={config.max_request_bytes} is too large: at most "
             f"{limits.REQUEST_BYTES_CONFIGURABLE_MAX} fit a record of the log"
         )
     if config.backup_keep <= 0:
-        raise ConfigError(f"--backup-keep must be >0 (set to {config.backup_keep})")
+        raise ConfigError(f"--backup-keep must be positive (got {config.backup_keep})")
     if config.backup_interval < BACKUP_INTERVAL_SECONDS_MIN:
         raise ConfigError(
             f"--backup-interval={config.backup_interval:g}s is too short: at least {BACKUP_INTERVAL_SECONDS_MIN:g}s"
         )
     if config.quota_backend_bytes < 0:
-        raise ConfigError(f"--quota-backend-bytes must be >=0 (set to {config.quota_backend_bytes})")
+        raise ConfigError(f"--quota-backend-bytes must not be negative (got {config.quota_backend_bytes})")
     if config.memory_budget_bytes and config.memory_budget_bytes < limits.MEMORY_BUDGET_BYTES_MIN:
         raise ConfigError(
             f"--memory-budget-bytes={config.memory_budget_bytes} is too small: it covers the whole process, which "

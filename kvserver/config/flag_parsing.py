@@ -100,9 +100,9 @@ def level_of(*levels: str) -> Callable[[str], str]:
 def _split_host_port(url: SplitResult, text: str) -> tuple[str, int]:
     host, separator, port = url.netloc.rpartition(":")
     if not separator or (":" in host and not (host.startswith("[") and host.endswith("]"))) or host.endswith(":"):
-        raise ValueError(f'URL address does not have the form "host:port": {text}')
+        raise ValueError(f"expected HOST:PORT: {text}")
     if not port.isdecimal() or int(port) > 65535:
-        raise ValueError(f'URL address does not have the form "host:port" with a port from 0 to 65535: {text}')
+        raise ValueError(f"expected HOST:PORT with a port from 0 to 65535: {text}")
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
@@ -112,7 +112,7 @@ def parse_url(text: str) -> str:
     url = urlsplit(text)
     if url.scheme not in ("http", "https", "unix", "unixs"):
         hint = "" if "://" in text else f"; write http://{text}"
-        raise ValueError(f"URL scheme must be http, https, unix, or unixs: {text}{hint}")
+        raise ValueError(f"expected http://, https://, unix:// or unixs:// at the start: {text}{hint}")
     if url.scheme in ("unix", "unixs"):
         if not url.netloc + url.path:
             raise ValueError(f"URL must name a socket file: {text}")
@@ -120,10 +120,10 @@ def parse_url(text: str) -> str:
             raise ValueError(f"Unix sockets are not available on Windows: {text}; write http://127.0.0.1:PORT")
         return text
     if "@" in url.netloc:
-        raise ValueError("URL must not contain a user or password")
+        raise ValueError("remove the user or password from the URL")
     _split_host_port(url, text)
     if url.path or url.query or url.fragment:
-        raise ValueError(f"URL must not contain a path: {text}")
+        raise ValueError(f"nothing may follow the port: {text}")
     return text
 
 

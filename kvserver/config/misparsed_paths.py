@@ -46,7 +46,7 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
             )
         elif name in formerly and name in ("name", "initial-cluster-token"):
             notices.append(
-                f"{where} is {text}, which kvserver 0.2.0 reads as {formerly[name]}: put it in quotation marks"
+                f"{where} is {text}, which YAML can also read as {formerly[name]}: put it in quotation marks"
             )
         elif len(text) > 1 and text[0] == text[-1] and text[0] in _QUOTES:
             said = f"{where} is {text}: the quotation marks are part of the value, as docker --env-file passes them"

@@ -50,47 +50,45 @@ RETENTION_NOT_SET: str = _NotSet("0")
 class Options:
     """The unvalidated values of all flags. See :class:`~kvserver.config.Config`."""
 
-    name: str = flag(DEFAULT_NAME, parse_text, MEMBER, "Human-readable name for this member.")
-    data_dir: str = flag("", parse_text, MEMBER, "Path to the data directory.", shown="${name}.etcd")
-    wal_dir: str = flag("", parse_text, MEMBER, "Path to the dedicated wal directory.")
-    snapshot_count: int = flag(
-        10_000, parse_unsigned, MEMBER, "Number of committed transactions to trigger a snapshot to disk."
-    )
+    name: str = flag(DEFAULT_NAME, parse_text, MEMBER, "This member's name in --initial-cluster, logs and listings.")
+    data_dir: str = flag("", parse_text, MEMBER, "Where this member stores its state.", shown="${name}.etcd")
+    wal_dir: str = flag("", parse_text, MEMBER, "Keep the write-ahead log here, outside --data-dir.")
+    snapshot_count: int = flag(10_000, parse_unsigned, MEMBER, "Applied log entries between snapshots, at least.")
     snapshot_catchup_entries: int = flag(
         limits.SNAPSHOT_CATCHUP_ENTRIES,
         parse_unsigned,
         MEMBER,
-        "Number of entries for a slow follower to catch up after compacting the raft storage entries.",
+        "Log entries kept behind a snapshot, so that a lagging follower does not need the whole snapshot.",
         aliases=("experimental-snapshot-catchup-entries",),
     )
-    heartbeat_interval: int = flag(100, parse_unsigned, MEMBER, "Time (in milliseconds) of a heartbeat interval.")
+    heartbeat_interval: int = flag(100, parse_unsigned, MEMBER, "Milliseconds between the leader's heartbeats.")
     election_timeout: int = flag(
-        1000, parse_unsigned, MEMBER, "Time (in milliseconds) for an election to timeout; at least 5 heartbeats."
+        1000,
+        parse_unsigned,
+        MEMBER,
+        "Milliseconds without a leader before a follower campaigns; at least 5 heartbeats.",
     )
     listen_peer_urls: tuple[str, ...] = flag(
-        (DEFAULT_PEER_URL,), parse_urls, MEMBER, "List of URLs to listen on for peer traffic."
+        (DEFAULT_PEER_URL,), parse_urls, MEMBER, "Where to accept connections from other members."
     )
     listen_client_urls: tuple[str, ...] = flag(
-        (DEFAULT_CLIENT_URL,), parse_urls, MEMBER, "List of URLs to listen on for client traffic (gRPC and HTTP)."
+        (DEFAULT_CLIENT_URL,), parse_urls, MEMBER, "Where to accept gRPC and HTTP connections from clients."
     )
     listen_client_http_urls: tuple[str, ...] = flag(
-        (),
-        parse_urls,
-        MEMBER,
-        "List of URLs to listen on for HTTP client traffic. If set, the client URLs serve only gRPC.",
+        (), parse_urls, MEMBER, "Serve HTTP clients here, and only gRPC on --listen-client-urls."
     )
     max_snapshots: int = flag(
         5,
         parse_unsigned,
         MEMBER,
-        "Maximum number of snapshot files to retain.",
+        "Limit on stored snapshots.",
         idle=f"{limits.SNAPSHOTS_KEPT} are kept, the newest and one to fall back on",
     )
     max_wals: int = flag(
         5,
         parse_unsigned,
         MEMBER,
-        "Maximum number of wal files to retain.",
+        "Limit on stored log segments.",
         idle="those that a kept snapshot needs are kept",
     )
     quota_backend_bytes: int = flag(
@@ -124,48 +122,56 @@ class Options:
         aliases=("experimental-enable-lease-checkpoint-persist",),
     )
     max_txn_ops: int = flag(
-        limits.TXN_OPERATIONS_MAX, parse_unsigned, MEMBER, "Maximum number of operations permitted in a transaction."
+        limits.TXN_OPERATIONS_MAX, parse_unsigned, MEMBER, "Reject transactions with more operations than this."
     )
-    max_request_bytes: int = flag(
-        limits.REQUEST_BYTES_MAX, parse_unsigned, MEMBER, "Maximum client request size in bytes the server will accept."
-    )
+    max_request_bytes: int = flag(limits.REQUEST_BYTES_MAX, parse_unsigned, MEMBER, "Reject requests larger than this.")
     max_concurrent_streams: int = flag(
         STREAMS_UNLIMITED,
         parse_unsigned,
         MEMBER,
-        f"Maximum concurrent streams per client connection (the default means {limits.WIRE_STREAMS_MAX}).",
+        f"Calls and watch streams that one connection may have open (the default means {limits.WIRE_STREAMS_MAX}).",
     )
     grpc_keepalive_min_time: float = flag(
-        5.0, parse_duration, MEMBER, "Minimum interval a client should wait before pinging the server.", shown="5s"
+        5.0, parse_duration, MEMBER, "Disconnect clients that keep pinging more often than this.", shown="5s"
     )
     grpc_keepalive_interval: float = flag(
-        7200.0, parse_duration, MEMBER, "Interval of server-to-client pings on idle connections (0: none).", shown="2h"
+        7200.0, parse_duration, MEMBER, "Ping a client after this much silence (0: never).", shown="2h"
     )
     grpc_keepalive_timeout: float = flag(
         20.0, parse_duration, MEMBER, "Time to wait for a keepalive ping response (0: no limit).", shown="20s"
     )
     socket_reuse_port: bool = flag(
-        False, parse_bool, MEMBER, "Set SO_REUSEPORT on listeners, allowing rebinding of a port already in use."
+        False, parse_bool, MEMBER, "Share the listening ports with other processes (SO_REUSEPORT)."
     )
     socket_reuse_address: bool = flag(
-        False, parse_bool, MEMBER, "Set SO_REUSEADDR on listeners.", idle="on Unix it is always set, as Go does"
+        False,
+        parse_bool,
+        MEMBER,
+        "Bind ports that are still in TIME_WAIT (SO_REUSEADDR).",
+        idle="on Unix it is always set, as Go does",
     )
 
     initial_advertise_peer_urls: tuple[str, ...] = flag(
-        (DEFAULT_PEER_URL,), parse_urls, CLUSTERING, "List of this member's peer URLs to advertise to the cluster."
+        (DEFAULT_PEER_URL,), parse_urls, CLUSTERING, "Where the other members reach this one; used at its first start."
     )
     initial_cluster: str = flag(
         "",
         parse_text,
         CLUSTERING,
-        "Initial cluster configuration for bootstrapping.",
+        "All members at the first start, as NAME=PEER_URL,...",
         shown="default=" + DEFAULT_PEER_URL,
     )
     initial_cluster_state: str = flag(
-        "new", one_of("new", "existing"), CLUSTERING, "Initial cluster state ('new' or 'existing')."
+        "new",
+        one_of("new", "existing"),
+        CLUSTERING,
+        "'new' bootstraps a cluster; 'existing' joins one after 'kvctl member add'.",
     )
     initial_cluster_token: str = flag(
-        "etcd-cluster", parse_text, CLUSTERING, "Initial cluster token for the cluster during bootstrap."
+        "etcd-cluster",
+        parse_text,
+        CLUSTERING,
+        "Text that makes a new cluster's IDs unique; the same on all its members.",
     )
     initial_snapshot: str = flag(
         "",
@@ -177,24 +183,27 @@ class Options:
         (),
         parse_urls,
         CLUSTERING,
-        "List of this member's client URLs to advertise to the public.",
+        "Where clients reach this member, as shown in the member list.",
         shown=DEFAULT_CLIENT_URL,
     )
     strict_reconfig_check: bool = flag(
-        True, parse_bool, CLUSTERING, "Reject reconfiguration requests that would cause quorum loss."
+        True, parse_bool, CLUSTERING, "Allow a membership change only if enough running voters remain."
     )
-    pre_vote: bool = flag(True, parse_bool, CLUSTERING, "Run an additional Raft election phase.")
-    discovery: str = flag(
-        "", parse_text, CLUSTERING, "Discovery URL used to bootstrap the cluster.", refusal=NO_DISCOVERY
+    pre_vote: bool = flag(
+        True,
+        parse_bool,
+        CLUSTERING,
+        "Poll the voters before campaigning, so that a rejoining member cannot depose the leader.",
     )
+    discovery: str = flag("", parse_text, CLUSTERING, "Address of a v2 discovery service.", refusal=NO_DISCOVERY)
     discovery_srv: str = flag(
-        "", parse_text, CLUSTERING, "DNS srv domain used to bootstrap the cluster.", refusal=NO_DISCOVERY
+        "", parse_text, CLUSTERING, "Domain whose SRV records list the members.", refusal=NO_DISCOVERY
     )
     discovery_srv_name: str = flag(
-        "", parse_text, CLUSTERING, "Suffix to the dns srv name queried when bootstrapping.", refusal=NO_DISCOVERY
+        "", parse_text, CLUSTERING, "Selects one cluster's records under --discovery-srv.", refusal=NO_DISCOVERY
     )
     discovery_endpoints: tuple[str, ...] = flag(
-        (), parse_words, CLUSTERING, "Endpoints of the discovery service.", refusal=NO_DISCOVERY
+        (), parse_words, CLUSTERING, "Addresses of a v3 discovery service.", refusal=NO_DISCOVERY
     )
     discovery_token: str = flag("", parse_text, CLUSTERING, "Token of the discovery service.", refusal=NO_DISCOVERY)
     discovery_cert: str = flag(
@@ -210,77 +219,82 @@ class Options:
         limits.LEARNERS_MAX,
         parse_unsigned,
         CLUSTERING,
-        "Maximum number of learners in the cluster.",
+        "How many learners 'kvctl member add' allows at a time.",
         aliases=("experimental-max-learners",),
     )
     force_new_cluster: bool = flag(
-        False, parse_bool, CLUSTERING, "Force to create a new one-member cluster from this member's data."
+        False,
+        parse_bool,
+        CLUSTERING,
+        "Keep this member's data and drop all other members, to recover from a lost quorum.",
     )
     auto_compaction_mode: str = flag(
-        "periodic", parse_text, CLUSTERING, "Interpret 'auto-compaction-retention' as one of: periodic|revision."
+        "periodic", parse_text, CLUSTERING, "Whether history is retained by age ('periodic') or by count ('revision')."
     )
     auto_compaction_retention: str = flag(
         RETENTION_NOT_SET,
         parse_text,
         CLUSTERING,
-        "Auto compaction retention: hours or a duration, or revisions. An explicit 0 disables all automatic "
-        "compaction, also when space is short.",
+        "History to keep: hours, a duration or revisions. An explicit 0 never compacts, even when space is short.",
     )
 
-    cert_file: str = flag("", parse_text, SECURITY, "Path to the client server TLS cert file.")
-    key_file: str = flag("", parse_text, SECURITY, "Path to the client server TLS key file.")
+    cert_file: str = flag("", parse_text, SECURITY, "PEM certificate that this member presents to clients.")
+    key_file: str = flag("", parse_text, SECURITY, "PEM private key of --cert-file.")
     trusted_ca_file: str = flag(
         "",
         parse_text,
         SECURITY,
-        "Path to the client server TLS trusted CA cert file; clients must then present a cert signed by it.",
+        "Accept only clients with a certificate from a CA in this PEM file.",
         aliases=("ca-file",),
     )
     client_cert_auth: bool = flag(
-        False, parse_bool, SECURITY, "Enable client cert authentication; implied by --trusted-ca-file."
+        False, parse_bool, SECURITY, "Require a certificate from clients; implied by --trusted-ca-file."
     )
-    client_crl_file: str = flag("", parse_text, SECURITY, "Path to the client certificate revocation list file.")
+    client_crl_file: str = flag("", parse_text, SECURITY, "Reject clients whose certificate is in this CRL.")
     client_cert_allowed_cn: str = flag(
-        "", parse_text, SECURITY, "Comma-separated list of allowed CNs for client cert authentication."
+        "", parse_text, SECURITY, "Accept only clients whose certificate has one of these common names (NAME,NAME)."
     )
     client_cert_allowed_hostname: str = flag(
-        "", parse_text, SECURITY, "Comma-separated list of allowed SAN hostnames for client cert authentication."
+        "", parse_text, SECURITY, "Accept only clients whose certificate is valid for one of these hosts (HOST,HOST)."
     )
     client_cert_file: str = flag(
-        "", parse_text, SECURITY, "Path to the client cert file that --console uses; otherwise the cert file is used."
+        "", parse_text, SECURITY, "PEM certificate that --console connects with; defaults to --cert-file."
     )
-    client_key_file: str = flag("", parse_text, SECURITY, "Path to the client key file that --console uses.")
+    client_key_file: str = flag("", parse_text, SECURITY, "PEM private key of --client-cert-file.")
     auto_tls: bool = flag(
-        False, parse_bool, SECURITY, "Client TLS using generated certificates (encryption without authentication)."
+        False,
+        parse_bool,
+        SECURITY,
+        "Encrypt client connections with a self-signed certificate, which proves no identity.",
     )
-    peer_cert_file: str = flag("", parse_text, SECURITY, "Path to the peer server TLS cert file.")
-    peer_key_file: str = flag("", parse_text, SECURITY, "Path to the peer server TLS key file.")
+    peer_cert_file: str = flag("", parse_text, SECURITY, "PEM certificate that this member presents to other members.")
+    peer_key_file: str = flag("", parse_text, SECURITY, "PEM private key of --peer-cert-file.")
     peer_trusted_ca_file: str = flag(
         "",
         parse_text,
         SECURITY,
-        "Path to the peer server TLS trusted CA file; peers must then present a cert signed by it.",
+        "Accept only peers with a certificate from a CA in this PEM file.",
         aliases=("peer-ca-file",),
     )
     peer_client_cert_auth: bool = flag(
+        False, parse_bool, SECURITY, "Require a certificate from peers; implied by --peer-trusted-ca-file."
+    )
+    peer_crl_file: str = flag("", parse_text, SECURITY, "Reject peers whose certificate is in this CRL.")
+    peer_cert_allowed_cn: str = flag(
+        "", parse_text, SECURITY, "Accept only peers whose certificate has one of these common names (NAME,NAME)."
+    )
+    peer_cert_allowed_hostname: str = flag(
+        "", parse_text, SECURITY, "Accept only peers whose certificate is valid for one of these hosts (HOST,HOST)."
+    )
+    peer_client_cert_file: str = flag(
+        "", parse_text, SECURITY, "PEM certificate for outgoing peer connections; defaults to --peer-cert-file."
+    )
+    peer_client_key_file: str = flag("", parse_text, SECURITY, "PEM private key of --peer-client-cert-file.")
+    peer_auto_tls: bool = flag(
         False,
         parse_bool,
         SECURITY,
-        "Enable peer client cert authentication; implied by --peer-trusted-ca-file.",
-    )
-    peer_crl_file: str = flag("", parse_text, SECURITY, "Path to the peer certificate revocation list file.")
-    peer_cert_allowed_cn: str = flag(
-        "", parse_text, SECURITY, "Comma-separated list of allowed CNs for inter-peer TLS authentication."
-    )
-    peer_cert_allowed_hostname: str = flag(
-        "", parse_text, SECURITY, "Comma-separated list of allowed SAN hostnames for inter-peer TLS authentication."
-    )
-    peer_client_cert_file: str = flag(
-        "", parse_text, SECURITY, "Path to an explicit peer client TLS cert file; otherwise the peer cert file is used."
-    )
-    peer_client_key_file: str = flag("", parse_text, SECURITY, "Path to an explicit peer client TLS key file.")
-    peer_auto_tls: bool = flag(
-        False, parse_bool, SECURITY, "Peer TLS using generated certificates (encryption without authentication)."
+        "Encrypt peer connections with a self-signed certificate, which proves no identity.",
     )
     peer_skip_client_san_verification: bool = flag(
         False,
@@ -293,39 +307,26 @@ class Options:
         1, parse_unsigned, SECURITY, "Validity in years of generated certificates; they are renewed automatically."
     )
     tls_min_version: str = flag(
-        "TLS1.2",
-        one_of("TLS1.2", "TLS1.3"),
-        SECURITY,
-        "Minimum TLS version supported.",
+        "TLS1.2", one_of("TLS1.2", "TLS1.3"), SECURITY, "Oldest protocol to accept: TLS1.2 or TLS1.3."
     )
     tls_max_version: str = flag(
-        "",
-        one_of("", "TLS1.2", "TLS1.3"),
-        SECURITY,
-        "Maximum TLS version supported (empty: newest).",
+        "", one_of("", "TLS1.2", "TLS1.3"), SECURITY, "Newest protocol to accept (empty: no limit)."
     )
     cipher_suites: tuple[str, ...] = flag(
-        (),
-        parse_words,
-        SECURITY,
-        "Comma-separated list of supported TLS cipher suites.",
+        (), parse_words, SECURITY, "Restrict TLS 1.2 to these ciphers, by IANA name (NAME,NAME)."
     )
     cors: tuple[str, ...] = flag(
+        ("*",), parse_words, SECURITY, "Reject browser requests from origins other than these (* or empty: accept any)."
+    )
+    host_whitelist: tuple[str, ...] = flag(
         ("*",),
         parse_words,
         SECURITY,
-        "Comma-separated whitelist of origins for CORS (empty or * means allow all). Requests from other "
-        "origins are rejected.",
-    )
-    host_whitelist: tuple[str, ...] = flag(
-        ("*",), parse_words, SECURITY, "Acceptable hostnames of HTTP client requests (empty or * means allow all)."
+        "Reject plaintext HTTP requests whose Host is not one of these (* or empty: accept any).",
     )
 
     auth_token: str = flag(
-        "simple",
-        parse_text,
-        AUTH,
-        "Specify a v3 authentication token type and its options ('simple' or 'jwt').",
+        "simple", parse_text, AUTH, "What a login returns: 'simple' tokens, or 'jwt,OPTION=VALUE,...'."
     )
     bcrypt_cost: int = flag(10, parse_unsigned, AUTH, "Cost of hashing passwords with bcrypt, 4 to 31.")
     auth_token_ttl: int = flag(300, parse_unsigned, AUTH, "Lifetime (in seconds) of a simple auth token.")
@@ -334,10 +335,10 @@ class Options:
         "basic",
         one_of("basic", "extensive"),
         MONITORING,
-        "Level of detail for metrics; 'extensive' adds gRPC latency histograms.",
+        "'extensive' adds gRPC latency histograms to the 'basic' metrics.",
     )
     listen_metrics_urls: tuple[str, ...] = flag(
-        (), parse_urls, MONITORING, "List of URLs to listen on for the metrics and health endpoints."
+        (), parse_urls, MONITORING, "Extra addresses that serve only metrics and health checks."
     )
     warning_apply_duration: float = flag(
         0.1,
@@ -365,7 +366,10 @@ class Options:
     )
 
     log_level: str = flag(
-        "info", level_of(*LOG_LEVELS), LOGGING, "Log level: debug, info, warn, error, panic or fatal."
+        "info",
+        level_of(*LOG_LEVELS),
+        LOGGING,
+        "Least severe messages to log, from 'debug' through 'info', 'warn', 'error' and 'panic' to 'fatal'.",
     )
     log_format: str = flag(
         "",
@@ -446,7 +450,7 @@ class Options:
         False,
         parse_bool,
         OURS,
-        "Disables fsync: unsafe, will cause data loss; for throw-away tests.",
+        "Asks to acknowledge writes before they are durable.",
         idle="every write is synced",
     )
 

@@ -62,8 +62,8 @@ def read_texts(argv: Sequence[str], environ: Mapping[str, str]) -> tuple[Given, 
         return with_places_in_use(_with_port({**from_environment, **given}), {}, notices), notices
     shadowed = sorted(set(given) - {"config-file"})
     notices.append(
-        f"loaded server configuration from {path}, other configuration command line flags and environment "
-        "variables will be ignored if provided" + (": --" + ", --".join(shadowed) if shadowed else "")
+        f"all settings come from {path}; flags and environment variables have no effect"
+        + (": --" + ", --".join(shadowed) if shadowed else "")
     )
     from_file, formerly = _read_file(path)
     if not from_file:
@@ -134,10 +134,7 @@ def _read_environment(environ: Mapping[str, str], given: Given) -> tuple[Given, 
             elif not value:
                 continue  # an empty variable counts as unset, as in etcd
             elif name in given and name not in IGNORED:
-                raise ConfigError(
-                    "conflicting environment variable is shadowed by corresponding command-line flag (either unset "
-                    f"environment variable or disable flag): {variable}"
-                )
+                raise ConfigError(f"{variable} and --{name} are both set: remove one of them")
             else:
                 if name in found and found[name][0] != value:
                     notices.append(f"{found[name][1]} is overridden by {variable}")
@@ -247,7 +244,7 @@ def _parse(given: Given, notices: list[str]) -> dict[str, object]:
         return {**{FLAGS[name][0]: (url,) for name, url in defaults.items()}, **values}
     if "listen_client_urls" in values and "advertise_client_urls" not in values:
         raise ConfigError(
-            "--advertise-client-urls is required when --listen-client-urls is set explicitly "
+            "--listen-client-urls needs --advertise-client-urls "
             f"({written['listen_client_urls']} is {','.join(cast('tuple[str, ...]', values['listen_client_urls']))}): "
             "it says where clients reach this node, mostly the same URLs"
         )

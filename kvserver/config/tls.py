@@ -31,12 +31,10 @@ def check(config: Options) -> None:
     if config.cipher_suites and CIPHERS_GONE.issuperset(config.cipher_suites):
         raise ConfigError(f"--cipher-suites={','.join(config.cipher_suites)}: all of them are insecure and unsupported")
     if config.cipher_suites and config.tls_min_version == "TLS1.3":
-        raise ConfigError("--cipher-suites cannot be configured when only TLS1.3 is enabled: it has fixed ones")
+        raise ConfigError("--cipher-suites conflicts with --tls-min-version=TLS1.3, whose ciphers are fixed")
     both = set(config.listen_client_urls) & set(config.listen_client_http_urls)
     if fixed := sorted(url for url in both if not url.endswith(":0")):
-        raise ConfigError(
-            f"cannot bind both --listen-client-urls and --listen-client-http-urls on the same url {fixed[0]}"
-        )
+        raise ConfigError(f"--listen-client-urls and --listen-client-http-urls cannot share {fixed[0]}")
     _check_side(config, "", (*config.listen_client_urls, *config.listen_client_http_urls, *config.listen_metrics_urls))
     _check_side(config, "peer-", config.listen_peer_urls)
 
@@ -49,15 +47,9 @@ def _check_side(config: Options, side: str, urls: Sequence[str]) -> None:
 
     cert, key = value("cert-file"), value("key-file")
     if bool(cert) != bool(key):
-        raise ConfigError(
-            f"--{side}cert-file and --{side}key-file belong together: KeyFile and CertFile must both be present"
-            f"[key: {key}, cert: {cert}]"
-        )
+        raise ConfigError(f"--{side}cert-file and --{side}key-file belong together: set both or neither")
     if bool(value("client-cert-file")) != bool(value("client-key-file")):
-        raise ConfigError(
-            f"--{side}client-cert-file and --{side}client-key-file must both be present or both absent"
-            f"[key: {value('client-key-file')}, cert: {value('client-cert-file')}]"
-        )
+        raise ConfigError(f"--{side}client-cert-file and --{side}client-key-file belong together: set both or neither")
     if (names := _allowed(config, side, "cn")) and (hosts := _allowed(config, side, "hostname")):
         flags = f"--{side or 'client-'}cert-allowed-cn and --{side or 'client-'}cert-allowed-hostname"
         raise ConfigError(f"{flags} are mutually exclusive (cns={','.join(names)}, hostnames={','.join(hosts)})")
@@ -65,9 +57,7 @@ def _check_side(config: Options, side: str, urls: Sequence[str]) -> None:
         return  # the cluster issues any missing certificates
     for url in urls:
         if address_of(url).secure and not cert and not getattr(config, side.replace("-", "_") + "auto_tls"):
-            raise ConfigError(
-                f"TLS key/cert (--{side}cert-file, --{side}key-file) must be provided for url {url} with HTTPS scheme"
-            )
+            raise ConfigError(f"{url} uses TLS, so it needs --{side}cert-file and --{side}key-file")
 
 
 def notices(config: Options) -> list[str]:

@@ -89,7 +89,7 @@ class CorruptionChecks:
         own = self._engine.member_id
         if own in corrupt or UNKNOWN in corrupt:
             raise StartupError(
-                f"found data inconsistency with peers: member {own:x} differs from the others "
+                f"the members' hashes disagree: member {own:x} differs from the others "
                 f"({_described(hashes)}); its --data-dir is corrupt: 'member remove' it, remove the "
                 "directory, 'member add' it and start it with --initial-cluster-state=existing"
             )

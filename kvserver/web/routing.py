@@ -33,16 +33,10 @@ from kvserver.wire.server import StreamMethod, UnaryMethod
 
 Page = Callable[[Exchange], None]
 
-_UNKNOWN_HOST = """
-etcd received your request, but the Host header was unrecognized.
-
-To fix this, choose one of the following options:
-- Enable TLS, then any HTTPS request will be allowed.
-- Add the hostname you want to use to the whitelist in settings.
-  - e.g. etcd --host-whitelist "{}"
-
-This requirement has been added to help prevent "DNS Rebinding" attacks (CVE-2018-5702).
-"""
+_UNKNOWN_HOST = (
+    "kvserver: plaintext requests for this host are rejected, to prevent DNS rebinding; use HTTPS, or start the "
+    'server with --host-whitelist "{}"'
+)
 
 _ORIGIN_NOT_ALLOWED = "kvserver: cross-origin requests from {} are not allowed; to allow them, add the origin to --cors"
 

@@ -180,9 +180,9 @@ class WebServer:
             listener.start()
         for url in (*self._client_listener.urls, *self._http_listener.urls):
             if address_of(url).secure:
-                log.info("serving client traffic securely", extra={"address": url})
+                log.info("accepting clients over TLS", extra={"address": url})
             else:
-                log.info("serving client traffic insecurely; this is strongly discouraged!", extra={"address": url})
+                log.info("accepting clients without TLS: their traffic is not encrypted", extra={"address": url})
 
     def _close_listeners(self) -> None:
         for listener in self._listeners:

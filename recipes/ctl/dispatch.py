@@ -106,6 +106,6 @@ def options_command(invocation: Invocation) -> None:
     """``options``: print the global flags."""
     from recipes.ctl.core.usage import flag_lines
 
-    invocation.line("The following options can be passed to any command:\n")
+    invocation.line("Every command accepts these flags:\n")
     for line in flag_lines(sorted(invocation.command.root.shared, key=lambda flag: flag.name)):
         invocation.line(line)

@@ -1,13 +1,12 @@
 """The command tree: declares every ``kvctl`` command and its flags.
 
-Names, defaults and one-line descriptions match etcdctl's, because completion scripts parse the help. Building the tree
-does not import any command module.
+Names and defaults match etcdctl's. Building the tree does not import any command module.
 """
 
 from __future__ import annotations
 
 from recipes.ctl.admin.tree import RECIPES, grant_recipe, grant_service, recipe_commands, undelete_command
-from recipes.ctl.core.commands import Command
+from recipes.ctl.core.commands import APPLICATION, Command
 from recipes.ctl.core.flags import DURATION, KILL_AFTER, STOP_SIGNAL, Flag
 from recipes.ctl.sidecar.tree import SIDECARS, sidecar_commands
 
@@ -23,48 +22,34 @@ _ACQUIRE_FLAGS = (
 )
 
 GLOBAL_FLAGS = (
-    Flag("endpoints", ["127.0.0.1:2379"], "gRPC endpoints", kind="stringSlice"),
-    Flag("debug", False, "enable client-side debug logging"),
-    Flag("write-out", "simple", "set the output format (fields, json, protobuf, simple, table)", short="w"),
-    Flag("hex", False, "print byte strings as hex encoded strings"),
-    Flag("dial-timeout", 2 * SECOND, "dial timeout for client connections", kind=DURATION),
+    Flag(
+        "endpoints", ["127.0.0.1:2379"], "servers to connect to: HOST:PORT, URLs, or embedded:PATH", kind="stringSlice"
+    ),
+    Flag("debug", False, "ignored; accepted for compatibility with etcdctl"),
+    Flag("write-out", "simple", "print results as simple, table, json, fields or protobuf", short="w"),
+    Flag("hex", False, "show keys and values in hexadecimal"),
+    Flag("dial-timeout", 2 * SECOND, "how long to wait for a connection", kind=DURATION),
     Flag(
         "command-timeout",
         5 * SECOND,
-        "timeout for short running command (excluding dial timeout)",
+        "how long to wait for a response; watches and locks wait without limit",
         kind=DURATION,
     ),
-    Flag("keepalive-time", 2 * SECOND, "keepalive time for client connections", kind=DURATION),
-    Flag("keepalive-timeout", 6 * SECOND, "keepalive timeout for client connections", kind=DURATION),
-    Flag(
-        "max-request-bytes",
-        0,
-        "client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)",
-    ),
-    Flag("max-recv-bytes", 0, 'client-side response receive limit in bytes (if 0, it defaults to "math.MaxInt32")'),
-    Flag("insecure-transport", True, "disable transport security for client connections"),
-    Flag("insecure-discovery", True, "accept insecure SRV records describing cluster endpoints"),
-    Flag(
-        "insecure-skip-tls-verify",
-        False,
-        "skip server certificate verification (CAUTION: this option should be enabled only for testing purposes)",
-    ),
-    Flag("cert", "", "identify secure client using this TLS certificate file"),
-    Flag("key", "", "identify secure client using this TLS key file"),
-    Flag("cacert", "", "verify certificates of TLS-enabled secure servers using this CA bundle"),
-    Flag(
-        "auth-jwt-token",
-        "",
-        "JWT token used for authentication (if this option is used, --user and --password should not be set)",
-    ),
-    Flag("user", "", "username[:password] for authentication (prompt if password is not supplied)"),
-    Flag(
-        "password",
-        "",
-        "password for authentication (if this option is used, --user option shouldn't include password)",
-    ),
-    Flag("discovery-srv", "", "domain name to query for SRV records describing cluster endpoints", short="d"),
-    Flag("discovery-srv-name", "", "service name to query when using DNS discovery"),
+    Flag("keepalive-time", 2 * SECOND, "ping the server after this much silence", kind=DURATION),
+    Flag("keepalive-timeout", 6 * SECOND, "drop the connection if a ping goes unanswered this long", kind=DURATION),
+    Flag("max-request-bytes", 0, "largest request to send (0: 2 MiB)"),
+    Flag("max-recv-bytes", 0, "largest response to accept (0: 2 GiB)"),
+    Flag("insecure-transport", True, "use plaintext unless a TLS flag or an https endpoint is given"),
+    Flag("insecure-discovery", True, "ignored; accepted for compatibility with etcdctl"),
+    Flag("insecure-skip-tls-verify", False, "trust any server, even an impostor; unsafe outside tests"),
+    Flag("cert", "", "PEM certificate to present to the server"),
+    Flag("key", "", "PEM private key of --cert"),
+    Flag("cacert", "", "PEM file of the CAs to trust"),
+    Flag("auth-jwt-token", "", "log in with this JWT instead of --user"),
+    Flag("user", "", "log in as NAME or NAME:PASSWORD; asks for a missing password"),
+    Flag("password", "", "password of --user, whose whole value is then the name"),
+    Flag("discovery-srv", "", "not supported; list the servers in --endpoints", short="d"),
+    Flag("discovery-srv-name", "", "ignored; accepted for compatibility with etcdctl"),
 )
 
 KEYS = "Key-value commands"
@@ -73,7 +58,15 @@ CONCURRENCY = "Concurrency commands"
 AUTHENTICATION = "Authentication commands"
 UTILITY = "Utility commands"
 
-_CLUSTER = Flag("cluster", False, "use all endpoints from the cluster member list")
+_CLUSTER = Flag("cluster", False, "contact every member, not only --endpoints")
+
+_ROOT_LONG = """Runs and inspects Python services and their coordination store.
+
+$ export KVCTL_ENDPOINTS=embedded:./data   # a local store; or HOST:PORT of kvserver or etcd
+$ kvctl serve app:svc                      # run the Service svc of app.py
+$ kvctl services                           # see what runs; also locks, elections, topics
+$ kvctl problems                           # see what is failing, and how to fix it
+$ kvctl console                            # see all of it in a browser"""
 
 _PUT_LONG = """Writes one key.
 
@@ -117,24 +110,24 @@ def get_command() -> Command:
     """Declare ``get``. Also used to parse ``txn`` operations."""
     return Command(
         "get [options] <key> [range_end]",
-        "Gets the key or a range of keys",
+        "Reads one key, a prefix or a range",
         "recipes.ctl.etcdctl.get:run",
         flags=(
-            Flag("consistency", "l", "Linearizable(l) or Serializable(s)"),
-            Flag("order", "", "Order of results; ASCEND or DESCEND (ASCEND by default)"),
-            Flag("sort-by", "", "Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION"),
-            Flag("limit", 0, "Maximum number of results"),
-            Flag("prefix", False, "Get keys with matching prefix"),
-            Flag("from-key", False, "Get keys that are greater than or equal to the given key using byte compare"),
-            Flag("rev", 0, "Specify the kv revision"),
-            Flag("keys-only", False, "Get only the keys"),
-            Flag("count-only", False, "Get only the count"),
-            Flag("print-value-only", False, 'Only write values when using the "simple" output format'),
-            Flag("min-create-rev", 0, "Minimum create revision"),
-            Flag("max-create-rev", 0, "Maximum create revision"),
-            Flag("min-mod-rev", 0, "Minimum modification revision"),
-            Flag("max-mod-rev", 0, "Maximum modification revision"),
-            Flag("stream", False, "Use the RangeStream RPC"),
+            Flag("consistency", "l", "l: linearizable, confirmed by a quorum; s: serializable, may be stale"),
+            Flag("order", "", "sort direction: ASCEND (the default) or DESCEND"),
+            Flag("sort-by", "", "field to sort on: KEY, VALUE, VERSION, CREATE or MODIFY"),
+            Flag("limit", 0, "return at most this many keys (0: all)"),
+            Flag("prefix", False, "read every key that starts with <key>"),
+            Flag("from-key", False, "read <key> and every key that sorts after it"),
+            Flag("rev", 0, "read the store as it was at this revision (0: now)"),
+            Flag("keys-only", False, "omit the values"),
+            Flag("count-only", False, "count the matches instead of reading them; needs -w fields"),
+            Flag("print-value-only", False, "omit the keys; needs -w simple"),
+            Flag("min-create-rev", 0, "skip keys created before this revision"),
+            Flag("max-create-rev", 0, "skip keys created after this revision"),
+            Flag("min-mod-rev", 0, "skip keys last written before this revision"),
+            Flag("max-mod-rev", 0, "skip keys last written after this revision"),
+            Flag("stream", False, "receive the result in chunks, for large ranges"),
         ),
         group=KEYS,
     )
@@ -143,15 +136,15 @@ def get_command() -> Command:
 def put_command() -> Command:
     """Declare ``put``. Also used to parse ``txn`` operations."""
     return Command(
-        "put [options] <key> <value> (<value> can also be given from stdin)",
-        "Puts the given key into the store",
+        "put [options] <key> [value]",
+        "Writes one key",
         "recipes.ctl.etcdctl.put:run",
         long=_PUT_LONG,
         flags=(
-            Flag("lease", "0", "lease ID (in hexadecimal) to attach to the key"),
-            Flag("prev-kv", False, "return the previous key-value pair before modification"),
-            Flag("ignore-value", False, "updates the key using its current value"),
-            Flag("ignore-lease", False, "updates the key using its current lease"),
+            Flag("lease", "0", "delete the key when the lease with this hex ID ends"),
+            Flag("prev-kv", False, "also print what was overwritten"),
+            Flag("ignore-value", False, "keep the stored value; the key must exist"),
+            Flag("ignore-lease", False, "keep the attached lease; the key must exist"),
         ),
         group=KEYS,
     )
@@ -161,13 +154,13 @@ def del_command() -> Command:
     """Declare ``del``. Also used to parse ``txn`` operations."""
     return Command(
         "del [options] <key> [range_end]",
-        "Removes the specified key or range of keys [key, range_end)",
+        "Deletes one key, a prefix or a range",
         "recipes.ctl.etcdctl.delete:run",
         flags=(
-            Flag("prefix", False, "delete keys with matching prefix"),
-            Flag("prev-kv", False, "return deleted key-value pairs"),
-            Flag("from-key", False, "delete keys that are greater than or equal to the given key using byte compare"),
-            Flag("range", False, "delete range of keys"),
+            Flag("prefix", False, "delete every key that starts with <key>"),
+            Flag("prev-kv", False, "also print what was deleted"),
+            Flag("from-key", False, "delete <key> and every key that sorts after it"),
+            Flag("range", False, "confirm that [range_end] is intended, and skip the warning and delay"),
         ),
         group=KEYS,
     )
@@ -176,15 +169,15 @@ def del_command() -> Command:
 def watch_command() -> Command:
     """Declare ``watch``. Also used to parse input lines in interactive mode."""
     return Command(
-        "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
-        "Watches events stream on keys or prefixes",
+        "watch [options] [key] [range_end] [--] [command [argument ...]]",
+        "Prints changes to keys as they happen, or runs a command for each",
         "recipes.ctl.etcdctl.watch:run",
         flags=(
-            Flag("interactive", False, "Interactive mode", short="i"),
-            Flag("prefix", False, "Watch on a prefix if prefix is set"),
-            Flag("rev", 0, "Revision to start watching"),
-            Flag("prev-kv", False, "get the previous key-value pair before the event happens"),
-            Flag("progress-notify", False, "get periodic watch progress notification from server"),
+            Flag("interactive", False, "read 'watch' and 'progress' requests from standard input", short="i"),
+            Flag("prefix", False, "follow every key that starts with the argument"),
+            Flag("rev", 0, "replay changes from this revision on (0: only new ones)"),
+            Flag("prev-kv", False, "also print what each change replaced"),
+            Flag("progress-notify", False, "report the store's revision periodically while nothing changes"),
         ),
         group=KEYS,
     )
@@ -193,22 +186,24 @@ def watch_command() -> Command:
 def _lease() -> Command:
     return Command(
         "lease <subcommand>",
-        "Lease related commands",
+        "Manages leases, which delete their keys when they expire",
         children=(
-            Command("grant <ttl>", "Creates leases", "recipes.ctl.etcdctl.lease:grant"),
-            Command("revoke <leaseID>", "Revokes leases", "recipes.ctl.etcdctl.lease:revoke"),
+            Command(
+                "grant <ttl>", "Starts a lease of <ttl> seconds and prints its ID", "recipes.ctl.etcdctl.lease:grant"
+            ),
+            Command("revoke <leaseID>", "Ends a lease and deletes its keys", "recipes.ctl.etcdctl.lease:revoke"),
             Command(
                 "timetolive <leaseID> [options]",
-                "Get lease information",
+                "Shows a lease's granted and remaining TTL",
                 "recipes.ctl.etcdctl.lease:time_to_live",
-                flags=(Flag("keys", False, "Get keys attached to this lease"),),
+                flags=(Flag("keys", False, "also list the lease's keys"),),
             ),
-            Command("list", "List all active leases", "recipes.ctl.etcdctl.lease:list_leases"),
+            Command("list", "Prints the ID of each live lease", "recipes.ctl.etcdctl.lease:list_leases"),
             Command(
                 "keep-alive [options] <leaseID>",
-                "Keeps leases alive (renew)",
+                "Renews a lease until interrupted",
                 "recipes.ctl.etcdctl.lease:keep_alive",
-                flags=(Flag("once", False, "Renews the lease once and exits immediately"),),
+                flags=(Flag("once", False, "renew once, then exit"),),
             ),
         ),
         group=KEYS,
@@ -218,27 +213,25 @@ def _lease() -> Command:
 def _endpoint() -> Command:
     return Command(
         "endpoint <subcommand>",
-        "Endpoint related commands",
+        "Inspects individual servers",
         shared=(_CLUSTER,),
         children=(
             Command(
                 "health",
-                "Checks the healthiness of endpoints specified in `--endpoints` flag",
+                "Tests whether each endpoint can reach a quorum and has no alarm",
                 "recipes.ctl.etcdctl.endpoint:health",
             ),
             Command(
                 "status",
-                "Prints out the status of endpoints specified in `--endpoints` flag",
+                "Shows each endpoint's version, store size and Raft state",
                 "recipes.ctl.etcdctl.endpoint:status",
-                long="With --write-out=simple, one line per endpoint: endpoint, ID, version, storage version, "
-                "db size, in use,\npercentage not in use, quota, is leader, is learner, raft term, raft index, raft "
-                "applied index, errors,\ndowngrade target version, downgrade enabled.",
+                long="Shows each endpoint's version, store size and Raft state. -w table labels the columns.",
             ),
             Command(
                 "hashkv",
-                "Prints the KV history hash for each endpoint in --endpoints",
+                "Hashes each endpoint's keys and history, to compare replicas",
                 "recipes.ctl.etcdctl.endpoint:hash_kv",
-                flags=(Flag("rev", 0, "maximum revision to hash (default: latest revision)"),),
+                flags=(Flag("rev", 0, "ignore changes after this revision (0: include all)"),),
             ),
         ),
         group=CLUSTER,
@@ -248,36 +241,38 @@ def _endpoint() -> Command:
 def _member() -> Command:
     return Command(
         "member <subcommand>",
-        "Membership related commands",
+        "Lists and changes the cluster's members",
         children=(
             Command(
                 "add <memberName> [options]",
-                "Adds a member into the cluster",
+                "Registers a member and prints the settings to start it with",
                 "recipes.ctl.etcdctl.member:add",
                 flags=(
-                    Flag("peer-urls", "", "comma separated peer URLs for the new member."),
-                    Flag("learner", False, "indicates if the new member is raft learner"),
+                    Flag("peer-urls", "", "where the others will reach it, as URL,URL"),
+                    Flag("learner", False, "join without a vote, until 'member promote'"),
                 ),
             ),
-            Command("remove <memberID>", "Removes a member from the cluster", "recipes.ctl.etcdctl.member:remove"),
+            Command("remove <memberID>", "Drops a member permanently", "recipes.ctl.etcdctl.member:remove"),
             Command(
                 "update <memberID> [options]",
-                "Updates a member in the cluster",
+                "Changes a member's peer URLs",
                 "recipes.ctl.etcdctl.member:update",
-                flags=(Flag("peer-urls", "", "comma separated peer URLs for the updated member."),),
+                flags=(Flag("peer-urls", "", "where the others reach it from now on, as URL,URL"),),
             ),
             Command(
                 "list",
-                "Lists all members in the cluster",
+                "Shows each member's ID, name and addresses",
                 "recipes.ctl.etcdctl.member:list_members",
-                flags=(Flag("consistency", "l", "Linearizable(l) or Serializable(s)"),),
-                long="With --write-out=simple, one line per member: ID, status, name, peer addresses, client "
-                "addresses, is learner.\nA self-healing cluster adds each member's role and time since last contact, "
+                flags=(
+                    Flag("consistency", "l", "l: linearizable, confirmed by a quorum; s: serializable, may be stale"),
+                ),
+                long="Shows each member's ID, name and addresses. -w table labels the columns.\n"
+                "A self-healing cluster adds each member's role and time since last contact, "
                 "and reports on standard error what it is waiting for.",
             ),
             Command(
                 "promote <memberID>",
-                "Promotes a non-voting member in the cluster",
+                "Turns a learner into a voter",
                 "recipes.ctl.etcdctl.member:promote",
                 long="Promotes a learner to a voting member once it has caught up.",
             ),
@@ -305,17 +300,17 @@ def _cluster() -> Command:
 def _snapshot() -> Command:
     return Command(
         "snapshot <subcommand>",
-        "Manages etcd node snapshots",
+        "Saves, inspects and restores backups",
         children=(
             Command(
                 "save <filename>",
-                "Stores an etcd node backend snapshot to a given file",
+                "Downloads a backup of the whole store",
                 "recipes.ctl.etcdctl.snapshot:save",
                 long="Uses the first healthy endpoint or, if none is healthy, the one with the newest data.",
             ),
             Command(
                 "get <filename> <key> [range_end]",
-                "Gets the key or a range of keys from a snapshot, without a server",
+                "Reads keys from a snapshot, without a server",
                 "recipes.ctl.etcdctl.snapshot_files:get",
                 flags=[flag for flag in get_command().flags if flag.name not in ("consistency", "stream")],
             ),
@@ -323,64 +318,55 @@ def _snapshot() -> Command:
                 "diff <filename> [prefix]",
                 "Shows which keys were deleted, changed or added since a snapshot",
                 "recipes.ctl.recovery.snapshot_diff:run",
-                flags=(Flag("to", "", "Compare with this snapshot instead of the cluster"),),
+                flags=(Flag("to", "", "compare with this snapshot instead of the cluster"),),
             ),
             Command(
                 "status <filename>",
-                "Gets backend snapshot status of a given file",
+                "Summarizes a snapshot file",
                 "recipes.ctl.etcdctl.snapshot_files:status",
-                long="With --write-out=simple: hash, revision, total keys, total size, storage version.",
+                long="Prints a snapshot's hash, its revision, its key count, its size and its storage version.",
             ),
             Command(
-                "restore <filename> --data-dir {output dir} [options]",
+                "restore <filename> --data-dir <directory> [options]",
                 "Restores a snapshot of kvserver or etcd to a data directory of kvserver",
                 "recipes.ctl.etcdctl.snapshot_files:restore",
                 long=_RESTORE_LONG,
                 flags=(
-                    Flag("data-dir", "", "Path to the output data directory"),
-                    Flag("wal-dir", "", "Path to the WAL directory (use --data-dir if none given)"),
+                    Flag("data-dir", "", "directory to create (default: NAME.etcd)"),
+                    Flag("wal-dir", "", "keep the write-ahead log here, outside --data-dir"),
                     Flag(
                         "initial-cluster",
                         "default=http://localhost:2380",
-                        "Initial cluster configuration for restore bootstrap",
+                        "all members of the restored cluster, as NAME=PEER_URL,...",
                     ),
+                    Flag("initial-cluster-token", "etcd-cluster", "text that makes the restored cluster's IDs unique"),
                     Flag(
-                        "initial-cluster-token",
-                        "etcd-cluster",
-                        "Initial cluster token for the etcd cluster during restore bootstrap",
+                        "initial-advertise-peer-urls", "http://localhost:2380", "where the other members reach this one"
                     ),
-                    Flag(
-                        "initial-advertise-peer-urls",
-                        "http://localhost:2380",
-                        "List of this member's peer URLs to advertise to the rest of the cluster",
-                    ),
-                    Flag("name", "default", "Human-readable name for this member"),
+                    Flag("name", "default", "which member of --initial-cluster this is"),
                     Flag(
                         "skip-hash-check",
                         False,
-                        "Accept a file without a checksum and verify every value instead (for a database copied from "
-                        "an etcd data directory)",
+                        "accept a file without a checksum, such as etcd's own db file, and verify every value instead",
                     ),
-                    Flag("initial-memory-map-size", 0, "Ignored; accepted for compatibility with etcdutl"),
+                    Flag("initial-memory-map-size", 0, "ignored; accepted for compatibility with etcdutl"),
                     Flag(
                         "bump-revision",
                         1_000_000_000,
-                        "How much to increase the latest revision after restore; the default applies only to a "
-                        "revision that is ahead of the clock",
+                        "add this to the revision; the default applies only to a revision that is ahead of the clock",
                     ),
                     Flag(
                         "mark-compacted",
                         True,
-                        "Mark the latest revision after restore as the point of scheduled compaction (always, if the "
-                        "revision is increased)",
+                        "discard the history, so that watchers resynchronize; required if the revision is bumped",
                     ),
                 ),
             ),
             Command(
                 "hashkv <filename>",
-                "Prints the KV history hash of a given file",
+                "Hashes a snapshot's keys and history, like 'endpoint hashkv'",
                 "recipes.ctl.etcdctl.snapshot_files:hash_kv",
-                flags=(Flag("rev", 0, "maximum revision to hash (default: latest revision)"),),
+                flags=(Flag("rev", 0, "ignore changes after this revision (0: include all)"),),
             ),
         ),
         group=CLUSTER,
@@ -403,24 +389,26 @@ def _embedded() -> Command:
                 "recipes.ctl.admin.embedded:stop",
             ),
         ),
-        group=RECIPES,
+        group=APPLICATION,
     )
 
 
 def _downgrade() -> Command:
     return Command(
-        "downgrade <TARGET_VERSION>",
-        "Downgrade related commands",
+        "downgrade <subcommand>",
+        "Prepares an etcd cluster to run a lower version",
         children=(
             Command(
                 "validate <TARGET_VERSION>",
-                "Validate downgrade capability before starting downgrade",
+                "Asks whether the cluster can move to that version",
                 "recipes.ctl.etcdctl.downgrade:validate",
             ),
             Command(
-                "enable <TARGET_VERSION>", "Start a downgrade action to cluster", "recipes.ctl.etcdctl.downgrade:enable"
+                "enable <TARGET_VERSION>",
+                "Lets members restart with that version",
+                "recipes.ctl.etcdctl.downgrade:enable",
             ),
-            Command("cancel", "Cancel the ongoing downgrade action to cluster", "recipes.ctl.etcdctl.downgrade:cancel"),
+            Command("cancel", "Reverts 'downgrade enable'", "recipes.ctl.etcdctl.downgrade:cancel"),
         ),
         group=CLUSTER,
     )
@@ -430,33 +418,27 @@ def _check() -> Command:
     def flags(name: str, load: str) -> tuple[Flag, ...]:
         return (
             Flag("load", "s", load),
-            Flag("prefix", f"/etcdctl-check-{name}/", f"The prefix for writing the {what[name]} check's keys."),
-            Flag("auto-compact", False, "Compact storage with last revision after test is finished."),
-            Flag("auto-defrag", False, "Defragment storage after test is finished."),
+            Flag("prefix", f"/etcdctl-check-{name}/", "where the test writes; must hold no keys"),
+            Flag("auto-compact", False, "afterwards, discard the whole store's history"),
+            Flag("auto-defrag", False, "afterwards, run 'defrag' on each endpoint"),
         )
 
-    what = {"perf": "performance", "datascale": "datascale"}
-    loads = "Accepted workloads: s(small), m(medium), l(large), xl(xLarge)"
     return Command(
         "check <subcommand>",
-        "commands for checking properties of the etcd cluster",
+        "Runs load tests",
         children=(
             Command(
                 "perf [options]",
-                "Check the performance of the etcd cluster",
+                "Measures write throughput and latency, and reports pass or fail",
                 "recipes.ctl.etcdctl.check:perf",
-                flags=flags(
-                    "perf",
-                    f"The performance check's workload model. {loads}. Different workload models use different "
-                    "configurations in terms of number of clients and expected throughput.",
-                ),
+                flags=flags("perf", "write rate and client count: s, m, l or xl"),
             ),
             Command(
                 "datascale [options]",
-                "Check the memory usage of holding data for different workloads on a given server endpoint.",
+                "Measures how much server memory a set of keys takes",
                 "recipes.ctl.etcdctl.check:datascale",
                 long="Writes test data to the first endpoint, reports the memory used, and deletes the data.",
-                flags=flags("datascale", f"The datascale check's workload model. {loads}"),
+                flags=flags("datascale", "key and client count: s, m, l or xl"),
             ),
         ),
         group=UTILITY,
@@ -466,34 +448,21 @@ def _check() -> Command:
 def _make_mirror() -> Command:
     return Command(
         "make-mirror [options] <destination>",
-        "Makes a mirror at the destination etcd cluster",
+        "Copies keys to another cluster and keeps them up to date",
         "recipes.ctl.etcdctl.make_mirror:run",
         long=_MIRROR_LONG,
         flags=(
-            Flag("prefix", "", "Key-value prefix to mirror"),
-            Flag("rev", 0, "Specify the kv revision to start to mirror"),
-            Flag("max-txn-ops", 128, "Maximum number of operations permitted in a transaction during syncing updates."),
-            Flag(
-                "dest-prefix",
-                "",
-                "destination prefix to mirror a prefix to a different prefix in the destination cluster",
-            ),
-            Flag("no-dest-prefix", False, "mirror key-values to the root of the destination cluster"),
-            Flag("dest-cert", "", "Identify secure client using this TLS certificate file for the destination cluster"),
-            Flag("dest-key", "", "Identify secure client using this TLS key file"),
-            Flag("dest-cacert", "", "Verify certificates of TLS enabled secure servers using this CA bundle"),
-            Flag("dest-insecure-transport", True, "Disable transport security for client connections"),
-            Flag(
-                "dest-user",
-                "",
-                "Destination username[:password] for authentication (prompt if password is not supplied)",
-            ),
-            Flag(
-                "dest-password",
-                "",
-                "Destination password for authentication (if this option is used, --user option shouldn't include "
-                "password)",
-            ),
+            Flag("prefix", "", "copy only keys that start with this"),
+            Flag("rev", 0, "skip the initial copy and replay changes from this revision"),
+            Flag("max-txn-ops", 128, "split writes into transactions of at most this many operations"),
+            Flag("dest-prefix", "", "replace --prefix with this in the copied keys"),
+            Flag("no-dest-prefix", False, "strip --prefix from the copied keys"),
+            Flag("dest-cert", "", "like --cert, for the destination"),
+            Flag("dest-key", "", "like --key, for the destination"),
+            Flag("dest-cacert", "", "like --cacert, for the destination"),
+            Flag("dest-insecure-transport", True, "like --insecure-transport, for the destination"),
+            Flag("dest-user", "", "like --user, for the destination"),
+            Flag("dest-password", "", "like --password, for the destination"),
         ),
         group=UTILITY,
     )
@@ -501,12 +470,14 @@ def _make_mirror() -> Command:
 
 def _auth() -> Command:
     return Command(
-        "auth <enable or disable>",
-        "Enable or disable authentication",
+        "auth <subcommand>",
+        "Turns access control on or off",
         children=(
-            Command("enable", "Enables authentication", "recipes.ctl.etcdctl.auth:enable"),
-            Command("disable", "Disables authentication", "recipes.ctl.etcdctl.auth:disable"),
-            Command("status", "Returns authentication status", "recipes.ctl.etcdctl.auth:status"),
+            Command(
+                "enable", "Requires clients to log in; create the user root first", "recipes.ctl.etcdctl.auth:enable"
+            ),
+            Command("disable", "Gives every client full access", "recipes.ctl.etcdctl.auth:disable"),
+            Command("status", "Shows whether clients must log in", "recipes.ctl.etcdctl.auth:status"),
         ),
         group=AUTHENTICATION,
     )
@@ -515,38 +486,36 @@ def _auth() -> Command:
 def _user() -> Command:
     return Command(
         "user <subcommand>",
-        "User related commands",
+        "Manages users, their passwords and their roles",
         children=(
             Command(
-                "add <user name or user:password> [options]",
-                "Adds a new user",
+                "add <user>[:<password>] [options]",
+                "Creates a user with no roles",
                 "recipes.ctl.etcdctl.user:add",
                 flags=(
-                    Flag("interactive", True, "Read password from stdin instead of interactive terminal"),
-                    Flag("new-user-password", "", "Supply password from the command line flag"),
-                    Flag("no-password", False, "Create a user without password (CN based auth only)"),
+                    Flag("interactive", True, "prompt for the password; false takes it from standard input"),
+                    Flag("new-user-password", "", "use this password without prompting"),
+                    Flag("no-password", False, "allow login only by client certificate"),
                 ),
             ),
-            Command("delete <user name>", "Deletes a user", "recipes.ctl.etcdctl.user:delete"),
+            Command("delete <user>", "Removes a user's account", "recipes.ctl.etcdctl.user:delete"),
             Command(
-                "get <user name> [options]",
-                "Gets detailed information of a user",
+                "get <user> [options]",
+                "Shows a user's roles",
                 "recipes.ctl.etcdctl.user:get",
-                flags=(Flag("detail", False, "Show permissions of roles granted to the user"),),
+                flags=(Flag("detail", False, "also show what each role may read and write"),),
             ),
-            Command("list", "Lists all users", "recipes.ctl.etcdctl.user:list_users"),
+            Command("list", "Prints each user's name", "recipes.ctl.etcdctl.user:list_users"),
             Command(
-                "passwd <user name> [options]",
-                "Changes password of user",
+                "passwd <user> [options]",
+                "Sets a new password",
                 "recipes.ctl.etcdctl.user:change_password",
-                flags=(Flag("interactive", True, "If true, read password from stdin instead of interactive terminal"),),
+                flags=(Flag("interactive", True, "prompt for the password; false takes it from standard input"),),
             ),
+            Command("grant-role <user> <role>", "Adds to a user's roles", "recipes.ctl.etcdctl.user:grant_role"),
             Command(
-                "grant-role <user name> <role name>", "Grants a role to a user", "recipes.ctl.etcdctl.user:grant_role"
-            ),
-            Command(
-                "revoke-role <user name> <role name>",
-                "Revokes a role from a user",
+                "revoke-role <user> <role>",
+                "Removes one of a user's roles",
                 "recipes.ctl.etcdctl.user:revoke_role",
             ),
         ),
@@ -555,35 +524,31 @@ def _user() -> Command:
 
 
 def _role() -> Command:
-    def ranges(verb: str, noun: str) -> tuple[Flag, Flag]:
+    def ranges(verb: str) -> tuple[Flag, Flag]:
         return (
-            Flag("prefix", False, f"{verb} a prefix permission"),
-            Flag(
-                "from-key",
-                False,
-                f"{verb} a permission of {noun} that are greater than or equal to the given key using byte compare",
-            ),
+            Flag("prefix", False, f"{verb} access to every key that starts with <key>"),
+            Flag("from-key", False, f"{verb} access to <key> and every key that sorts after it"),
         )
 
     return Command(
         "role <subcommand>",
-        "Role related commands",
+        "Manages roles, which give access to keys",
         children=(
-            Command("add <role name>", "Adds a new role", "recipes.ctl.etcdctl.role:add"),
-            Command("delete <role name>", "Deletes a role", "recipes.ctl.etcdctl.role:delete"),
-            Command("get <role name>", "Gets detailed information of a role", "recipes.ctl.etcdctl.role:get"),
-            Command("list", "Lists all roles", "recipes.ctl.etcdctl.role:list_roles"),
+            Command("add <role>", "Creates a role with no permissions", "recipes.ctl.etcdctl.role:add"),
+            Command("delete <role>", "Removes a role, also from its users", "recipes.ctl.etcdctl.role:delete"),
+            Command("get <role>", "Shows what a role may read and write", "recipes.ctl.etcdctl.role:get"),
+            Command("list", "Prints each role's name", "recipes.ctl.etcdctl.role:list_roles"),
             Command(
-                "grant-permission [options] <role name> <permission type> <key> [endkey]",
-                "Grants a key to a role",
+                "grant-permission [options] <role> <read|write|readwrite> <key> [endkey]",
+                "Gives a role read, write or readwrite access to keys",
                 "recipes.ctl.etcdctl.role:grant_permission",
-                flags=ranges("grant", "keys"),
+                flags=ranges("grant"),
             ),
             Command(
-                "revoke-permission <role name> <key> [endkey]",
-                "Revokes a key from a role",
+                "revoke-permission <role> <key> [endkey]",
+                "Withdraws a role's access to keys",
                 "recipes.ctl.etcdctl.role:revoke_permission",
-                flags=ranges("revoke", "keys"),
+                flags=ranges("revoke"),
             ),
             grant_recipe(),
             grant_service(),
@@ -600,9 +565,10 @@ def build(program: str = "kvctl") -> Command:
     """
     return Command(
         program,
-        "A simple command line client for etcd3." if program == "etcdctl" else "A command line client for etcd v3.",
+        "Runs and inspects Python services and their coordination store.",
         shared=GLOBAL_FLAGS,
-        groups=(KEYS, CLUSTER, CONCURRENCY, RECIPES, SIDECARS, AUTHENTICATION, UTILITY),
+        long=_ROOT_LONG,
+        groups=(APPLICATION, RECIPES, CONCURRENCY, KEYS, SIDECARS, CLUSTER, AUTHENTICATION, UTILITY),
         children=(
             get_command(),
             put_command(),
@@ -610,58 +576,61 @@ def build(program: str = "kvctl") -> Command:
             undelete_command(KEYS),
             Command(
                 "txn [options]",
-                "Txn processes all the requests in one transaction",
+                "Compares, reads and writes several keys atomically",
                 "recipes.ctl.etcdctl.txn:run",
                 long=_TXN_LONG,
-                flags=(Flag("interactive", False, "Input transaction in interactive mode", short="i"),),
+                flags=(Flag("interactive", False, "prompt for each section", short="i"),),
                 group=KEYS,
             ),
             Command(
                 "compaction [options] <revision>",
-                "Compacts the event history in etcd",
+                "Discards the history before a revision",
                 "recipes.ctl.etcdctl.compaction:run",
-                flags=(
-                    Flag("physical", False, "'true' to wait for compaction to physically remove all old revisions"),
-                ),
+                flags=(Flag("physical", False, "return only after the space is freed"),),
                 group=KEYS,
             ),
             Command(
                 "alarm <subcommand>",
-                "Alarm related commands",
+                "Shows and clears the NOSPACE and CORRUPT alarms",
                 children=(
-                    Command("disarm", "Disarms all alarms", "recipes.ctl.etcdctl.alarm:disarm"),
-                    Command("list", "Lists all alarms", "recipes.ctl.etcdctl.alarm:list_alarms"),
+                    Command("disarm", "Clears every raised alarm", "recipes.ctl.etcdctl.alarm:disarm"),
+                    Command("list", "Shows the raised alarms by member", "recipes.ctl.etcdctl.alarm:list_alarms"),
                 ),
                 group=CLUSTER,
             ),
             Command(
                 "defrag",
-                "Defragments the storage of the etcd members with given endpoints",
+                "Reclaims unused disk space on each endpoint",
                 "recipes.ctl.etcdctl.defrag:run",
                 shared=(_CLUSTER,),
-                flags=(Flag("data-dir", "", "Optional. If present, defragments a data directory not in use by etcd."),),
+                flags=(Flag("data-dir", "", "not supported; only running members can be defragmented"),),
                 group=CLUSTER,
             ),
             _endpoint(),
             Command(
-                "move-leader <transferee-member-id>",
-                "Transfers leadership to another etcd cluster member.",
+                "move-leader <memberID>",
+                "Makes the given member the Raft leader",
                 "recipes.ctl.etcdctl.move_leader:run",
                 group=CLUSTER,
             ),
             watch_command(),
-            Command("version", f"Prints the version of {program}", "recipes.ctl.etcdctl.version:run", group=UTILITY),
+            Command(
+                "version",
+                f"Shows {program}'s release and the API version that it speaks",
+                "recipes.ctl.etcdctl.version:run",
+                group=UTILITY,
+            ),
             _lease(),
             _member(),
             _cluster(),
             _snapshot(),
             _embedded(),
             Command(
-                "lock <lockname> [exec-command arg1 arg2 ...]",
-                "Acquires a named lock",
+                "lock <lockname> [command [argument ...]]",
+                "Holds a lock until interrupted, or while a command runs",
                 "recipes.ctl.etcdctl.lock:run",
                 flags=(
-                    Flag("ttl", 10, "timeout for session"),
+                    Flag("ttl", 10, "seconds until the lock is released if this process dies"),
                     Flag("stop-on-loss", False, "send the command one SIGTERM when the lock is lost, and never kill"),
                     *_ACQUIRE_FLAGS,
                 ),
@@ -669,11 +638,11 @@ def build(program: str = "kvctl") -> Command:
             ),
             Command(
                 "elect <election-name> [proposal]",
-                "Observes and participates in leader election",
+                "Campaigns for leadership, or follows who leads",
                 "recipes.ctl.etcdctl.elect:run",
                 flags=(
-                    Flag("listen", False, "observation mode", short="l"),
-                    Flag("ttl", 60, "timeout for the leader's session"),
+                    Flag("listen", False, "print each new leader instead of campaigning", short="l"),
+                    Flag("ttl", 60, "seconds until the leader's session expires if this process dies"),
                     *_ACQUIRE_FLAGS,
                 ),
                 long="Holds leadership until interrupted, or while a command runs:\n\n$ kvctl elect NAME PROPOSAL "
@@ -690,17 +659,20 @@ def build(program: str = "kvctl") -> Command:
             *sidecar_commands(),
             Command(
                 "completion [bash|zsh|fish]",
-                "Generate completion script",
+                "Prints a tab completion script for a shell",
                 "recipes.ctl.etcdctl.completion:run",
                 long="Prints a shell completion script. To load it:\n\n$ source <(kvctl completion bash)",
                 group=UTILITY,
             ),
             Command(
-                "options", "Show the global command-line flags", "recipes.ctl.dispatch:options_command", group=UTILITY
+                "options",
+                "Lists the connection and output flags that every command accepts",
+                "recipes.ctl.dispatch:options_command",
+                group=UTILITY,
             ),
             Command(
                 "help [command]",
-                "Help about any command",
+                "Explains a command and its flags",
                 "recipes.ctl.dispatch:help_command",
                 long="Shows help for the given command.",
                 group=UTILITY,

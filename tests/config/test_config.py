@@ -100,7 +100,7 @@ def test_empty_environment_variable_counts_as_unset() -> None:
 
 
 def test_setting_given_as_both_flag_and_environment_variable_is_an_error_as_in_etcd() -> None:
-    with pytest.raises(ConfigError, match=r"conflicting environment variable is shadowed .*ETCD_NAME"):
+    with pytest.raises(ConfigError, match=r"ETCD_NAME and --name are both set"):
         load("--name", "a", ETCD_NAME="b")
 
 
@@ -122,7 +122,7 @@ def test_a_configuration_file_replaces_flags_and_environment(tmp_path: Path) -> 
     assert (config.name, config.snapshot_count, config.pre_vote) == ("from-file", 5, False)
     assert (config.grpc_keepalive_interval, config.grpc_keepalive_timeout) == (3600, 3)
     assert config.log_outputs == ("stderr",)
-    assert "will be ignored if provided: --name" in config.notices[0]
+    assert "have no effect: --name" in config.notices[0]
     assert "enable-v2 has no effect" in config.notices[1]
     assert load(ETCD_CONFIG_FILE=str(path)).name == "from-file"
 
@@ -164,10 +164,10 @@ def test_a_missing_configuration_file_is_refused() -> None:
         (("--grpc-keepalive-min-time", "5"), 'expected a duration such as "300ms"'),
         (("--initial-cluster-state", "foo"), "expected one of new|existing"),
         (("---name", "x"), "bad flag syntax: ---name"),
-        (("--listen-client-urls", "foo"), "URL scheme must be http, https, unix, or unixs: foo"),
-        (("--listen-client-urls", "http://127.0.0.1"), 'URL address does not have the form "host:port"'),
+        (("--listen-client-urls", "foo"), "expected http://, https://, unix:// or unixs:// at the start: foo"),
+        (("--listen-client-urls", "http://127.0.0.1"), "expected HOST:PORT"),
         (("--listen-client-urls", "http://127.0.0.1:99999"), "a port from 0 to 65535"),
-        (("--listen-client-urls", "http://127.0.0.1:1/x"), "URL must not contain a path"),
+        (("--listen-client-urls", "http://127.0.0.1:1/x"), "nothing may follow the port"),
         (("--port", "65535"), 'invalid value "65535" for flag -port: expected a port'),
     ],
 )
@@ -186,22 +186,22 @@ ADVERTISE = ("--advertise-client-urls", "http://h:1")
         (("--", "extra"), "'extra' is not a valid flag"),
         (
             ("--listen-client-urls", "http://127.0.0.1:1"),
-            "--advertise-client-urls is required when --listen-client-urls is set explicitly",
+            "--listen-client-urls needs --advertise-client-urls",
         ),
         (
             ("--listen-client-urls", "http://example.com:1", *ADVERTISE),
-            r"expected IP in URL for binding \(http://example",
+            r"only on an IP address or localhost \(http://example",
         ),
-        (("--listen-client-urls", "http://:1", *ADVERTISE), "expected IP in URL for binding"),
-        (("--advertise-client-urls", "http://:1"), "unexpected empty host"),
-        (("--listen-client-urls", "https://127.0.0.1:1", *ADVERTISE), "TLS key/cert"),
+        (("--listen-client-urls", "http://:1", *ADVERTISE), "only on an IP address or localhost"),
+        (("--advertise-client-urls", "http://:1"), "the host is missing"),
+        (("--listen-client-urls", "https://127.0.0.1:1", *ADVERTISE), "needs --cert-file"),
         (
             ("--heartbeat-interval", "300"),
-            r"--election-timeout\[1000ms\] should be at least as 5 times as --heartbeat-in",
+            r"--election-timeout=1000 is too short: at least 5 times --heartbeat-in",
         ),
-        (("--election-timeout", "60000"), "is too long, and should be set less than 50000ms"),
-        (("--heartbeat-interval", "0"), r"--heartbeat-interval must be >0 \(set to 0ms\)"),
-        (("--snapshot-count", "0"), "--snapshot-count must be >0"),
+        (("--election-timeout", "60000"), "is too long: at most 50000ms"),
+        (("--heartbeat-interval", "0"), r"--heartbeat-interval must be positive \(got 0ms\)"),
+        (("--snapshot-count", "0"), "--snapshot-count must be positive"),
         (("--auto-compaction-mode", "foo"), 'unknown --auto-compaction-mode "foo"'),
         (("--auto-compaction-retention", "foo"), 'error parsing CompactionRetention: time: invalid duration "foo"'),
         (("--auto-compaction-mode=revision", "--auto-compaction-retention=5m"), "expected a number of revisions"),
@@ -209,14 +209,14 @@ ADVERTISE = ("--advertise-client-urls", "http://h:1")
         (("--auth-token", "foo"), "invalid auth options"),
         (("--cert-file", "x"), "--cert-file and --key-file belong together"),
         (("--peer-key-file", "x"), "--peer-cert-file and --peer-key-file belong together"),
-        (("--client-cert-file", "x"), "--client-cert-file and --client-key-file must both be present or both absent"),
+        (("--client-cert-file", "x"), "--client-cert-file and --client-key-file belong together"),
         (("--client-cert-allowed-cn=a", "--client-cert-allowed-hostname=b"), "are mutually exclusive"),
         (("--cipher-suites", "TLS_NO"), 'unexpected TLS cipher suite "TLS_NO"'),
         (("--cipher-suites", "TLS_RSA_WITH_RC4_128_SHA"), "all of them are insecure and unsupported"),
         (("--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"), "--tls-min-version=TLS1.3 is above"),
         (
             ("--listen-client-http-urls", "http://localhost:2379"),
-            "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url",
+            "--listen-client-urls and --listen-client-http-urls cannot share",
         ),
         (("--discovery", "http://a:1"), "finds the other members by --initial-cluster only"),
         (("--initial-cluster", "garbage"), "expected name=url pairs"),
@@ -341,7 +341,7 @@ def test_auto_compaction_flags_are_parsed_into_a_time_period_or_a_revision_count
 def test_config_constructor_validates_like_the_command_line() -> None:
     config = Config(name="n", data_dir="/d", listen_client_urls=("http://127.0.0.1:0",))
     assert config.advertised_client_urls(("http://127.0.0.1:4711",)) == ("http://127.0.0.1:4711",)
-    with pytest.raises(ConfigError, match="expected IP"):
+    with pytest.raises(ConfigError, match="only on an IP address"):
         Config(listen_client_urls=("http://example.com:1",))
     with pytest.raises(ConfigError, match="--listen-client-urls is empty"):
         Config(listen_client_urls=())

@@ -72,7 +72,7 @@ def test_yaml_member_name_that_an_old_release_read_as_a_number_is_kept_as_text_w
     Path("data/member").mkdir(parents=True)
     config = from_yaml("name: 007\ndata-dir: data")
     assert (config.name, config.data_dir) == ("007", "data")
-    assert "0.2.0 reads as 7" in config.notices[-1]
+    assert "can also read as 7" in config.notices[-1]
 
 
 @pytest.mark.parametrize("quote", "\"'")

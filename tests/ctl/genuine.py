@@ -20,6 +20,7 @@ from google.protobuf.message import Message
 from kvserver.node.core.membership import cluster_id_of, member_id_of
 from recipes.ctl.admin.tree import RECIPES
 from recipes.ctl.cli import main
+from recipes.ctl.core.commands import APPLICATION
 from recipes.ctl.core.transport import Client
 from recipes.ctl.sidecar.tree import SIDECARS
 from tests.support.etcd import newest
@@ -28,6 +29,20 @@ from tests.support.processes import ProcessFailedError, StartTimeoutError, free_
 START_SECONDS = 20.0
 STEP_SECONDS = 20.0
 CLEAN_ENVIRON = {name: value for name, value in os.environ.items() if not name.startswith(("ETCD", "KVCTL"))}
+
+_FLAG_LINE = re.compile(r"(?m)^ +((?:-\w, )?--)([\w-]+)( \w+)?  .*?( \(default [^)]*\))?$")
+_UNCOMPARED_COMMANDS = {"cluster", "make-mirror", "completion", "undelete"}
+_UNCOMPARED_FLAGS = {
+    "once",
+    "stop-on-loss",
+    "data-dir",
+    "owner",
+    "try",
+    "timeout",
+    "keep-running",
+    "kill-after",
+    "stop-signal",
+}
 
 
 def ports_with_long_ids() -> tuple[int, int]:
@@ -382,18 +397,14 @@ class Twin:
 
 
 def comparable_help(text: str) -> str:
-    """Take out of a help text what is worded differently: the program's name, descriptions, its own commands."""
-    before, found, usage = text.partition("Usage:\n")
-    if not found:
+    """Reduce a help text to what scripts rely on: etcdctl's commands, and its flags with their types and defaults."""
+    start = re.search(r"Usage:\n|\A.*:\n\n(?= +--)", text)  # the second is the output of "options"
+    if start is None:
         return text
-    text = usage.replace("kvctl", "etcdctl")
-    text = re.sub(rf"\n({RECIPES}|{SIDECARS})\n(  .*\n)+", "", text)
-    text = re.sub(r"\nExamples:\n(  .*\n)+", "", text)
-    text = re.sub(r"\. Use `[^`]*` to see subcommands", "", text)
-    text = re.sub(
-        r"(?m)^  (cluster|make-mirror|completion|undelete) .*\n|^ +--(once|stop-on-loss|data-dir) .*\n", "", text
-    )
-    text = re.sub(r"(?m)^ +--(owner|try|timeout|keep-running|kill-after|stop-signal) .*\n", "", text)
-    text = re.sub(r"(?m)^ +--ttl .*leader's.*\n", "", text)
-    text = re.sub(r"(?<=\S)  +", "  ", text)  # how wide the columns are
-    return before * before.startswith(("Error: ", "Unknown help topic")) + found + text
+    before, usage = text[: start.start()], text[start.end() :]
+    usage = re.sub(rf"\n({APPLICATION}|{RECIPES}|{SIDECARS}|Examples:)\n(  .*\n)+", "", usage)
+    usage = re.sub(r"(?m)^ +--ttl .*leader's.*\n", "", usage)
+    commands = set(re.findall(r"(?m)^  (\w[\w-]*) ", usage.replace("kvctl", "etcdctl"))) - _UNCOMPARED_COMMANDS
+    flags = ["".join(parts) for parts in _FLAG_LINE.findall(usage) if parts[1] not in _UNCOMPARED_FLAGS]
+    error = before if before.startswith(("Error: ", "Unknown help topic")) else ""
+    return error + "\n".join([*sorted(commands), *flags])

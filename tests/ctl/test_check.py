@@ -63,7 +63,7 @@ def test_kvctl_check_perf_refuses_a_key_prefix_that_already_has_keys(endpoint: s
     kvctl(endpoint, "put", "/mine/1", "x")
     code, _, err = kvctl(endpoint, "check", "perf", "--prefix=/mine/")
     assert code == 3
-    assert "prefix \"/mine/\" has keys. Delete with 'etcdctl del --prefix /mine/' first" in err
+    assert 'prefix "/mine/" is in use: choose another --prefix' in err
     assert kvctl(endpoint, "del", "/mine/1")[1] == "1\n"
 
 

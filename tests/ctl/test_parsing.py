@@ -192,7 +192,7 @@ def test_kvctl_environment_variables_override_etcdctl_ones_and_flags_override_bo
 def test_conflicting_etcdctl_variable_and_flag_are_rejected() -> None:
     code, _, err = run("get", "a", f"--endpoints={NOBODY}", environ={"ETCDCTL_ENDPOINTS": NOBODY})
     assert code == 1
-    assert "ETCDCTL_ENDPOINTS is shadowed by corresponding command-line flag" in err
+    assert "ETCDCTL_ENDPOINTS and --endpoints are both set" in err
 
 
 @pytest.mark.parametrize(

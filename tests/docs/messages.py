@@ -39,7 +39,14 @@ SHOWN = re.compile(
 COMPOSED = {"self._log_change": "member … {}", "call_listener": "{} failed"}
 """Functions that log their first argument as part of a longer message."""
 EXEMPT_ARGUMENTS = {"EXIT_BAD_ARGS", "EXIT_BAD_FEATURE", "EXIT_INVALID_INPUT", "logging.INFO", "logging.DEBUG"}
-INFORMATIONAL = ("restored …", "mirrored …", "Unknown help", "Invalid command", "Warning: Keys between", '{"level"')
+INFORMATIONAL = (
+    "restored …",
+    "mirrored …",
+    "Unknown help",
+    "Invalid command",
+    "Warning: deleting every key",
+    '{"level"',
+)
 """What ``kvctl`` writes to stderr although nothing has failed."""
 FIXED_WORDS_MIN = 2
 """A text with fewer words only wraps another message."""

@@ -102,6 +102,6 @@ async def test_corrupt_member_fails_the_initial_corruption_check_on_restart(tmp_
         for server in (good, bad):
             await server.stop()
         await good.start()
-        with pytest.raises(StartupError, match="found data inconsistency with peers"):
+        with pytest.raises(StartupError, match="the members' hashes disagree"):
             await bad.start()
         await put(good, b"3")

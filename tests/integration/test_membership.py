@@ -46,7 +46,7 @@ def test_last_member_of_a_lost_quorum_forces_a_new_cluster_that_grows_again() ->
         # A member of the old cluster that turns up again is told that it was removed.
         lost.start(wait=False)
         assert lost.wait_end(SECONDS_MAX) == 0
-        assert "permanently removed from the cluster" in lost.log_tail()
+        assert "was removed from the cluster" in lost.log_tail()
         newcomer = cluster.newcomer("m4")
         newcomer.initial = (
             f"--initial-cluster=m2={last.peer_url},m4={newcomer.peer_url}",

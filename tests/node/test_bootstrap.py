@@ -128,7 +128,7 @@ def test_member_that_lost_its_data_cannot_rejoin_under_its_old_id() -> None:
 
 
 def test_joining_a_cluster_fails_without_a_running_member() -> None:
-    with pytest.raises(ConfigError, match=r"cannot fetch cluster info from peer urls.*http://127.0.0.1:12380"):
+    with pytest.raises(ConfigError, match=r"no peer sent the member list.*http://127.0.0.1:12380"):
         found(member("b", "existing"), None)
     with pytest.raises(ConfigError, match="must also list the running members"):
         found(Config(initial_cluster_state="existing"), None)

@@ -127,7 +127,7 @@ def test_snapshot_that_may_belong_to_another_wal_is_set_aside_with_an_unknown_su
 
 
 def test_failed_first_start_can_be_retried_with_another_wal_dir() -> None:
-    with pytest.raises(ConfigError, match="cannot fetch cluster info"):
+    with pytest.raises(ConfigError, match="no peer sent the member list"):
         start("data", "disk", initial_cluster_state="existing")
     start("data", "disk2")
 

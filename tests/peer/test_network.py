@@ -179,7 +179,7 @@ async def test_a_member_of_another_cluster_is_refused_with_the_reason(caplog: py
         (Identity(CLUSTER, 1, ()), 1, 412, "two members run with the ID 1"),
         (Identity(CLUSTER, 9, ()), 1, 410, "member 9 was removed"),
         (Identity(CLUSTER, 0, ()), 1, 400, "X-Server-From: 0 is not a 64-bit ID"),
-        (Identity(CLUSTER, 3, ("ftp://x",)), 1, 400, "X-PeerURLs: URL scheme"),
+        (Identity(CLUSTER, 3, ("ftp://x",)), 1, 400, "X-PeerURLs: expected http"),
     ],
 )
 async def test_peer_with_a_mismatched_identity_is_refused(

@@ -40,7 +40,7 @@ def test_kvctl_queue_pause_warns_that_consumers_of_an_old_release_ignore_the_pau
         with subprocess.Popen(command, env={**os.environ, "PYTHONPATH": str(checkout(FOURTH))}) as process:
             try:
                 until(lambda: queue.stats().waiting, lambda: str(queue.stats()))
-                warning = "warning: consumers before 0.5.0 ignore the pause; stop or upgrade busy, idle\n"
+                warning = "warning: outdated consumers ignore the pause; stop or upgrade busy, idle\n"
                 assert kvctl(node.endpoint, "queue", "pause", "mail") == ("mail: paused\n", warning)
                 queue.put("b")
                 until(lambda: queue.stats().claimed == 2, lambda: str(queue.stats()))

@@ -501,5 +501,5 @@ async def test_tls_listener_logs_no_warning_for_a_connection_that_closes_without
 
 
 def test_https_listen_url_requires_a_certificate() -> None:
-    with pytest.raises(Exception, match=r"TLS key/cert .* must be provided for url https://127.0.0.1:0"):
+    with pytest.raises(Exception, match=r"https://127.0.0.1:0 uses TLS, so it needs --cert-file"):
         Config(listen_client_urls=(HTTPS,))

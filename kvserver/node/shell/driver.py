@@ -582,7 +582,7 @@ class Driver:
         self.engine.knows_removed = True
         self._end(
             MemberRemovedError(
-                "the member has been permanently removed from the cluster; to use this machine again, remove its "
+                "this member was removed from the cluster; to use this machine again, remove its "
                 "--data-dir, 'member add' it and start with --initial-cluster-state=existing"
             )
         )

@@ -202,8 +202,7 @@ def _join(config: Config, view: ClusterView | None) -> Identity:
     if view is None:
         others = ", ".join(peers_to_query(config)) or "none; --initial-cluster must also list the running members"
         raise ConfigError(
-            f"cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs "
-            f"({others}); --initial-cluster-state=existing needs a running member"
+            f"no peer sent the member list ({others}); --initial-cluster-state=existing needs a running member"
         )
     own = set(config.initial_members[config.name])
     member = next((member for member in view.members if set(member.peer_urls) == own), None)

@@ -25,7 +25,7 @@ def pause(invocation: Invocation) -> None:
         text = "paused" if earlier is None else f"already {earlier.description}"
         _report(invocation, name, text, is_paused=True, has_changed=earlier is None)
         if old := await old_consumers(store):
-            invocation.eprint(readable(f"warning: consumers before 0.5.0 ignore the pause; stop or upgrade {old}"))
+            invocation.eprint(readable(f"warning: outdated consumers ignore the pause; stop or upgrade {old}"))
 
     is_known = _is_known(invocation, name)
     connected(invocation, write)

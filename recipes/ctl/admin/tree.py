@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from recipes.ctl.core.commands import Command
+from recipes.ctl.core.commands import APPLICATION, Command
 from recipes.ctl.core.flags import Flag
 from recipes.ctl.sidecar.cron_tree import cron_run, once_run
 from recipes.ctl.sidecar.worker_tree import queue_commands, topic_commands
@@ -44,8 +44,7 @@ registrations it ends with their process. The command says which."""
 
 _WORKERS_LONG = """Lists each live process that runs handlers of a Service. With a service's name, it also names the
 handlers; -w json has all details. VERSION is that of Service(version=), and LIBRARY that of this
-library. A killed process stays listed until its lease expires.
-Processes of release 0.4.0 are not listed."""
+library. A killed process stays listed until its lease expires."""
 
 _LOCKS_LONG = """Shows holders and waiters of locks and of anything with the same key layout, including
 'etcdctl lock' and Go's concurrency package. Fencing tokens increase with each holder."""
@@ -58,8 +57,7 @@ The table counts each item once. In JSON, "due" is READY and "not_due" is DELAYE
 "ready" and "delayed" count items by how they were enqueued, and include the claimed ones."""
 
 _PAUSE_LONG = """Running jobs finish, prefetched ones are released, and producers can still add items. The pause
-is stored in the cluster, so it outlasts restarts. Consumers of releases before 0.5.0 ignore
-it; the command names those that are running."""
+is stored in the cluster, so it outlasts restarts. The command names any consumer that ignores it."""
 
 _CRON_LONG = """Lists each job with its schedule, zone, next time and last outcome. Times are in UTC. A stored
 schedule of a task is named TASK/NAME. The state is 'no worker' if no process runs it, and
@@ -239,7 +237,7 @@ def recipe_commands() -> tuple[Command, ...]:
                 Flag("sign-in", False, "require sign-in even if --cert identifies a user (kvserver, etcd 3.7+)"),
             ),
             long=_CONSOLE_LONG,
-            group=RECIPES,
+            group=APPLICATION,
         ),
         Command(
             "metrics",
@@ -277,14 +275,14 @@ def recipe_commands() -> tuple[Command, ...]:
             "recipes.ctl.admin.workers:run",
             flags=(_NAMESPACE,),
             long=_WORKERS_LONG,
-            group=RECIPES,
+            group=APPLICATION,
         ),
         Command(
             "problems [service]",
             "Lists what does not work in the processes of services, with the cause and the remedy",
             "recipes.ctl.admin.problems:run",
             flags=(_NAMESPACE,),
-            group=RECIPES,
+            group=APPLICATION,
         ),
         Command(
             "locks [prefix]",
@@ -438,7 +436,7 @@ def _config() -> Command:
     )
     return Command(
         "config <subcommand>",
-        "Configuration related commands",
+        "Publishes, inspects and rolls back live configuration",
         shared=(
             _NAMESPACE,
             Flag("tree", False, "the configuration is stored as one key per field; documents are JSON"),
@@ -479,7 +477,7 @@ def _config() -> Command:
             ),
             Command("diff <key> <version> [version]", "Compares two versions", "recipes.ctl.admin.config:diff"),
             Command(
-                "publish <key> [file] (the document can also be given from stdin)",
+                "publish <key> [file] (default: standard input)",
                 "Stores a new version",
                 "recipes.ctl.admin.config:publish",
                 flags=(
@@ -498,7 +496,7 @@ def _config() -> Command:
                 flags=(_WHY, _WHO, _WAIT, dry_run),
             ),
             Command(
-                "stage <key> [file] (the document can also be given from stdin)",
+                "stage <key> [file] (default: standard input)",
                 "Starts a canary rollout to a subset of instances",
                 "recipes.ctl.admin.config:stage",
                 flags=(_WHY, _WHO, _UNCHECKED, _WAIT, dry_run, *audience),

@@ -11,6 +11,9 @@ from collections.abc import Iterator, Sequence
 from recipes.ctl.core.flags import Flag, FlagSet
 from recipes.ctl.core.gotext import quote
 
+APPLICATION = "Application commands"
+"""The first group in the help."""
+
 
 class UnknownCommandError(Exception):
     """The command does not exist. The message suggests similar commands.

@@ -191,11 +191,7 @@ class Invocation:
                     continue
                 if flag.name in given:
                     if variable.startswith("ETCDCTL_") and not allow_shadowing:
-                        raise CommandError(
-                            EXIT_ERROR,
-                            f"conflicting environment variable {variable} is shadowed by corresponding "
-                            "command-line flag (either unset environment variable or disable flag)",
-                        )
+                        raise CommandError(EXIT_ERROR, f"{variable} and --{flag.name} are both set: remove one of them")
                     break
                 try:
                     self.flags.set(flag.name, text)

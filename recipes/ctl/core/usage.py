@@ -19,7 +19,7 @@ _TYPES = {BOOL: "", DURATION: "duration", INT: "int", SLICE: "strings"}
 def help_text(command: Command) -> str:
     """Return the output of ``--help``."""
     program = command.root.name
-    last = f'Use "{program} options" for a list of global command-line options (applies to all commands).\n'
+    last = f'"{program} options" lists the connection and output flags.\n'
     return f"{(command.long or command.short).rstrip()}\n\n{usage(command)}{last}"
 
 
@@ -36,7 +36,7 @@ def usage(command: Command) -> str:
     if inherited:
         lines += ["", "Global Flags:", *flag_lines(inherited)]
     if command.children:
-        lines += ["", f'Use "{command.path} [command] --help" for more information about a command.']
+        lines += ["", f'"{command.path} [command] --help" explains a command.']
     return "".join(f"{line}\n" for line in lines)
 
 
@@ -44,8 +44,7 @@ def _children(command: Command) -> Iterator[str]:
     width = max(NAME_WIDTH_MIN, *(len(child.name) for child in command.children))
     groups: dict[str, list[str]] = {}
     for child in sorted(command.children, key=lambda child: child.name):
-        hint = "" if child.run else f". Use `{child.path} --help` to see subcommands"
-        groups.setdefault(child.group, []).append(f"  {child.name:{width}} {child.short}{hint}")
+        groups.setdefault(child.group, []).append(f"  {child.name:{width}} {child.short}")
     for title in command.groups or groups:
         yield ""
         yield title or "Available Commands:"

@@ -222,7 +222,7 @@ async def _measured(invocation: Invocation, client: Client, work: Callable[[], A
     """
     prefix = invocation.flags.text("prefix")
     if await client.range(prefix, prefix=True, limit=1):
-        text = f"prefix {quote(prefix)} has keys. Delete with 'etcdctl del --prefix {prefix}' first"
+        text = f"prefix {quote(prefix)} is in use: choose another --prefix, or delete its keys"
         raise CommandError(EXIT_INVALID_INPUT, text)
     try:
         report = await work()

@@ -33,8 +33,8 @@ def warn_and_delay(request: rpc_pb2.DeleteRangeRequest, flags: FlagSet, warn: Ca
     if not request.range_end or flags.on("range") or flags.on("prefix") or flags.on("from-key"):
         return
     warn(
-        f"Warning: Keys between {quote(request.key)} and {quote(request.range_end)} will be deleted. Please interrupt "
-        "the command within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay."
+        f"Warning: deleting every key from {quote(request.key)} up to {quote(request.range_end)} in "
+        f"{GRACE_SECONDS:g} s. Ctrl-C cancels; --range skips this wait."
     )
     time.sleep(GRACE_SECONDS)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from recipes.ctl.core.commands import Command
+from recipes.ctl.core.commands import APPLICATION, Command
 from recipes.ctl.core.flags import DURATION, KILL_AFTER, SLICE, STOP_SIGNAL, Flag
 
 SIDECARS = "Sidecar commands"
@@ -101,7 +101,7 @@ def sidecar_commands() -> tuple[Command, ...]:
                 ),
             ),
             long=_SERVE_LONG,
-            group=SIDECARS,
+            group=APPLICATION,
         ),
         Command(
             "register <service>",

@@ -46,7 +46,7 @@ def queue_commands() -> tuple[Command, ...]:
     """Declare ``queue push`` and ``queue work``."""
     return (
         Command(
-            "push <queue> [item] (the item can also be given from stdin)",
+            "push <queue> [item] (default: standard input)",
             "Adds an item to a work queue and prints its ID",
             "recipes.ctl.sidecar.producers:push",
             flags=(
@@ -73,7 +73,7 @@ def topic_commands() -> tuple[Command, ...]:
     """Declare ``topics publish`` and ``topics consume``."""
     return (
         Command(
-            "publish <topic> [message] (the message can also be given from stdin)",
+            "publish <topic> [message] (default: standard input)",
             "Publishes a message and prints its offset",
             "recipes.ctl.sidecar.producers:publish",
             flags=(
