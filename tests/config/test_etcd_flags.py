@@ -54,9 +54,9 @@ def test_config_recognizes_every_upstream_flag(flags: dict[str, str]) -> None:
 @pytest.mark.parametrize(
     ("flag", "effect"),
     [
-        ("--grpc-keepalive-interval=0s", lambda config: _wire_limits(config).keepalive_interval_seconds == inf),
-        ("--grpc-keepalive-timeout=0s", lambda config: _wire_limits(config).keepalive_timeout_seconds == inf),
-        ("--grpc-keepalive-min-time=0s", lambda config: _wire_limits(config).ping_min_seconds == 0),
+        ("--grpc-keepalive-interval=0s", lambda config: _wire_limits(config, 65535).keepalive_interval_seconds == inf),
+        ("--grpc-keepalive-timeout=0s", lambda config: _wire_limits(config, 65535).keepalive_timeout_seconds == inf),
+        ("--grpc-keepalive-min-time=0s", lambda config: _wire_limits(config, 65535).ping_min_seconds == 0),
         ("--watch-progress-notify-interval=0s", lambda config: config.progress_interval_seconds == 600),
         ("--quota-backend-bytes=0", lambda config: config.quota_bytes == 2 << 30),
         ("--corrupt-check-time=0s", lambda config: config.corrupt_check_time == 0),
