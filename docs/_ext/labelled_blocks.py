@@ -7,9 +7,11 @@ they are readable on a git host too.
 from __future__ import annotations
 
 import re
+from typing import TYPE_CHECKING
 
-from sphinx.application import Sphinx
-from sphinx.util.typing import ExtensionMetadata
+if TYPE_CHECKING:  # the tests import this module without Sphinx
+    from sphinx.application import Sphinx
+    from sphinx.util.typing import ExtensionMetadata
 
 LABELLED = re.compile(
     r"^```(?P<language>\w+)\n# (?P<label>Terminal \d|\w+\.py)(?: \((?P<form>\w+)\))?\n(?P<code>.*?)^```$",

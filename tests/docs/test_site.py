@@ -12,7 +12,6 @@ from urllib.parse import urlencode
 
 import pytest
 from selenium.webdriver.support.ui import WebDriverWait
-from sphinx.util.inventory import InventoryFile
 
 from tests.recipes.console.browser import PHONE, SECONDS_MAX, Browser, start
 
@@ -128,6 +127,8 @@ def test_docs_site_pages_fit_the_width_of_a_phone_screen(browser: Browser, site:
 
 
 def test_inventory_has_the_classes_under_their_public_names() -> None:
+    from sphinx.util.inventory import InventoryFile  # the other platforms collect this file without Sphinx
+
     with Path(os.environ["TESTS_SITE"], "objects.inv").open("rb") as inventory:
         classes = InventoryFile.load(inventory, "", os.path.join)["py:class"]
     assert {"recipes.Lock", "recipes.Service", "recipes.Topic", "recipes.HotConfig"} <= classes.keys()
