@@ -3,12 +3,16 @@
 A gap in a shard is only a reason to check: the floor belongs to the whole topic, and an idle shard's offset falls below
 it although the shard has missed nothing. Messages were lost if no shard has handled the message at the floor, or if the
 group's count of lost messages (:mod:`recipes.pubsub.consumer_group.lost_messages`) has risen since the gap began.
+
+Both signs also appear while another shard's owner works on deleted messages that it had prefetched. So a gap is not
+reported if :mod:`~recipes.pubsub.consumer_group.gap_history` shows that it held nothing for this shard.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 
 from recipes._base.loggers import get_logger
 from recipes._core.problems import ProblemReporter
@@ -17,9 +21,10 @@ from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry
 from recipes.errors import ClientError
 from recipes.pubsub.consumer_group.expired_messages import fold_expired
+from recipes.pubsub.consumer_group.gap_history import ShardGap
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.lost_messages import log_uncounted, lost_count
-from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.keys import Span, TopicKeys
 from recipes.pubsub.subscriber import Resync
 
 logger = get_logger("recipes.groupsubscriber")
@@ -52,7 +57,7 @@ class LossReport:
         self._on_loss = on_loss
         self._subject = f"group {group!r} of topic {keys.name!r}"
         self._problem = ProblemReporter(client, logger, "messages_lost", self._subject)
-        self._unconfirmed: list[Resync] = []
+        self._unconfirmed: list[ShardGap] = []
         self._has_unconfirmed = asyncio.Event()
 
     def store_was_reset(self, gap: Resync) -> None:
@@ -65,7 +70,7 @@ class LossReport:
             extra={"topic": self._keys.name, "group": self._group},
         )
 
-    async def check(self, gap: Resync) -> None:
+    async def check(self, gap: Resync, span: Span) -> None:
         """Check a gap, before its shard moves past it."""
         await count_expired(self._client, self._keys, self._group)
         layout = await Retry(logger, self._subject).call(lambda: read_layout(self._client, self._keys, self._group))
@@ -73,10 +78,11 @@ class LossReport:
             return
         is_handled = any(shard.has_handled(gap.trimmed) for shard in layout.shards)
         may_predate_group = not gap.after and gap.trimmed < layout.created_at
+        found = ShardGap(gap, span, layout)
         if is_handled or may_predate_group:
-            self._unconfirmed.append(gap)
+            self._unconfirmed.append(found)
             self._has_unconfirmed.set()
-        else:
+        elif not await self._are_empty([found]):
             self._report(gap)
 
     async def run(self) -> None:
@@ -87,8 +93,8 @@ class LossReport:
                 self._has_unconfirmed.clear()
                 gaps = self._unconfirmed
                 self._unconfirmed = []
-                whole = Resync(min(gap.after for gap in gaps), max(gap.trimmed for gap in gaps))
-                if await self._is_counted(whole):
+                whole = Resync(min(one.gap.after for one in gaps), max(one.gap.trimmed for one in gaps))
+                if await self._is_counted(whole) and not await self._are_empty(gaps):
                     self._report(whole)
         finally:
             self._problem.discard()
@@ -98,6 +104,12 @@ class LossReport:
             await asyncio.sleep(SETTLE_SECONDS)
             count = await Retry(logger, self._subject).call(lambda: self._client.get(self._keys.lost(self._group)))
             if count is None or count.mod_revision <= gap.after or not lost_count(count.value):
+                return False
+        return True
+
+    async def _are_empty(self, gaps: list[ShardGap]) -> bool:
+        for gap in gaps:
+            if not await Retry(logger, self._subject).call(partial(gap.is_empty, self._client)):
                 return False
         return True
 

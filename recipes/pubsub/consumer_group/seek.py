@@ -12,8 +12,9 @@ from recipes.errors import InUseError, RecipeError
 from recipes.primitives.keys import MEMBERS
 from recipes.pubsub.consumer_group.layout import Layout, read_layout, shard_finder
 from recipes.pubsub.consumer_group.loss_report import count_expired
-from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.consumer_group.offsets import LEFT_MAX, ShardProgress
 from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.retention_state import read_state
 
 
 class SeekResult(NamedTuple):
@@ -59,7 +60,14 @@ def _first_offset(layout: Layout, position: int | Literal["oldest", "newest"]) -
 
 
 async def _effect(client: Client, layout: Layout, first: int) -> tuple[ShardProgress, SeekResult]:
-    """Return the new record and the counts. The record starts at a stored message, or members would see a gap."""
+    """Return the new record and the counts.
+
+    The record treats deleted messages as handled, or members would report them as lost. A message without a lifetime
+    can be older than expired ones, and is then listed as pending.
+    """
+    state = await read_state(client, layout.keys)
+    gone = layout.keys.gone(state.floor, state.buckets)
+    survivors: set[int] = set()
     shard_of = shard_finder(layout.keys, len(layout.shards))
     offset = layout.revision
     replayed = 0
@@ -69,6 +77,10 @@ async def _effect(client: Client, layout: Layout, first: int) -> tuple[ShardProg
         if item.mod_revision >= first:
             offset = min(offset, item.mod_revision - 1)
             replayed += is_handled
+            if item.mod_revision <= gone:
+                survivors.add(item.mod_revision)
         else:
             skipped += not is_handled
-    return ShardProgress(offset), SeekResult(replayed, skipped)
+    lists_survivors = 0 < len(survivors) <= LEFT_MAX
+    progress = ShardProgress(offset, sorted(survivors), gone) if lists_survivors else ShardProgress(offset)
+    return progress, SeekResult(replayed, skipped)

@@ -209,7 +209,7 @@ class Shard:
             if isinstance(found, Message):
                 messages.append(found)
             elif found.trimmed:
-                await self._settings.losses.check(found)
+                await self._settings.losses.check(found, self._span)
             else:
                 self._settings.losses.store_was_reset(found)
                 raise SessionLostError(f"{self._key}: the store was reset; the shard will be reloaded")

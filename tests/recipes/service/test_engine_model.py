@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.engine_model.script import ClockStep, Kill, Outage, shrink
+from tests.campaigns.engine_model.pubsub.script import Downtime, Limits, Publish, Release
+from tests.campaigns.engine_model.script import ClockStep, Kill, Outage, Script, shrink
 from tests.campaigns.engine_model.tasks.script import Lane, Send, TaskScript, generate
 
 ROOT = Path(__file__).parents[3]
@@ -75,6 +76,29 @@ REGRESSIONS = {
 @pytest.mark.parametrize("name", REGRESSIONS)
 def test_script_that_once_failed_breaks_no_rule(name: str) -> None:
     assert "begins" in run_model("tasks", f"--script={REGRESSIONS[name]}")
+
+
+PUBSUB_REGRESSIONS = {
+    "a seek goes back across an expired message": Script(
+        423,
+        Release(limits=Limits(keep_seconds=4)),
+        (Publish(0, is_foreign=True), Publish(2), Downtime(5, seconds=10, seek="oldest")),
+    ),
+    "an idle shard moves while another has prefetched trimmed messages": Script(
+        441,
+        Release(limits=Limits(keep_messages=3), retry_delay=1),
+        (Kill(3.65, worker=1), Publish(3.65, count=6, keys=1, failures=2)),
+        workers=2,
+    ),
+}
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("name", PUBSUB_REGRESSIONS)
+def test_pubsub_script_that_once_failed_breaks_no_rule(name: str) -> None:
+    assert "begins" in run_model("pubsub", f"--script={PUBSUB_REGRESSIONS[name]}")
 
 
 def test_shrinking_keeps_only_what_the_failure_needs() -> None:
