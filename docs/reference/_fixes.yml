@@ -1052,7 +1052,6 @@
         - "group …: this member stopped after an error: …"
         - … stopped watching other processes
         - "group … of topic … stopped consuming in this process: …"
-        - "…: retried dead letters cannot be delivered to this member: …"
         - "service …: the … failed"
       fix: |
         Usually a missing [permission](permissions.md) or a closed client. Fix the cause and reopen the recipe; a

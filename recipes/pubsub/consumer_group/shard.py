@@ -49,6 +49,9 @@ T = TypeVar("T")
 REVIVED_MAX = 100
 """Revived messages read per request."""
 
+DENIED_RETRY_SECONDS = 30.0
+"""How often a member that may not read revived messages checks whether it may by now."""
+
 TIMER_SECONDS = 0.001
 """The resolution of an event loop's timers, which may fire this much too early."""
 
@@ -142,6 +145,7 @@ class Shard:
         self._committer = Committer(client, keys, group, settings.letters, partition, self._backlog, revision)
         subject = f"shard {partition.number} of group {group!r} of topic {keys.name!r}"
         self._stall = StallReport(ProblemReporter(client, logger, "shard_stopped", subject), self._backlog)
+        self._revived_denied = ProblemReporter(client, logger, "dead_letters_denied", subject)
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self._fetch: asyncio.Task[list[Message]] | None = None
@@ -405,6 +409,7 @@ class Shard:
         for task in tasks:
             task.cancel()
         self._stall.close()
+        self._revived_denied.discard()
         await asyncio.gather(*tasks, return_exceptions=True)  # run() raises the error that ended the shard
         self._subscriber.close()
         error: Exception | None = None
@@ -427,6 +432,7 @@ class Shard:
         while True:
             try:
                 page = await self._client.range(first, range_end=end, limit=REVIVED_MAX)
+                self._revived_denied.clear()
                 if page.revision < self._committer.revived_deleted_at:
                     continue  # the page may contain messages that were settled meanwhile
                 self._backlog.revive(map(letters.revived, page), are_all=not page.more)
@@ -443,11 +449,9 @@ class Shard:
                     await retry.backoff(error)
                     continue
                 # The role may lack access to these keys; the group works without them.
-                logger.warning(
-                    "%s: retried dead letters cannot be delivered to this member: %s",
-                    self._key,
-                    error,
-                    extra=self.fields,
+                self._revived_denied.report(
+                    f"retried dead letters cannot be delivered to this member: {error}",
+                    f"let its role read and write {self._settings.keys.dead_letters(self._settings.group)[2]}",
                 )
                 self._backlog.revive((), are_all=True)
-                return
+                await asyncio.sleep(DENIED_RETRY_SECONDS)

@@ -9,6 +9,7 @@ import pytest
 from recipes import Client, ClientError, Service, Topic
 from recipes.inventory.service_grants import grants_for
 from recipes.inventory.topics import lost_by_group
+from recipes.pubsub.consumer_group import shard
 from recipes.pubsub.consumer_group.expired_messages import fold_expired
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.internals import recipe_uses
@@ -89,3 +90,26 @@ async def test_limits_that_cannot_be_recorded_are_a_problem_until_the_role_is_gr
             await grant(root, svc)
             await eventually(lambda: not svc.health().problems)
         assert await root.get(TopicKeys("events").policy)
+
+
+async def test_unreadable_retried_dead_letters_are_a_problem_until_the_role_may_read_them(service_of, monkeypatch):
+    monkeypatch.setattr(shard, "DENIED_RETRY_SECONDS", 0.05)
+    svc, root = await service_of("mailer")
+    heard = []
+    svc.subscribe("mails")(lambda text: heard.append(text))
+    async with root:
+        await Topic(root, "mails").publish("hi")
+        async with Topic(root, "mails").consume("mailer", shards=1) as member:
+            await (await member.next(60)).reject()
+        await member.retry()
+        for needed, _ in grants_for(recipe_uses(svc), b""):
+            if not needed.key.startswith(b"topics.revived/"):
+                await root.auth.grant_permission(
+                    svc.name, needed.access, needed.key, range_end=needed.range_end or None
+                )
+        async with svc:
+            await eventually(lambda: svc.health().problems)
+            (problem,) = svc.health().problems
+            assert problem.kind == "dead_letters_denied"
+            await root.auth.grant_permission(svc.name, "readwrite", problem.remedy.split()[-1], prefix=True)
+            await eventually(lambda: heard == ["hi"] and not svc.health().problems)
