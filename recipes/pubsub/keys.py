@@ -41,7 +41,7 @@ HASHES = 16**KEY_DIGITS
 TOPIC_PATTERNS = {
     TOPICS: r"/(?P<messages>[0-9a-f]{8}.*)",
     FLOORS: r"(?P<floor>)",
-    CONSUMER_GROUPS: rf"/(?P<shards>[^/]+/{SHARDS}\d{{1,9}})|/(?P<lost>[^/]+)/{LOST}",
+    CONSUMER_GROUPS: rf"/(?P<shards>[^/]+/{SHARDS}\d{{1,9}})|/(?P<lost>[^/]+)/{LOST}|/(?P<begin>[^/]+)/{BEGIN}",
     BUCKETS: r"/(?P<policy>policy)/live",
     DEAD_LETTERS: r"/(?P<dead>[^/]+/.+)",
 }
@@ -74,6 +74,10 @@ class TopicKeys:
     def messages(self) -> str:
         """The prefix of the messages."""
         return f"{TOPICS}{self.name}/"
+
+    def message_id(self, key: str) -> str:
+        """Return the id of the message with this key."""
+        return key.removeprefix(self.messages).partition("/")[0]
 
     @property
     def floor(self) -> str:

@@ -81,7 +81,7 @@ class Backlog:
         dead: Messages to be dead-lettered. Call :meth:`dead_lettered` after removing one.
         postponed: Dead letters that a full store rejected; see :meth:`postpone`.
         ended: Settled revived messages, whose keys are deleted with the next commit; see :meth:`forget`.
-        settled: The offset and message count of each completed revision. The caller clears it.
+        settled: The offset of each settled message. The caller clears it.
     """
 
     def __init__(self, progress: ShardProgress, *, tries_max: int) -> None:
@@ -93,8 +93,9 @@ class Backlog:
         self.dead: deque[PendingLetter] = deque()
         self.postponed: deque[PendingLetter] = deque()
         self.ended: deque[Message] = deque()
-        self.settled: list[tuple[int, int]] = []
-        self._sizes: dict[int, int] = {}
+        self.settled: list[int] = []
+        self._done = {offset: set(ids) for offset, ids in progress.done.items()}
+        """The settled messages of revisions that have several, until the whole revision is committed."""
         self._revived: dict[tuple[str, int], Message] = {}
         self._knows_revived = False
         self._tries_max = tries_max
@@ -287,10 +288,15 @@ class Backlog:
         offset = messages[0].offset
         if self._unread and self._unread[0] == offset:
             self._unread.popleft()
+            messages = [message for message in messages if message.id not in self._done.get(offset, ())]
+            if not messages:  # after a split, the pending ones are in another shard
+                del self._left[offset]
+                return
         elif offset <= self._known_through:
             return  # processed by a previous owner
         self._left[offset] = len(messages)
-        self._sizes[offset] = len(messages)
+        if len(messages) > 1:
+            self._done.setdefault(offset, set())
         self._through = max(self._through, offset)
         self._open += len(messages)
         self.admitted += len(messages)
@@ -387,12 +393,11 @@ class Backlog:
         message = letter.message
         if self._is_revived(message):
             return
+        self.settled.remove(message.offset)
+        self._done.get(message.offset, set()).discard(message.id)
         if message.offset in self._left:
             self._left[message.offset] += 1
             return
-        size = dict(self.settled)[message.offset]
-        self._sizes[message.offset] = size
-        self.settled.remove((message.offset, size))
         self._left = dict(sorted([*self._left.items(), (message.offset, 1)]))
 
     def resume(self, count: int) -> None:
@@ -415,12 +420,14 @@ class Backlog:
             self.ended.append(message)
             return
         self._open -= 1
+        self.settled.append(message.offset)
+        if message.offset in self._done:
+            self._done[message.offset].add(message.id)
         left = self._left[message.offset] - 1
         if left:
             self._left[message.offset] = left
         else:
             del self._left[message.offset]
-            self.settled.append((message.offset, self._sizes.pop(message.offset)))
 
     def _next_behind(self, message: Message) -> None:
         key = message.id[:KEY_DIGITS]
@@ -455,8 +462,18 @@ class Backlog:
             self._failure = None
         ahead = ahead if owner else 0
         due = {message_id: time for message_id, time in self._due.items() if message_id in tries}
+        done = {revision: frozenset(ids) for revision, ids in self._done.items() if ids and revision in self._left}
         return ShardProgress(
-            offset, left, self._through, tries, owner, ahead=ahead, failure=self._failure, due=due, shards=self.shards
+            offset,
+            left,
+            self._through,
+            tries,
+            owner,
+            ahead=ahead,
+            failure=self._failure,
+            due=due,
+            shards=self.shards,
+            done=done,
         )
 
     def forget_failure(self) -> None:
@@ -466,6 +483,7 @@ class Backlog:
     def stored(self) -> None:
         """Record that the last result of :meth:`progress` was committed."""
         self._counted_stored, self._admitted_stored, self._ahead = self._written
+        self._done = {offset: ids for offset, ids in self._done.items() if offset in self._left}
         self.may_deliver = True
 
 

@@ -4,13 +4,15 @@ A commit is conditional on the claim and on the previous record, so a member tha
 One txn is in flight at a time, and covers everything processed since the previous one.
 
 A commit that a full store rejects is repeated with less: without tracebacks, with short error texts, without its dead
-letters, and then without the due times and attempt counts. A postponed letter's message stays pending meanwhile.
+letters, without the due times and the progress within batches, and then without the attempt counts. A postponed
+letter's message stays pending meanwhile.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections import Counter
 from collections.abc import Awaitable, Sequence
 from dataclasses import replace
 
@@ -140,7 +142,7 @@ class Committer:
         self._finish_ends()
         backlog.stored()
         _resolve(waiters, None)
-        late = {offset: count for offset, count in backlog.settled[:settled] if offset <= floor} if floor else {}
+        late = Counter(offset for offset in backlog.settled[:settled] if offset <= floor) if floor else None
         del backlog.settled[:settled]
         if late:
             await shielded(self._count_handled_late(late))
@@ -188,14 +190,15 @@ class Committer:
     async def _commit_as_space_allows(self, owner: int) -> tuple[int, int]:
         """Write as much as the store accepts. Return the topic's floor, and how many of ``settled`` are committed."""
         is_shortened = False
-        has_due_times = True
+        has_details = True
         has_counts = True
         while True:
             progress = self._backlog.progress(owner)
             settled = len(self._backlog.settled)
-            progress = replace(
-                progress, due=progress.due if has_due_times else {}, tries=progress.tries if has_counts else {}
-            )
+            if not has_details:
+                progress = replace(progress, due={}, done={})
+            if not has_counts:
+                progress = replace(progress, tries={})
             progress = await convert_due_times(self._client, progress, to_cluster=True)
             try:
                 return await self._replace(progress.encode()), settled
@@ -211,8 +214,8 @@ class Committer:
                     self._shorten_letters(SHORT_ERROR_CHARS)
                 elif self._pending:
                     self._postpone_letters()
-                elif progress.due:
-                    has_due_times = False
+                elif progress.due or progress.done:
+                    has_details = False
                 elif progress.tries:
                     has_counts = False
                 else:

@@ -112,7 +112,11 @@ async def unhandled_by_group(
 def unhandled_among(keys: TopicKeys, shards: Sequence[ShardProgress], messages: Sequence[KeyValue]) -> list[KeyValue]:
     """Return the messages that a group has not handled, given its progress in each shard."""
     shard_of = shard_finder(keys, len(shards))
-    return [item for item in messages if not shards[shard_of(item.raw_key)].has_handled(item.mod_revision)]
+    return [
+        item
+        for item in messages
+        if not shards[shard_of(item.raw_key)].has_handled(item.mod_revision, keys.message_id(item.key))
+    ]
 
 
 async def count_handled_late(client: Client, keys: TopicKeys, group: str, messages: int) -> None:

@@ -8,9 +8,11 @@ The record is human-readable JSON:
 - ``far``, if the last delivered revision is more than :data:`SPAN_MAX` after the offset, as after a restore: the bitmap
   then ends early, and this field continues it. Base64 of varints: the distance to each further pending revision, and
   finally to the last delivered one;
+- ``done``: the settled messages of pending revisions, so that a batch resumes where it stopped. Each entry has an
+  offset, the common start of a batch's ids, and the last two characters of each id;
 - ``tries``: the number of failed attempts, and of those that are counted in advance, by message id;
 - ``due``: the time of the next attempt, in Unix seconds on the cluster's clock, by message id;
-- ``shards``: the number of shards that the record was written for. Members before 0.7.0 drop this field and ``due``;
+- ``shards``: the number of shards that the record was written for. Members before 0.7.0 drop it, ``due`` and ``done``;
 - ``owner``: the fencing token of the shard's owner, removed when the owner releases the shard;
 - ``ahead``: how many messages the owner may deliver before it commits again;
 - ``alone``, from members before 0.6.0: a message whose attempt is counted if the owner dies.
@@ -30,9 +32,9 @@ from __future__ import annotations
 import json
 from base64 import b64decode, b64encode
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate, pairwise
+from itertools import accumulate, groupby, islice, pairwise
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -45,6 +47,9 @@ LEFT_MAX = 1000
 
 SPAN_MAX = 1 << 24
 """Maximum revisions in the bitmap. Each commit briefly needs it uncompressed, which takes up to 2 MiB."""
+
+PARTIAL_BATCHES_MAX = 100
+"""Maximum entries in ``done``. A further partly handled batch is recorded as unhandled."""
 
 
 class Failure(NamedTuple):
@@ -70,6 +75,7 @@ class ShardProgress:
         failure: The latest failure, while its message is pending. Only one, because every commit repeats it.
         due: When each waiting retry is due, by message id.
         shards: The number of shards that the record was written for, or 0 if unknown.
+        done: The ids of the settled messages in the revisions of ``left``, by revision.
     """
 
     offset: int
@@ -82,6 +88,7 @@ class ShardProgress:
     failure: Failure | None = None
     due: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
     shards: int = 0
+    done: Mapping[int, Collection[str]] = field(default_factory=lambda: MappingProxyType({}))
 
     @property
     def reached(self) -> int:
@@ -92,8 +99,10 @@ class ShardProgress:
         """Return False if the record was written for another number of shards, and so for another key range."""
         return self.shards in (0, shards)
 
-    def has_handled(self, offset: int) -> bool:
-        """Return whether the shard's messages with this offset are handled."""
+    def has_handled(self, offset: int, message_id: str = "") -> bool:
+        """Return whether a message is handled; without an id, all of the shard's messages with this offset."""
+        if message_id in self.done.get(offset, ()):
+            return True
         return offset <= self.offset or (offset <= self.through and offset not in self.left)
 
     def encode(self) -> bytes:
@@ -110,6 +119,8 @@ class ShardProgress:
             record["ahead"] = self.ahead
         if self.left:
             record |= self._pending_fields()
+        if self.done:
+            record["done"] = list(islice(_encode_done(self.done), PARTIAL_BATCHES_MAX))
         if self.alone:
             record["alone"] = self.alone
         if self.failure is not None:
@@ -158,9 +169,24 @@ class ShardProgress:
             # Members of the first release have one message in flight, and omit "ahead".
             ahead = int(parsed.get("ahead", 1 if owner else 0))
             due = {str(name): float(time) for name, time in parsed.get("due", {}).items()}
-            return cls(offset, left, through, tries, owner, alone, ahead, failure, due, int(parsed.get("shards", 0)))
+            shards = int(parsed.get("shards", 0))
+            done = _decode_done(parsed.get("done", ()))
+            return cls(offset, left, through, tries, owner, alone, ahead, failure, due, shards, done)
         except (KeyError, TypeError, AttributeError, StopIteration) as error:
             raise ValueError(f"invalid consumer group offsets: {record[:80]!r} ({error!r})") from error
+
+
+def _encode_done(done: Mapping[int, Collection[str]]) -> Iterator[tuple[int, str, str]]:
+    for offset, ids in done.items():
+        for start, batch in groupby(sorted(ids), lambda message_id: message_id[:-2]):
+            yield offset, start, "".join(message_id[-2:] for message_id in batch)
+
+
+def _decode_done(entries: Sequence[tuple[int, str, str]]) -> dict[int, set[str]]:
+    done: dict[int, set[str]] = {}
+    for offset, start, ends in entries:
+        done.setdefault(int(offset), set()).update(start + ends[at : at + 2] for at in range(0, len(ends), 2))
+    return done
 
 
 def _encode_bitmap(offset: int, pending: Sequence[int], last: int) -> str:

@@ -41,7 +41,7 @@ async def reshard(client: Client, layout: Layout, count: int, guards: Sequence[C
     except ClientError as error:
         if not is_too_large(error):
             raise
-    offsets_only = [replace(progress, left=(), through=progress.offset) for progress in shards]
+    offsets_only = [replace(progress, left=(), done={}, through=progress.offset) for progress in shards]
     return await layout.replace(client, offsets_only, guards)
 
 
@@ -67,6 +67,7 @@ async def _merge(client: Client, keys: TopicKeys, parts: dict[Span, ShardProgres
     if len(left) > LEFT_MAX:
         del left[LEFT_MAX:]
         through = left[-1]
+    done = {offset: {one for part in parts.values() for one in part.done.get(offset, ())} for offset in left}
     failures = (part.failure for part in parts.values() if part.failure is not None and part.failure.id in tries)
     return ShardProgress(
         offset=left[0] - 1 if left else through,
@@ -74,6 +75,7 @@ async def _merge(client: Client, keys: TopicKeys, parts: dict[Span, ShardProgres
         through=through,
         tries=tries,
         due=due,
+        done={offset: ids for offset, ids in done.items() if ids},
         failure=next(failures, None),
         owner=max(part.owner for part in parts.values()),  # one that died: its messages stay suspects
         ahead=sum(part.ahead for part in parts.values()),

@@ -73,7 +73,8 @@ async def _effect(client: Client, layout: Layout, first: int) -> tuple[ShardProg
     replayed = 0
     skipped = 0
     async for item in live_scan(client, layout.keys.messages, None, keys_only=True):
-        is_handled = layout.shards[shard_of(item.raw_key)].has_handled(item.mod_revision)
+        progress = layout.shards[shard_of(item.raw_key)]
+        is_handled = progress.has_handled(item.mod_revision, layout.keys.message_id(item.key))
         if item.mod_revision >= first:
             offset = min(offset, item.mod_revision - 1)
             replayed += is_handled

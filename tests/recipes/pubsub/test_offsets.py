@@ -102,14 +102,14 @@ def test_slow_message_in_a_shard_blocks_only_later_messages_with_the_same_key() 
     assert ShardProgress.decode(group.record).left == [1, 4, 7]
 
 
-def test_partly_handled_message_batch_is_redelivered_whole() -> None:
+def test_partly_handled_message_batch_resumes_at_its_next_message() -> None:
     group = Group([[message(5, place=0), message(5, place=1)], [message(9)]])
     first = group.take()
     assert first is not None
     group.backlog.done(first)
     group.store(owner=0)
     group.join()
-    assert group.take() == first
+    assert group.take() == message(5, place=1)
 
 
 def test_consumer_offset_record_is_compatible_with_the_first_release() -> None:
