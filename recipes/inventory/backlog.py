@@ -15,7 +15,7 @@ from recipes.client.client import Client
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError
 from recipes.inventory.access import if_permitted
-from recipes.inventory.consumer_lag import Lag, Shard, read_lags
+from recipes.inventory.consumer_lag import Lag, Shard, add_revived, read_lags
 from recipes.inventory.group_state import ShardBacklog, dated_revisions, read_shard_backlogs
 from recipes.inventory.names import names_below
 from recipes.inventory.queue_retries import RECENT_SECONDS, Retries, may_be_retry, read_retries, recent_dead_letters
@@ -197,9 +197,11 @@ async def topic_backlog(client: Client, name: str, shards: Mapping[Shard, ShardP
     keys = TopicKeys(name)
     dead = f"{DEAD_LETTERS}{name}/"
     lags = await if_permitted(read_lags(client, keys, shards), {})
-    backlog = Backlog(shards=await read_shard_backlogs(client, keys, shards, lags))
+    backlog = Backlog()
     for shard, lag in lags.items():
         backlog.lags.setdefault(shard.group, Lag()).add(lag.messages, lag.oldest)
+    await if_permitted(add_revived(client, keys, lags), None)
+    backlog.shards = await read_shard_backlogs(client, keys, shards, lags)
     for group in {*(shard.group for shard in shards), *await if_permitted(names_below(client, dead), [])}:
         if (retained := await if_permitted(count_retained(client, f"{dead}{group}/"), Retained())).size:
             backlog.dead[group] = retained

@@ -25,6 +25,7 @@ READ_PARTS = frozenset(
         "instances",
         "contenders",
         "shards",
+        "begin",
         "lost",
         "policy",
         "count",

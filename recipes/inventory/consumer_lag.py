@@ -9,11 +9,16 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from typing import NamedTuple
 
 from kvserver.proto import kv_pb2, rpc_pb2
+from recipes._core.live_scan import live_scan
 from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes
 from recipes.inventory.scanning import PAGE_KEYS, KeyScan
+from recipes.primitives.partitioner.partitioner import PARTITIONS_MAX
+from recipes.pubsub.consumer_group.layout import shard_finder
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 
@@ -45,6 +50,15 @@ class Lag:
             self.oldest = min(self.oldest or oldest, oldest)
 
 
+def group_shards(
+    group: str, records: Mapping[int, ShardProgress], count: int, start: int | None
+) -> dict[Shard, ShardProgress]:
+    """Return a group's progress by shard. One that no member has owned yet is at the group's start, if known."""
+    total = max(len(records), count, 1)
+    unowned = {} if start is None else dict.fromkeys(range(min(total, PARTITIONS_MAX)), ShardProgress(start))
+    return {Shard(group, number, total): progress for number, progress in {**unowned, **records}.items()}
+
+
 async def read_lags(client: Client, keys: TopicKeys, shards: Mapping[Shard, ShardProgress]) -> dict[Shard, Lag]:
     """Return the lag of each shard."""
     lags = {shard: Lag() for shard in shards}
@@ -55,10 +69,30 @@ async def read_lags(client: Client, keys: TopicKeys, shards: Mapping[Shard, Shar
         offsets = [kv.mod_revision for kv in batch]
         for shard, progress in shards.items():
             first, end = (bisect_left(names, key) for key in keys.span(shard.number, shard.total))
-            left, through = set(progress.left), progress.through
+            left, through = set(progress.left), progress.reached
             unhandled = [offset for offset in offsets[first:end] if offset > through or offset in left]
-            lags[shard].add(len(unhandled), min(unhandled, default=0))
+            settled = sum(
+                keys.message_id(name.decode(errors="surrogateescape")) in progress.done[offset]
+                for name, offset in zip(names[first:end], offsets[first:end], strict=True)
+                if offset in progress.done
+            )
+            lags[shard].add(len(unhandled) - settled, min(unhandled, default=0))
     return lags
+
+
+async def add_revived(client: Client, keys: TopicKeys, lags: Mapping[Shard, Lag]) -> None:
+    """Add the retried dead letters that wait for a member. They are stored outside the topic and its retention."""
+    if not lags:
+        return
+    _, _, root = keys.dead_letters()
+    totals = {shard.group: shard.total for shard in lags}
+    finder = cache(partial(shard_finder, keys))
+    async for item in live_scan(client, root, None, keys_only=True):
+        group, _, name = item.key.removeprefix(root).partition("/")
+        total = totals.get(group, 1)
+        shard = Shard(group, finder(total)(to_bytes(keys.messages + name)), total)
+        if shard in lags:
+            lags[shard].add(1, item.mod_revision)
 
 
 async def _messages(client: Client, keys: TopicKeys, after: int) -> AsyncIterator[Sequence[kv_pb2.KeyValue]]:

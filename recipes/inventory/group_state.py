@@ -9,7 +9,7 @@ from recipes.client.client import Client
 from recipes.inventory.access import scan_permitted
 from recipes.inventory.consumer_lag import Lag, Shard
 from recipes.pubsub.consumer_group.offsets import ShardProgress
-from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.keys import BEGIN, TopicKeys
 
 STALLED_SECONDS = 60.0
 """How long messages must have waited, in shards without a commit, before their group is stalled."""
@@ -26,7 +26,7 @@ class ShardBacklog(NamedTuple):
 
     Attributes:
         lag: Those messages.
-        committed: The revision of its last commit.
+        committed: The revision of its last commit, or else of the group's first start.
         is_retrying: Whether one of them has failed.
         retry_at: When its last waiting retry is due, in Unix time, or 0.
     """
@@ -90,9 +90,11 @@ async def read_shard_backlogs(
     """Return the shards with waiting messages, for each group in ``lags``."""
     found: dict[str, list[ShardBacklog]] = {shard.group: [] for shard in lags}
     waiting = {keys.shard(shard.group, shard.number): shard for shard, lag in lags.items() if lag.messages}
-    for item in await scan_permitted(client, keys.groups) if waiting else ():
-        if (shard := waiting.get(item.key)) is not None:
+    stored = await scan_permitted(client, keys.groups) if waiting else ()
+    revisions = {item.key: item.mod_revision for item in stored}
+    for key, shard in waiting.items():
+        if committed := revisions.get(key) or revisions.get(keys.group(shard.group) + BEGIN):
             progress = records[shard]
             retry_at = max(progress.due.values(), default=0.0)
-            found[shard.group].append(ShardBacklog(lags[shard], item.mod_revision, bool(progress.tries), retry_at))
+            found[shard.group].append(ShardBacklog(lags[shard], committed, bool(progress.tries), retry_at))
     return found

@@ -12,14 +12,15 @@ from recipes.client.txn import Get
 from recipes.errors import RecipeError
 from recipes.inventory.access import if_permitted, scan_permitted
 from recipes.inventory.backlog import written_by
-from recipes.inventory.consumer_lag import Lag, Shard, read_lags
+from recipes.inventory.consumer_lag import Lag, Shard, add_revived, group_shards, read_lags
 from recipes.inventory.group_state import GroupState, ShardBacklog, dated_revisions, group_state, read_shard_backlogs
 from recipes.inventory.names import names_below
 from recipes.primitives.keys import COUNT, MEMBERS
 from recipes.pubsub.consumer_group.expired_messages import uncounted_losses
+from recipes.pubsub.consumer_group.layout import start_offset
 from recipes.pubsub.consumer_group.lost_messages import lost_count
 from recipes.pubsub.consumer_group.offsets import Failure, ShardProgress
-from recipes.pubsub.keys import CONSUMER_GROUPS, DEAD_LETTERS, FLOORS, SHARDS, TOPICS, TopicKeys
+from recipes.pubsub.keys import BEGIN, CONSUMER_GROUPS, DEAD_LETTERS, FLOORS, SHARDS, TOPICS, TopicKeys
 from recipes.pubsub.subscriber import to_message
 
 
@@ -154,6 +155,7 @@ async def read_groups(client: Client, keys: TopicKeys) -> list[Group]:
     """Return a topic's consumer groups; raises as :func:`shards` does."""
     records = await read_progress(client, keys)
     lags = await read_lags(client, keys, records)
+    await if_permitted(add_revived(client, keys, lags), None)
     backlogs = await read_shard_backlogs(client, keys, records, lags)
     lost = await lost_by_group(client, keys, backlogs)
     groups = []
@@ -191,20 +193,22 @@ async def _write_times(client: Client, keys: TopicKeys, waiting: Sequence[ShardB
 async def read_progress(client: Client, keys: TopicKeys) -> dict[Shard, ShardProgress]:
     """Return the records of all shards of a topic's consumer groups; raises as :func:`shards` does."""
     root = keys.groups
-    found: dict[str, list[tuple[int, ShardProgress]]] = {}
+    found: dict[str, dict[int, ShardProgress]] = {}
+    starts: dict[str, int] = {}
     for item in await scan_permitted(client, root):
         group, _, rest = item.key.removeprefix(root).partition("/")
-        states = found.setdefault(group, [])
-        if rest.startswith(SHARDS):
+        states = found.setdefault(group, {})
+        if rest == BEGIN:
+            starts[group] = start_offset(item)
+        elif rest.startswith(SHARDS):
             try:
-                states.append((int(rest.removeprefix(SHARDS)), ShardProgress.decode(item.value)))
+                states[int(rest.removeprefix(SHARDS))] = ShardProgress.decode(item.value)
             except ValueError as error:
                 raise RecipeError(f"{item.key} is not a valid consumer group shard: {error}") from None
     records: dict[Shard, ShardProgress] = {}
     for group, states in found.items():
         count = await client.get(keys.partitions(group) + COUNT)
-        total = max(len(states), int(count.text) if count is not None else 0)
-        records |= {Shard(group, number, total): progress for number, progress in states}
+        records |= group_shards(group, states, 0 if count is None else int(count.text), starts.get(group))
     return records
 
 

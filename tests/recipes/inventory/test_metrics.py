@@ -17,6 +17,8 @@ from recipes.console.recipe_alerts import recipe_alerts
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.live_catalog import LiveCatalog
 from recipes.inventory.metrics import RecipeCollector
+from recipes.inventory.topics import read_groups
+from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
@@ -122,6 +124,36 @@ async def test_consumer_group_metrics_report_lag_and_dead_letters(
         assert exported.concerns() == [f"Group billing has 1 dead letter in orders of {namespace}"]
         await slow.done()
         await exported.reach("group_lag_seconds", 0)
+
+
+@pytest.mark.parametrize(("replay", "waiting"), [(True, 2), (False, 1)])
+async def test_group_that_has_never_owned_a_shard_is_stuck(
+    kv: Client, exported: Exported, replay: bool, waiting: int
+) -> None:
+    topic = Topic(kv, "orders")
+    await topic.publish("before")
+    async with topic.consume("billing", replay=replay):
+        pass
+    await kv.delete("topics.groups/orders/billing/shards/", prefix=True)  # the member may have been quick
+    await topic.publish("after")
+    await exported.reach("group_stuck", 1)
+    (group,) = await read_groups(kv, TopicKeys("orders"))
+    assert (group.state.name, group.state.waiting) == ("no member", waiting)
+
+
+async def test_group_with_a_retried_dead_letter_and_no_member_is_stuck(kv: Client, exported: Exported) -> None:
+    topic = Topic(kv, "orders")
+    await topic.publish("declined")
+    async with topic.consume("billing", shards=2) as member:
+        await (await member.next(timeout=SECONDS)).reject()
+    await exported.reach("group_stuck", 0)
+    await member.retry()
+    await exported.reach("group_stuck", 1)
+    (group,) = await read_groups(kv, TopicKeys("orders"))
+    assert (group.state.waiting, group.dead) == (1, 0)
+    async with member:
+        await (await member.next(timeout=SECONDS)).ack()
+    await exported.reach("group_stuck", 0)
 
 
 @pytest.mark.parametrize("limit", [{"keep_messages": 10}, {"keep_messages": None, "keep_bytes": 100}])
