@@ -37,6 +37,7 @@ class HandlerInfo:
         group: A subscription's consumer group.
         schedule: A cron job's expression, or its interval in seconds.
         zone: A cron job's time zone.
+        is_prefix: Whether a broadcast subscription receives all topics whose names start with ``name``.
     """
 
     kind: str
@@ -46,6 +47,7 @@ class HandlerInfo:
     group: str | None
     schedule: str | int | None
     zone: str | None
+    is_prefix: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,6 +147,7 @@ def _handler(fields: Mapping[str, Any]) -> HandlerInfo:
         group=_optional(fields, "group", str),
         schedule=_optional(fields, "schedule", str) or _optional(fields, "schedule", int),
         zone=_optional(fields, "zone", str),
+        is_prefix=fields.get("is_prefix") is True,
     )
 
 

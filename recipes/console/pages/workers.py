@@ -71,4 +71,4 @@ def _running_by_pool(workers: Iterable[WorkerInfo]) -> Counter[tuple[str, str]]:
 
 def _link_to(ctx: RequestContext, handler: HandlerInfo) -> str:
     path, argument = _HANDLER_PAGES.get(handler.kind, ("/locks", "lock"))
-    return ctx.link(path, **{argument: handler.name})
+    return ctx.link(path) if handler.is_prefix else ctx.link(path, **{argument: handler.name})

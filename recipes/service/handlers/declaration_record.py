@@ -83,6 +83,8 @@ class Declaration:
         fields["pool"] = "" if self.kind == "broadcast" else self.pool
         if self.kind == "subscription":
             fields["group"] = self.group
+        if self.is_prefix:
+            fields["is_prefix"] = True
         if self.kind == "cron":
             schedule = self.schedule
             fields["schedule"] = int(schedule.total_seconds()) if isinstance(schedule, timedelta) else schedule

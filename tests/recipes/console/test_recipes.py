@@ -477,3 +477,17 @@ async def test_worker_pages_show_the_versions_of_the_service_and_of_the_library(
             page = await ann.get(f"/workers?in={quote(namespace)}{query}")
             assert "&lt;b&gt;2.4.1" in page
             assert __version__ in ann.text
+
+
+async def test_worker_page_does_not_link_a_prefix_as_a_topic(ann: FormClient, endpoint: str, namespace: str) -> None:
+    svc = Service("chat", endpoints=endpoint, namespace=namespace, ttl=600)
+    svc.task(name="mail")(lambda: None)
+    svc.subscribe("room.", prefix=True, broadcast=True)(lambda text: None)
+    svc.subscribe("news", broadcast=True)(lambda text: None)
+    async with svc:
+        await eventually(svc.workers)
+        (worker,) = await svc.workers()
+        page = await ann.get(f"/workers?in={quote(namespace)}&service=chat&worker={quote(worker.id)}")
+    assert "all topics with this prefix" in page
+    assert "topic=news" in page
+    assert "topic=room." not in page
