@@ -17,7 +17,7 @@ logger = get_logger("recipes.topic")
 Publishable: TypeAlias = Storable | Enum | UUID
 """A payload: a storable value, an enum member or a UUID."""
 
-_WILDCARD = re.compile(r"[*>]|\{.*\}")
+_WILDCARD = re.compile(r"[*>]|\{.*\}|\.#$")
 
 
 def topic_name(name: str) -> str:

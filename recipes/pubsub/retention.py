@@ -45,6 +45,9 @@ RELIEF_SECONDS = 1.0
 PREPARED_SECONDS = 10.0
 """Maximum time between two checks of a publisher that prepares messages, and so never learns of a rejection."""
 
+ADOPTED_SECONDS = 5.0
+"""How long a publisher without limits uses a recorded age before it reads it again. An expiry cannot be undone."""
+
 RECORDED_TOPICS_MAX = 1024
 """How many recorded policies a client remembers. A program may create a ``Topic`` for each publish."""
 
@@ -76,6 +79,7 @@ class Retention:
         self._is_new = policy.is_declared
         self._relieve_at = 0.0
         self._prepared_check_at = 0.0
+        self._adopted_at = 0.0
 
     def _use(self, policy: RetentionPolicy) -> None:
         seconds = policy.keep_seconds
@@ -93,6 +97,10 @@ class Retention:
 
     async def bucket(self, timeout: float | timedelta | None, *, verify: bool = False) -> int:
         """Return the lease for new messages, or 0 if they do not expire; see :meth:`TimeBuckets.lease`."""
+        has_adopted_age = self._buckets is not None and not self._is_declared
+        if has_adopted_age and now() >= self._adopted_at + ADOPTED_SECONDS:
+            await to_loop()
+            self._adopt(await read_state(self._client, self._keys, timeout=timeout))
         buckets = self._buckets
         if buckets is None:
             return 0
@@ -210,9 +218,14 @@ class Retention:
                     raise
                 logger.debug("topic %s: its limits are not recorded: %s", self._keys.name, error)
         state = await read_state(self._client, self._keys)
-        if not self._is_declared and (policy := state.policy.for_undeclared()) != self._policy:
-            self._use(policy)
+        if not self._is_declared:
+            self._adopt(state)
         return state
+
+    def _adopt(self, state: RetentionState) -> None:
+        self._adopted_at = now()
+        if (policy := state.policy.for_undeclared()) != self._policy:
+            self._use(policy)
 
     def _note_first_publish(self) -> bool:
         """Return whether this is the client's first publish to the topic with these limits."""

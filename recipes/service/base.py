@@ -22,6 +22,7 @@ from recipes.discovery.own_address import LOOPBACK, PORT_MAX, is_bare_host, join
 from recipes.discovery.shared_registration import SharedRegistration
 from recipes.jobs.cron.cron import check_overlap
 from recipes.jobs.queue.job import QueueItem
+from recipes.primitives.partitioner.partitioner import PARTITIONS_MAX
 from recipes.primitives.rate_limiter.limit import Limit, OnOutage
 from recipes.pubsub.arguments import Publishable, to_payload, topic_name
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
@@ -255,16 +256,17 @@ class BaseService(Generic[Enqueued]):
         Args:
             name: The topic's name.
             prefix: Apply to every topic whose name starts with ``name``, each with limits of its own. The longest match
-                wins.
+                wins. They apply when this service publishes, so declare them in every publisher.
             keep_bytes: Keep the newest messages up to this total payload size. None for no limit.
             keep_messages: Keep this many of the newest messages. None for no limit.
-            keep_seconds: Keep each message for this long. None for no limit.
+            keep_seconds: Keep each message that this service publishes for this long. None for no limit.
             shards: The number of shards of this service's consumer groups, which limits how many processes handle
                 messages. A deploy may change it: a group converts once all its members declare the new number.
         """
         self._runtime.check_not_running("topic")
         policy = RetentionPolicy.of(keep_messages, keep_bytes, keep_seconds)
-        declaration = TopicDeclaration(topic_name(name), prefix, policy, whole_number("shards", shards))
+        shards = whole_number("shards", shards, most=PARTITIONS_MAX)
+        declaration = TopicDeclaration(topic_name(name), prefix, policy, shards)
         what = f"topic prefix {name!r}" if prefix else f"topic {name!r}"
         if self._is_duplicate(what):
             raise ValueError(f"{what} is already declared: pass all its options to one svc.topic call")

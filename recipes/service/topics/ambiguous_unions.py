@@ -13,10 +13,10 @@ Schema: TypeAlias = Mapping[str, Any]
 
 
 def ambiguous_members(schema: Schema) -> tuple[str, str] | None:
-    """Return the names of two members that can have the same JSON. A list counts as its items."""
+    """Return the names of two members that can have the same JSON. A list or a dict counts as its values."""
     definitions = schema.get("$defs", {})
-    while isinstance(schema.get("items"), Mapping):
-        schema = schema["items"]
+    while isinstance(values := schema.get("items", schema.get("additionalProperties")), Mapping):
+        schema = values
     for first, second in combinations(_members(schema, definitions), 2):
         names = _class_name(first), _class_name(second)
         if any(names) and _share_values(first, second) and _has_fields_of(first, second, definitions):

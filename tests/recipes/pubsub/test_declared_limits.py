@@ -95,3 +95,23 @@ async def test_first_publish_to_a_new_topic_takes_at_most_two_requests(svc, monk
         costs = Costs(monkeypatch, svc.client)
         await svc.publish("user.2", "hi")
         assert 1 <= costs.requests.total() <= 2
+
+
+async def test_publisher_without_limits_follows_a_raised_age_before_its_next_check(kv: Client, monkeypatch):
+    await Topic(kv, "orders", keep_messages=None, keep_seconds=600).publish("declared")
+    undeclared = DefaultTopic(kv, "orders")
+    await undeclared.publish("adopts the age")
+    await undeclared.publish("short-lived")
+    await Topic(kv, "orders", keep_messages=None, keep_seconds=86_400).publish("raised")
+    monkeypatch.setattr(retention, "ADOPTED_SECONDS", 0)
+    await undeclared.publish("long-lived")
+    leases = {item.text: item.lease_id for item in await kv.range(KEYS.messages, prefix=True)}
+    for lease_id in set(leases.values()) - {0}:
+        await kv.revoke_lease(lease_id)
+    assert leases["short-lived"]
+    assert leases["long-lived"] not in (0, leases["short-lived"])
+
+
+async def test_too_many_shards_are_rejected_at_the_declaration(svc):
+    with pytest.raises(ValueError, match="shards=5000: expected an integer from 1 to 4096"):
+        svc.topic("orders", shards=5000)

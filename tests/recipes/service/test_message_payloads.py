@@ -92,6 +92,7 @@ def test_payload_round_trips_without_a_warning(annotation, value, caplog):
         (Refunded | Placed | None, Placed(id=7)),
         (Placed | Viewed, Viewed(7)),
         (list[Placed | Cancelled], [Cancelled(id=7)]),
+        (dict[str, Placed | Cancelled], {"last": Cancelled(id=7)}),
         (Command | Action, Action.RELOAD),
         (str | UUID, str(ID)),
     ],

@@ -122,7 +122,7 @@ async def test_evicted_publishers_are_freed_and_limits_still_apply(kv: Client, s
     assert len(await Topic(kv, "user.1").messages()) == 2
 
 
-@pytest.mark.parametrize("pattern", ["*", ">", "{id}", "{}"])
+@pytest.mark.parametrize("pattern", ["*", ">", "#", "{id}", "{}"])
 @pytest.mark.parametrize("use", ["subscribe", "topic", "bare"])
 def test_wildcard_in_a_topic_name_warns_once(caplog, use, pattern):
     name = f"{use}.{pattern}"
