@@ -16,12 +16,13 @@ from kvserver.proto.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from kvserver.proto.wal_pb2 import Entry, Record, Request
 from kvserver.storage import OsFileSystem
 from tests.bbolt.etcd34 import DIRECTORIES
+from tests.support.archives import extract
 
 
 def restore(tmp_path: Path, *, database: str, log: str) -> None:
     """Take over the database that etcd 3.4 had after one step, beside the log that it had after another."""
     with tarfile.open(DIRECTORIES) as archive:
-        archive.extractall(tmp_path, filter="data")
+        extract(archive, tmp_path)
     path = (tmp_path / database / "snap/db").replace(tmp_path / log / "snap/db")
     config = Config(data_dir=str(tmp_path / "made"))
     make_data_dir(OsFileSystem(), config, InitialSnapshot(str(path), needs_digest=False))

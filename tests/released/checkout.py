@@ -15,6 +15,7 @@ import pytest
 from google import protobuf
 
 from tests import CACHE
+from tests.support.archives import extract
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -61,7 +62,7 @@ def checkout(commit: str, *packages: str) -> Path:
     CACHE.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(dir=CACHE) as scratch, tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
         whole = Path(scratch, "whole")
-        archive.extractall(whole, filter="data")
+        extract(archive, whole)
         try:
             whole.rename(directory)
         except OSError:
