@@ -93,7 +93,7 @@ test-chaos: $(VENV)/.dev ## the recipes' guarantees under faults (DURATION=300 S
 BUDGET_MIB ?= 16
 
 test-storage-soak: $(VENV)/.dev ## members write 50 times their budget, and recover from a full store or disk (BUDGET_MIB=8)
-	$(BIN)/python -m tests.campaigns.storage_soak --budget-mib $(BUDGET_MIB)
+	$(BIN)/python -m tests.campaigns.storage_soak --budget-mib $(BUDGET_MIB) $(if $(SEED),--seed $(SEED))
 	$(BIN)/python -m tests.campaigns.storage_soak.recovery $(if $(SEED),--seed $(SEED))
 
 KILLS ?= 1000
