@@ -114,14 +114,14 @@ class ServersClock:
         return self.estimate()
 
     @property
-    def is_told(self) -> bool:
+    def is_synchronized(self) -> bool:
         """Whether a server has reported its time. Until then the local clock is used, and may be wrong."""
         return self._ahead is not None
 
     @property
     def awaits_servers(self) -> bool:
         """Whether the time may be unknown only because of an outage; see :meth:`servers_reached`."""
-        return not self.is_told and not self._were_reached
+        return not self.is_synchronized and not self._were_reached
 
     async def servers_reached(self) -> None:
         """Record that the cluster responded to a request, and sample its time again if that is still unknown."""

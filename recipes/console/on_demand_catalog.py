@@ -26,15 +26,15 @@ class OnDemandCatalog:
 
     def __init__(self, client: Client) -> None:
         self._client = client
-        self._survey: LiveCatalog | None = None
+        self._live: LiveCatalog | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._idle: asyncio.TimerHandle | None = None
 
     async def current(self) -> LiveCatalog:
         """Return the live catalog. Start a new one if none is running or the user has lost a permission."""
-        if self._survey is not None:
+        if self._live is not None:
             try:
-                await self._survey.check_access()
+                await self._live.check_access()
             except ClientError as error:
                 if not is_transient(error):  # the catalog reports outages itself
                     self._stop()
@@ -43,10 +43,10 @@ class OnDemandCatalog:
             if not task.cancelled():  # a bug: raise it, and restart on the next call
                 self._stop()
                 task.result()
-        live = self._survey
+        live = self._live
         if live is None:
             live = LiveCatalog(self._client)
-            self._survey = live
+            self._live = live
             self._tasks.append(asyncio.create_task(live.run(), name="console-survey"))
         if self._idle is not None:
             self._idle.cancel()
@@ -57,7 +57,7 @@ class OnDemandCatalog:
         return live
 
     def _stop(self) -> None:
-        self._survey = None
+        self._live = None
         if self._idle is not None:
             self._idle.cancel()
         for task in self._tasks:

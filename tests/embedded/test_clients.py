@@ -60,7 +60,7 @@ async def test_async_client_reads_keys_and_status_from_an_embedded_server(shared
         assert (await kv.get("greeting")).text == "hello"
         assert (await kv.maintenance.status(str(kv.connected_to))).revision > 1
         await clock_of(kv).time()
-        assert clock_of(kv).is_told
+        assert clock_of(kv).is_synchronized
 
 
 @pytest.mark.asyncio

@@ -151,9 +151,12 @@ class PendingProposals:
     def fail_sent(self, identities: list[bytes], error: KvError) -> None:
         """Fail the proposals of a batch."""
         for identity in identities:
-            found = self._sent.pop(identity, None)
-            if found is not None and found[1][2] is not None:
-                found[1][2](error)
+            if identity not in self._sent:
+                continue
+            _term, proposal = self._sent.pop(identity)
+            _data, _request, done, _tick = proposal
+            if done is not None:
+                done(error)
 
     def deposed(self, term: int) -> None:
         """Record that this member lost the leadership of ``term``, so another leader may overwrite its entries."""

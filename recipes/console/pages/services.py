@@ -53,11 +53,11 @@ async def change(ctx: RequestContext) -> Page | Done:
     instance_id = ctx.form.text("instance")
     try:
         status = Status(ctx.form.text("status"))
-        does_so = await set_status(ctx.recipes, name, instance_id, status)
+        has_complied = await set_status(ctx.recipes, name, instance_id, status)
     except ValueError as error:
         raise RequestError(str(error)) from None
     except LookupError as error:
         raise RequestError(f"{error.args[0]}.", 404) from None
     shown = readable(instance_id)
-    text = f"{shown} {_DONE[status]}." if does_so else f"{shown} ignored the request: its library is too old."
+    text = f"{shown} {_DONE[status]}." if has_complied else f"{shown} ignored the request: its library is too old."
     return Done(text, ctx.link("/services", service=name))

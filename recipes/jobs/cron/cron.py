@@ -427,7 +427,7 @@ class Cron(Reader):
         while not self._closed.is_set():
             try:
                 await store_declaration(self._client, self.name, worker.list_name, declaration)
-                since = await change.find(self._started, record=self._clock.is_told)
+                since = await change.find(self._started, record=self._clock.is_synchronized)
             except ClientError as error:
                 await retry.after(error)
             else:
@@ -460,7 +460,7 @@ class Cron(Reader):
     async def _report_missed(self, current: datetime) -> bool:
         """Report the runs whose grace period has passed. Return False if that has to be repeated."""
         try:
-            await self._missed.report(current - self._late, record=self._clock.is_told)
+            await self._missed.report(current - self._late, record=self._clock.is_synchronized)
         except ClientError as error:
             self._postpone(error, "checking for missed runs")
             return False
@@ -514,7 +514,7 @@ class Cron(Reader):
                 if await self._premature.read_latest() >= text and self._writing != text:
                     self._missed.checked = due
                     return None
-                await self._missed.report(due - timedelta(seconds=1), record=self._clock.is_told)
+                await self._missed.report(due - timedelta(seconds=1), record=self._clock.is_synchronized)
                 seen = await self._client.txn(
                     then=[
                         Get(self._prefix + text),

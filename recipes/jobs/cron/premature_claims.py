@@ -42,7 +42,7 @@ class PrematureClaims:
 
     def is_future(self, time: str) -> bool:
         """Return whether a claimed time is in the future. Always False while the server time is unknown."""
-        return self._clock.is_told and time > self._horizon()
+        return self._clock.is_synchronized and time > self._horizon()
 
     def _horizon(self) -> str:
         return time_text(from_timestamp(self._clock.estimate()) + AHEAD_MAX)

@@ -174,7 +174,7 @@ class Enqueuer:
         """Return the cluster's time, and have the records checked if that is due."""
         now = await self._store.now()
         may_be_ahead = is_premature(self._last_reading, now) or now >= self._rewind_at
-        if may_be_ahead and clock_of(self._client).is_told:  # the local clock may be the wrong one
+        if may_be_ahead and clock_of(self._client).is_synchronized:  # the local clock may be the wrong one
             self._rewind_at = now + CLOCK_CHECK_INTERVAL
             self._should_rewind.set()
         self._last_reading = now

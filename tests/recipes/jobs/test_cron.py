@@ -130,7 +130,7 @@ def test_cron_intervals_are_aligned_to_the_unix_epoch() -> None:
 class Clock:
     """The time of the servers, set by hand."""
 
-    is_told = True
+    is_synchronized = True
     awaits_servers = False
 
     def __init__(self) -> None:
@@ -202,7 +202,7 @@ async def test_cron_with_a_slow_clock_does_not_repeat_an_old_run(
         clock.now = datetime(2026, 1, 1, 3, minute, 1, tzinfo=UTC)
         await cron.next(timeout=SECONDS)
     assert [moment.minute for moment, _ in await cron.history()] == [4, 3, 2]
-    clock.is_told = False
+    clock.is_synchronized = False
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)  # its record is gone, and still it is not taken again
     with pytest.raises(TimeoutError):
         await Cron(kv, "report", 60).next(timeout=0.1)
@@ -271,7 +271,7 @@ async def test_cron_removes_a_premature_claim_so_the_run_fires_on_time(kv: Clien
 @pytest.mark.asyncio
 async def test_cron_keeps_premature_claims_when_the_server_time_is_unknown(kv: Client, clock: Clock) -> None:
     await kv.put("fires.last/report", "2026-01-02T03:00:00Z")  # who is right?
-    clock.is_told = False
+    clock.is_synchronized = False
     clock.now = datetime(2026, 1, 1, 3, 0, 1, tzinfo=UTC)
     with pytest.raises(TimeoutError):
         await Cron(kv, "report", "0 3 * * *").next(timeout=0.1)
