@@ -535,6 +535,11 @@
         `@svc.locked` releases its lock when the function returns, and a generator, context manager or future runs
         later. Put `with svc.lock(...)` into that code. This is harmless if it does not need the lock.
     - messages:
+        - … is async behind a plain wrapper
+      fix: |
+        A blocking service runs the coroutine on the handler's thread, where `await job.ack()` fails. Remove `async`
+        and `await` from the function, or use `recipes.Service`.
+    - messages:
         - … contains a memory address
       fix: |
         An argument is formatted with a default `repr`, so each process locks another name. Write `{order.id}` instead

@@ -258,6 +258,7 @@ MOVED: dict[str, str] = {
     "recipes.sync.threads": "recipes._core.threads",
     "recipes.sync.topic": "recipes.sync.pubsub.topic",
     "recipes.sync.watcher": "recipes.sync.client.watcher",
+    "recipes.sync.with_statement": "recipes._core.with_statement",
     "recipes.sync.work": "recipes.sync.jobs.work.work",
     "recipes.topic": "recipes.pubsub.topic",
     "recipes.work": "recipes.jobs.work.work",

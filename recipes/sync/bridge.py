@@ -45,6 +45,7 @@ from recipes._base.wrapper import Wrapper
 from recipes._core.owner import blocking_caller, caller
 from recipes._core.telemetry import AttemptTrace
 from recipes._core.threads import Activity, OnThread, current_activity
+from recipes._core.with_statement import WithStatement, statement_in, watched
 from recipes.client.cancellation import past_deadline
 from recipes.client.client import Client
 from recipes.client.event_loops.background import background_loop, is_process_exiting, on_background_thread, post
@@ -57,7 +58,6 @@ from recipes.client.lease_clock import now
 from recipes.errors import RecipeError
 from recipes.sync.callbacks import SerialExecutor
 from recipes.sync.proxy_registry import registry
-from recipes.sync.with_statement import WithStatement, statement_in, watched
 
 logger = get_logger(__name__)
 
@@ -422,7 +422,7 @@ class Entry(Call[T]):
     """The call that enters an asynchronous context manager. Undoing it exits as a cancelled body would.
 
     If a ``with`` statement made the call, the entry also serves the statement's ``__exit__``, and is undone if the
-    statement ends without it (:mod:`recipes.sync.with_statement`).
+    statement ends without it (:mod:`recipes._core.with_statement`).
     """
 
     __slots__ = ("_is_body_begun", "_manager", "_process", "_statement")

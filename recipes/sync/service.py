@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Self, Unpack, cast
 from uuid import UUID
 
 from recipes._core.handoff import Handoff
+from recipes._core.with_statement import WithStatement, statement_in, watched
 from recipes.client.event_loops.concurrency import in_gevent_hub
 from recipes.client.event_loops.forking import Origin
 from recipes.config.binding import Model
@@ -26,7 +27,6 @@ from recipes.service.shutdown import coordinator
 from recipes.service.worker_info import WorkerInfo
 from recipes.sync.bridge import Call, finish, run, run_here, wrap
 from recipes.sync.service_lock import ServiceLock
-from recipes.sync.with_statement import WithStatement, statement_in, watched
 
 if TYPE_CHECKING:
     import httpx

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, NoReturn, TypeVar, cast
 
+from recipes._core.with_statement import watched
 from recipes.service.declarations.service_lock import BaseServiceLock, LockEntry
 from recipes.sync.bridge import entering, leave, wrap
-from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from recipes.sync.locks.fencing import Held

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import pytest
 
 from recipes import sync
+from recipes._core import with_statement
 from recipes.client.event_loops import uwsgi_master
-from recipes.sync import with_statement
 from tests.recipes.integrations.backends import Backend
 from tests.recipes.integrations.conftest import register
 

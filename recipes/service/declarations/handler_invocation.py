@@ -12,6 +12,7 @@ from typing import Any
 
 from recipes._base.callables import call_checked
 from recipes._base.django_connections import close_old_connections, own_connections
+from recipes._base.loggers import get_logger
 from recipes._core.stop_signal import current_stop
 from recipes._core.threads import OnThread
 from recipes.service.handlers.around_hooks import CallKind, HandlerCall
@@ -20,6 +21,8 @@ from recipes.service.handlers.handler_scope import HandlerScope
 from recipes.service.handlers.handler_signature import HandlerSignature
 from recipes.service.handlers.nested_locks import LOCKED
 from recipes.service.runtime import Runtime
+
+logger = get_logger(__name__)
 
 
 class Invoker:
@@ -52,6 +55,7 @@ class Invoker:
         self._runtime = runtime
         self._kind = kind
         self._name = name
+        self._has_warned = False
 
     def wrap(self, decorator: Callable[[Callable[..., Any]], Callable[..., Any]]) -> None:
         """Apply a decorator that keeps the handler's signature."""
@@ -87,7 +91,7 @@ class Invoker:
                     with runtime.hooks.on_thread(self._for_hooks(context, arguments)):
                         result = call_checked(self._bind(context, arguments), ())
                         if runtime.is_blocking and inspect.iscoroutine(result):
-                            result = self._checked(asyncio.run(result))
+                            result = self._run_on_own_loop(result)
                 return self._await_result(context, arguments, result) if inspect.iscoroutine(result) else result
             finally:
                 close_old_connections()
@@ -101,6 +105,17 @@ class Invoker:
             signal.has_begun = not hasattr(self._function, LOCKED)
         bound = self._signature.bind(context, arguments)
         return partial(self._function, *bound.args, **bound.kwargs)
+
+    def _run_on_own_loop(self, result: Coroutine[Any, Any, object]) -> object:
+        """Run the coroutine of a blocking service's handler. Released programs expect blocking objects."""
+        if self._signature.context is not None and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "%s is async behind a plain wrapper, so it gets blocking objects and is never cancelled; "
+                "use a plain def, or import Service from recipes",
+                self._signature.label,
+            )
+        return self._checked(asyncio.run(result))
 
     def _checked(self, result: object) -> object:
         check_has_run(self._signature.label, self._function, result, "pass a function that returns")

@@ -13,6 +13,7 @@ from typing import Any, Concatenate, NoReturn, Protocol, TypeVar, overload
 
 from recipes._base.callables import deferred_kind, function_name
 from recipes._base.loggers import get_logger
+from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.errors import AcquireTimeoutError, is_outage
 from recipes.service.declarations.service_lock import LockSpec
 from recipes.service.handlers.deferred_code import check_has_run
@@ -146,6 +147,10 @@ class _LockedFunction:
 
         @contextmanager
         def enter(*args: object, **kwargs: object) -> Iterator[object]:
+            if running_loop() is not None and not self._spec.runtime.is_blocking:
+                raise RuntimeError(
+                    f"{self._spec.label} would block the event loop: use @asynccontextmanager and `async with`"
+                )
             lock, body = self._prepare(args, kwargs)
             with lock as held, body(held) as value:
                 yield value

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
@@ -10,9 +12,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
 from recipes._base.arguments import whole_number
+from recipes._base.callables import run_in_background
 from recipes._core.owner import current_caller
 from recipes._core.stop_signal import unless_stopped
-from recipes.client.event_loops.background import background_loop
+from recipes._core.with_statement import WithStatement, statement_in, watched
+from recipes.client.event_loops.background import background_loop, post
 from recipes.client.event_loops.cross_thread import run_blocking
 from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.locks.acquirable import Acquirable
@@ -50,6 +54,8 @@ class LockSpec:
 class LockEntry:
     """One acquisition, or one reentry. Create it in the caller's task or thread, and enter it on an event loop.
 
+    Blocks in generators can end in any order, so an entry passes its acquisition on to a reentry that outlasts it.
+
     Args:
         spec: The lock.
         entered: Lists this entry from its entering to its exit.
@@ -69,8 +75,12 @@ class LockEntry:
         self._lock = spec.create()
         self._entered = entered
         self._waiter: asyncio.Task[Any] | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     async def __aenter__(self) -> object:
+        self._loop = asyncio.get_running_loop()
+        if not self.call.sharers:  # the enclosing block, if any, has ended in the meantime
+            self.outer_held = None
         held = self.outer_held
         if held is None:
             self._waiter = asyncio.current_task()
@@ -80,17 +90,28 @@ class LockEntry:
             finally:
                 self._waiter = None
         self._entered.append(self)
+        self.call.sharers.append(self)
         return held
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._entered.remove(self)
+        self.call.sharers.remove(self)
         self.call.end()
-        if self.outer_held is None:
+        if self.outer_held is not None:
+            if kind is None:
+                self.outer_held.check()
+        elif not any(sharer.take_over(self._lock) for sharer in self.call.sharers):
             await self._lock.__aexit__(kind, error, traceback)
-        elif kind is None:
-            self.outer_held.check()  # a generator's block can outlast the one that it reentered
+
+    def take_over(self, lock: Acquirable[Any]) -> bool:
+        """Make this reentry release the lock, unless it is lost or held on another loop. Return whether it will."""
+        if self._loop is not asyncio.get_running_loop() or self.outer_held.lost.is_set():
+            return False
+        self._lock = lock
+        self.outer_held = None
+        return True
 
     async def abandon(self, error: BaseException) -> None:
         """Give up the wait or the lock, wherever a blocking caller was interrupted. Idempotent."""
@@ -108,10 +129,10 @@ class BaseServiceLock:
         self._entered: list[LockEntry] = []
 
     def _callers_entry(self) -> LockEntry:
-        """Return the caller's innermost entry, or else the latest: a generator may end in another task."""
+        """Return the caller's innermost entry, or else its context's: another task closes a dropped generator."""
         entries = self._entered[::-1]
         caller = current_caller()
-        return next((entry for entry in entries if entry.call.owner is caller), entries[0])
+        return max(entries, key=lambda entry: (entry.call.owner is caller, entry.call.is_in_context))
 
     if not TYPE_CHECKING:  # a type checker should still reject it
 
@@ -142,20 +163,25 @@ class ServiceLock(BaseServiceLock):
     def __enter__(self) -> Held:
         if running_loop() is not None:
             raise RuntimeError(f"`with {self!r}` would block the event loop: write `async with`")
+        statement = statement_in(sys._getframe().f_back, self)
         entry = LockEntry(self._spec, self._entered)
         try:
-            return _enter_from_thread(entry)
+            held = _enter_from_thread(entry)
+            if statement is not None:
+                _end_with_statement(entry, statement)
+            return held
         except BaseException as error:
             run_blocking(entry.abandon(error), background_loop())
             raise
 
+    @watched
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         run_blocking(self._callers_entry().__aexit__(kind, error, traceback), background_loop())
 
     def run(self, body: Callable[[object], T]) -> T:
-        """Call ``body(held)`` on this thread. Unlike with ``__exit__``, no interrupt can skip the release."""
+        """Call ``body(held)`` on this thread. Unlike ``with``, it may block a loop other than the service's."""
         entry = LockEntry(self._spec, self._entered)
         is_on_service_loop = running_loop() is not None and running_loop() is self._spec.runtime.connection.service_loop
         if is_on_service_loop and entry.outer_held is None:
@@ -176,3 +202,17 @@ def _enter_from_thread(entry: LockEntry) -> Held:
         held = BlockingView(held, background_loop())
     entry.call.begin(held)
     return cast(Held, held)
+
+
+def _end_with_statement(entry: LockEntry, statement: WithStatement) -> None:
+    """Exit the entry when the statement ends, on whichever thread, and even if an interrupt skips ``__exit__``."""
+
+    def leave(*exception: Any) -> None:
+        run_blocking(entry.__aexit__(*exception), background_loop())
+        statement.unwatch()
+
+    def abandon(_: object) -> None:
+        if entry.call.pid == os.getpid():  # a forked child drops the frames of its parent's other threads
+            post(lambda error: run_in_background(asyncio.create_task(entry.abandon(error))), asyncio.CancelledError())
+
+    statement.watch(leave, abandon)

@@ -89,7 +89,8 @@ def _call(
     if running_loop() is loop:
         return work
     caller = sys._getframe(1)
-    if running_loop() is not None or _expects_coroutine(caller.f_code, caller.f_lasti):
+    is_timed_wait = getattr(method, "func", None) is _wait and bool(args or kwargs)  # 0.6.0 had no such call
+    if running_loop() is not None or (not is_timed_wait and _expects_coroutine(caller.f_code, caller.f_lasti)):
         return run_on_loop(work, loop)
     return run_blocking(work, loop)
 
@@ -101,14 +102,19 @@ def _expects_coroutine(code: CodeType, offset: int) -> bool:
     Up to 0.6.0, ``svc.from_thread(asyncio.wait_for(leadership.revoked.wait(), 5))`` was the way to wait with a timeout.
     If the inner call blocked, such a leader would hang for its whole term.
     """
-    starts = set()
+    # Source positions decide, not the order of instructions: a loop's condition and a finally are compiled twice.
+    runners = set()
+    calls = []
+    here = (0, 0)
     for instruction in dis.get_instructions(code):
-        position = instruction.positions
-        if position is None or position.col_offset is None:
+        line, end_line, column, end_column = instruction.positions or dis.Positions()
+        if line is None or end_line is None or column is None or end_column is None:
             continue
-        start = (position.lineno, position.col_offset)  # a call starts where the name of its function does
-        if instruction.offset < offset and instruction.argval in _TAKE_COROUTINES:
-            starts.add(start)
-        elif instruction.offset > offset and instruction.opname.startswith("CALL") and start in starts:
-            return True
-    return False
+        start = (line, column)  # a call starts where the name of its function does
+        if instruction.offset <= offset:
+            here = start
+        if instruction.argval in _TAKE_COROUTINES:
+            runners.add(start)
+        elif instruction.opname.startswith("CALL"):
+            calls.append((start, (end_line, end_column)))
+    return any(start in runners and start < here < end for start, end in calls)

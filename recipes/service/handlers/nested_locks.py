@@ -22,6 +22,7 @@ from recipes._core.owner import current_caller
 from recipes._core.pooled_caller import PooledCaller
 from recipes._core.stop_signal import current_stop
 from recipes.client.event_loops.loop_bypass import on_calling_thread
+from recipes.locks.fencing import Held
 
 logger = get_logger("recipes.service.nested_locks")
 
@@ -51,6 +52,7 @@ class LockedCall:
         limit: The number of concurrent holders.
         skips: Whether the call returns instead of waiting indefinitely, so that it cannot deadlock.
         held: The lock's handle while the function runs. Tasks that outlive the call still see this object.
+        sharers: The open blocks that share one acquisition through reentry, oldest first.
     """
 
     label: str
@@ -60,6 +62,7 @@ class LockedCall:
     limit: int
     skips: bool = False
     held: Any = None
+    sharers: list[Any] = field(default_factory=list)
     owner: object = field(default_factory=current_caller)
     is_blocking: bool = field(default_factory=on_calling_thread)
     pid: int = field(default_factory=os.getpid)  # a forked child inherits the context, but not the locks
@@ -72,10 +75,14 @@ class LockedCall:
             SessionLostError: The enclosing call has lost it.
         """
         for outer in reversed(_holding()):
+            held: Held | None = outer.held
+            if held is None:  # an interrupted block is ended by another thread
+                continue
             is_same_lock = (outer.service, outer.name) == (self.service, self.name) and outer.limit <= self.limit
             if is_same_lock and outer.owner is self.owner:
-                held: object = outer.held
-                outer.held.check()
+                if held.lost.is_set() and outer.held is not None:
+                    raise held.lost_error()
+                self.sharers = outer.sharers
                 return held
             if self.skips or not self._waits_for(outer):
                 continue
@@ -115,6 +122,11 @@ class LockedCall:
         _enclosing.set(calls)
         if isinstance(self.owner, PooledCaller) and (task := self.owner.task()) is not None:
             _pooled[task] = tuple(call for call in calls if call.owner is self.owner)
+
+    @property
+    def is_in_context(self) -> bool:
+        """Whether the current code runs within this call, or in a task that was started within it."""
+        return self in _enclosing.get()
 
     def end(self) -> None:
         """Record that the function has ended. Idempotent."""

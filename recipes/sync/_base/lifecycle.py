@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes._base import lifecycle as source
+from recipes._core.with_statement import watched
 from recipes.sync.bridge import BlockingProxy, Call, call, entering, finish, leave
-from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from types import TracebackType

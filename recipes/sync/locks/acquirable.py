@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Generic, cast, overload
 
+from recipes._core.with_statement import watched
 from recipes.locks import acquirable as source
 from recipes.sync.bridge import BlockingProxy, H, acquiring, entering, finish, leave
-from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from datetime import timedelta

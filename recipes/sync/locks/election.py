@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes._base.serialization import to_value
+from recipes._core.with_statement import watched
 from recipes.locks import election as source
 from recipes.sync.bridge import (
     BlockingProxy,
@@ -20,7 +21,6 @@ from recipes.sync.bridge import (
     run,
 )
 from recipes.sync.locks.fencing import Held
-from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from collections.abc import Callable

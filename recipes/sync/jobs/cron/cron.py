@@ -5,10 +5,10 @@ from __future__ import annotations
 from datetime import UTC
 from typing import TYPE_CHECKING
 
+from recipes._core.with_statement import watched
 from recipes.jobs.cron import cron as source
 from recipes.sync._base.lifecycle import Reader
 from recipes.sync.bridge import advance, as_handler, call, inner_client, leave, run
-from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast, overload
 
 from recipes._base.serialization import Model
+from recipes._core.with_statement import watched
 from recipes.jobs.queue import job as source
 from recipes.sync.bridge import entering, finish, leave
 from recipes.sync.locks.fencing import Held
 from recipes.sync.serializing import serialized_operations
-from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

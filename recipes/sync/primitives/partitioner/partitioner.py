@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
+from recipes._core.with_statement import watched
 from recipes.primitives.partitioner import partitioner as source
 from recipes.sync._base.lifecycle import Openable
 from recipes.sync.bridge import (
@@ -19,7 +20,6 @@ from recipes.sync.bridge import (
     run,
 )
 from recipes.sync.locks.fencing import Held
-from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
+from recipes._core.with_statement import watched
 from recipes.pubsub.consumer_group import group_subscriber as source
 from recipes.pubsub.consumer_group.group_subscriber import DRAIN_SECONDS
 from recipes.sync._base.lifecycle import Openable
 from recipes.sync.bridge import BlockingProxy, Call, acquiring, as_handler, call, entering, finish, leave, run
-from recipes.sync.with_statement import watched
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -10,8 +10,8 @@ from functools import wraps
 
 import pytest
 
-from recipes import Fire, Leadership, Service, sync
-from tests.support.waiting import eventually
+from recipes import Fire, Job, Leadership, Service, sync
+from tests.support.waiting import eventually, until
 
 RUNS = None
 IS_ASYNC = "is async: use a plain def"
@@ -158,3 +158,24 @@ def test_generator_holds_the_lock_with_a_block_inside_it(make, store):
 
     assert [sync.Lock(store, "orders").try_acquire() for _ in rows()] == [None]
     assert sync.Lock(store, "orders").holder() is None
+
+
+def test_blocking_service_warns_that_a_wrapped_async_handler_gets_blocking_objects(make, caplog):
+    svc = make(sync.Service)
+    runs = []
+    ship = svc.task(name="ship")(function_of("wrapped async", lambda: runs.append(True), Job))
+    with svc:
+        ship.enqueue()
+        ship.enqueue()
+        until(lambda: len(runs) == 2)
+    assert caplog.text.count("is async behind a plain wrapper") == 1
+
+
+@pytest.mark.asyncio
+async def test_locked_plain_context_manager_in_async_code_names_the_async_form(make):
+    locked = make().locked("orders")
+    plain = locked(function_of("context manager", list, str))
+    with pytest.raises(RuntimeError, match="use @asynccontextmanager"), plain("7"):
+        pass
+    async with locked(function_of("async context manager", list, str))("7") as value:
+        assert value == []

@@ -16,7 +16,7 @@ from recipes.client.transport.channel import Channel
 from recipes.service.internals import runtime_of
 from recipes.service.recipe_use import RecipeUse
 from tests.released.checkout import SIXTH, checkout
-from tests.support.waiting import eventually, until
+from tests.support.waiting import SECONDS_MAX, eventually, until
 
 both_services = pytest.mark.parametrize("kind", [Service, sync.Service], ids=["async", "blocking"])
 
@@ -177,6 +177,36 @@ def test_lock_excludes_the_previous_release_and_the_lock_command(make, store, en
                     pass
         finally:
             process.kill()
+
+
+RELEASED_WAITER = """
+import sys
+from recipes.sync import Service
+svc = Service("shop", endpoints=sys.argv[1], namespace=sys.argv[2], ttl=60)
+svc.locked("exports")(lambda: svc.client.put("last", "waiter"))()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("limit", [1, 2])
+@pytest.mark.parametrize("waiter", ["released", "command"])
+def test_previous_release_and_the_lock_command_wait_for_it(make, store, endpoint, namespace, etcdctl, waiter, limit):
+    command = [sys.executable, "-P", "-c", RELEASED_WAITER, endpoint, namespace]
+    if waiter == "command":
+        ctl = [etcdctl, f"--endpoints={endpoint}"]
+        command = [*ctl, "lock", "--ttl=60", f"{namespace}exports", "--", *ctl, "put", f"{namespace}last", "waiter"]
+    environment = {**os.environ, "PYTHONPATH": str(checkout(SIXTH))}
+    with ExitStack() as stack:
+        with make(sync.Service).lock("exports", limit=limit):
+            process = stack.enter_context(subprocess.Popen(command, env=environment))
+            stack.callback(process.kill)
+            until(sync.Lock(store, "exports").waiters)
+            with pytest.raises(subprocess.TimeoutExpired):
+                process.wait(0.5)
+            store.put("last", "holder")
+        assert process.wait(SECONDS_MAX) == 0
+    assert store.get("last").text == "waiter"
 
 
 @pytest.mark.asyncio
