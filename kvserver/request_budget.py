@@ -11,7 +11,8 @@ partial requests cannot deadlock. Until then its transport withholds flow contro
 - Waiting and stalled requests hold the bytes that were already on their way. If these exceed their own limit, requests
   are rejected, stalled ones first. So are the waiters of a lane that has stopped moving.
 - Requests that arrive in one piece, and writes whose caller has given up, have no reservation. They are counted by
-  sampling the node's backlog, which keeps the budget off the hot path. While that is too large, nothing is admitted.
+  sampling the node's backlog, which keeps the budget off the hot path. While that is too large, each lane admits one
+  request at a time, and only when the backlog shrinks: writes through other members must not starve this one.
 
 Waiters are admitted from a timer callback, never inside another request's call. Sans-I/O: it is given its timer.
 """
@@ -153,6 +154,7 @@ class RequestBudget:
         self._stalled: dict[Reservation, None] = {}
         self._unadmitted_bytes = 0
         self._unsampled_bytes = 0
+        self._sampled_backlog = 0
         self._is_congested = False
         self._ticks = 0
         self._scheduled: set[Callable[[], None]] = set()
@@ -278,10 +280,13 @@ class RequestBudget:
             return
         for lane in (self._small, self._large):
             while (waiter := lane.next_waiter()) and lane.fits(waiter.size):
-                lane.waiting[waiter.sender] = lane.waiting.pop(waiter.sender)  # its next request goes last
-                lane.moved_tick = self._ticks
-                self._move(waiter, _State.RECEIVING)
-                waiter.on_admitted()
+                self._admit_one(lane, waiter)
+
+    def _admit_one(self, lane: _Lane, waiter: Reservation) -> None:
+        lane.waiting[waiter.sender] = lane.waiting.pop(waiter.sender)  # its next request goes last
+        lane.moved_tick = self._ticks
+        self._move(waiter, _State.RECEIVING)
+        waiter.on_admitted()
 
     def _shed(self, newest: Reservation | None = None) -> None:
         """Reject stalled requests, and then the one that has just grown, while too many bytes are not admitted."""
@@ -298,12 +303,20 @@ class RequestBudget:
 
     def _sample_backlog(self) -> None:
         self._unsampled_bytes = 0
-        # More than both lanes hold, so that admitted requests alone never cause it.
-        self._is_congested = self._backlog_bytes() > 2 * self._shares.admitted_bytes
+        self._sampled_backlog = self._backlog_bytes()
+        self._is_congested = self._sampled_backlog > 2 * self._shares.admitted_bytes  # more than both lanes hold
         if self._is_congested:
-            self._schedule(limits.REQUEST_SAMPLE_SECONDS, self._sample_backlog)
+            self._schedule(limits.REQUEST_SAMPLE_SECONDS, self._poll_backlog)
         elif self.waiting:
             self._schedule(0, self._admit)
+
+    def _poll_backlog(self) -> None:
+        before = self._sampled_backlog
+        self._sample_backlog()
+        if self._sampled_backlog < before:
+            for lane in (self._small, self._large):
+                if not lane.used_bytes and (waiter := lane.next_waiter()):
+                    self._admit_one(lane, waiter)
 
     def _tick(self) -> None:
         """Enforce the deadlines. They count ticks, so that a pause of the server is not blamed on its clients."""

@@ -98,3 +98,15 @@ def test_backlog_without_reservations_delays_all_but_the_smallest_requests() -> 
     requests.backlog = 0
     requests.timer.advance(1)
     assert requests.admitted == ["put"]
+
+
+def test_backlog_that_other_members_keep_large_admits_one_request_at_a_time() -> None:
+    requests = Requests()
+    requests.backlog = 20 * MB
+    requests.budget.note_read(limits.REQUEST_SAMPLE_BYTES)
+    requests.begin("first")
+    requests.begin("second")
+    for _ in range(3):
+        requests.backlog -= MB
+        requests.timer.advance(limits.REQUEST_SAMPLE_SECONDS)
+    assert requests.admitted == ["first"]

@@ -13,7 +13,7 @@ import asyncio
 import logging
 import socket
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from kvserver import limits
 from kvserver.peer.codec import FrameReader, PeerProtocolError
@@ -22,6 +22,10 @@ from kvserver.system.tcp import configure_tcp
 log = logging.getLogger(__name__)
 
 _READ_BYTES = 256 * 1024
+_BULK_READ_BYTES = 32 * 1024
+"""After a read of this size, more is probably waiting. TLS returns little more at a time."""
+_BACKLOG_BYTES_MAX = 8 * 1024 * 1024
+"""How much is then read in one iteration of the event loop: as much as uvloop reads from each client."""
 
 OnFrames = Callable[[Sequence[tuple[int, bytes]]], None]
 """Receives the (kind, payload) of all frames completed by one read. A PeerProtocolError closes the connection."""
@@ -150,13 +154,31 @@ class Connection:
         self.bytes_received += len(data)
         try:
             frames = self._reader.feed(data)
-            if frames:
+            if len(data) >= _BULK_READ_BYTES:
+                frames += self._read_backlog()
+            if frames and self.is_open:
                 self._on_frames(frames)
         except PeerProtocolError as error:
             self.close(f"protocol error: {error}")
         except Exception:
             log.exception("failed to process data from a peer")
             self.close("closed after an internal error")
+
+    def _read_backlog(self) -> Iterator[tuple[int, bytes]]:
+        """Yield the frames that are already in the socket, since heartbeats and renewals may be behind large ones."""
+        until = self.bytes_received + _BACKLOG_BYTES_MAX
+        while self.bytes_received < until:
+            try:
+                data = self._sock.recv(_READ_BYTES)
+            except (BlockingIOError, InterruptedError):
+                return
+            except OSError as error:
+                self.close(str(error))
+                return
+            if not data:
+                return
+            self.bytes_received += len(data)
+            yield from self._reader.feed(data)
 
     # -- closing --------------------------------------------------------------------------------------------------
 
