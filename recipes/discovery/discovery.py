@@ -29,7 +29,7 @@ from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.discovery.instance_set import InstanceSet, without
-from recipes.discovery.load_balancing import RoundRobin, Strategy
+from recipes.discovery.load_balancing import RoundRobin, Strategy, pick_with
 from recipes.discovery.outlier_ejection import Ejection, Outliers
 from recipes.discovery.removal_grace import RemovalGrace
 from recipes.errors import ClientError, NoInstanceError
@@ -190,7 +190,7 @@ class Discovery(Openable):
             candidates = without(candidates, exclude) or without(matching, exclude)
             if not candidates:
                 raise NoInstanceError(f"service {self.service!r} has no instance besides the excluded ones")
-        chosen = (strategy or self._strategy).pick(candidates, self._outstanding.copy(), key)
+        chosen = pick_with(strategy or self._strategy, candidates, self._outstanding.copy(), key)
         return chosen if type(chosen) is Instance else call_inline(lambda: chosen)  # rejects an async strategy
 
     def _no_instance_message(self, known: InstanceSet, tags: frozenset[str]) -> str:

@@ -12,6 +12,7 @@ A strategy receives the instances that are up and may keep its own state. When t
 
 from __future__ import annotations
 
+import _thread
 import math
 import random
 from bisect import bisect_right
@@ -39,7 +40,10 @@ after_fork_in_child(_rng.seed)  # otherwise all workers of a prefork server woul
 
 
 class Strategy(Protocol):
-    """A load-balancing strategy: selects an instance for each call. It runs on the callers' threads, concurrently."""
+    """A load-balancing strategy: selects an instance for each call.
+
+    A custom strategy runs on the caller's thread, one call at a time in the process. It must not block.
+    """
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
         """Return one of ``instances``.
@@ -185,7 +189,30 @@ class ZoneFirst:
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
         """Return an instance in the caller's zone if it has enough, otherwise one from any zone."""
         near = self._near.of(instances)
-        return self._strategy.pick(near if len(near) >= self._least else instances, outstanding, key)
+        return pick_with(self._strategy, near if len(near) >= self._least else instances, outstanding, key)
+
+
+_THREAD_SAFE = frozenset((RoundRobin, WeightedRandom, LeastOutstanding, TwoChoices, Rendezvous, ZoneFirst))
+
+_custom_lock = _thread.RLock()  # one for all views, since they may share a strategy
+
+
+def _reset_custom_lock() -> None:
+    global _custom_lock
+    _custom_lock = _thread.RLock()
+
+
+after_fork_in_child(_reset_custom_lock)
+
+
+def pick_with(
+    strategy: Strategy, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None
+) -> Instance:
+    """Call a strategy from any thread. Calls of custom ones are serialized, because they may have unguarded state."""
+    if type(strategy) in _THREAD_SAFE:
+        return strategy.pick(instances, outstanding, key)
+    with _custom_lock:
+        return strategy.pick(instances, outstanding, key)
 
 
 def _cumulative_weights(instances: Sequence[Instance]) -> list[float]:

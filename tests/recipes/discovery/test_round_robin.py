@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -71,3 +72,24 @@ def test_string_counts_as_one_tag(registry: sync.Registry) -> None:
             assert borrowed.tags == view.pick(tags="blue").tags == ("blue",)
         registration.update(tags="green")
         assert registration.instance.tags == ("green",)
+
+
+class Counting(RoundRobin):
+    calls = 0
+
+    def pick(self, instances: Any, outstanding: Any, key: str | None = None) -> Instance:
+        calls = self.calls
+        time.sleep(0.001)  # invites a lost update
+        self.calls = calls + 1
+        return instances[0]
+
+
+def test_custom_strategy_is_never_called_concurrently(registry: sync.Registry) -> None:
+    custom = Counting()
+    with (
+        registry.discover("db", strategy=custom) as direct,
+        registry.discover("db", strategy=ZoneFirst("eu", custom)) as nested,
+        ThreadPoolExecutor(4) as pool,
+    ):
+        list(pool.map(lambda view: view.pick(), [direct, nested] * 20))
+    assert custom.calls == 40
