@@ -19,7 +19,11 @@ from pathlib import Path
 from kvserver.proto import kv_pb2
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
+from recipes._core.threads import OnThread
+from recipes.client.event_loops.background import on_background_thread
+from recipes.client.event_loops.concurrency import is_gevent_patched
 from recipes.client.event_loops.forking import keep, register_after_fork
+from recipes.client.event_loops.thread_pool import callback_threads
 from recipes.client.key_ranges import to_bytes, to_text
 
 logger = get_logger("recipes._parts.filecache")
@@ -95,9 +99,16 @@ class FileCache:
             state = self._waiting
             self._waiting = None
             try:
-                await asyncio.to_thread(self._write, state)
+                await self._write_on_thread(state)
             except OSError as error:
                 logger.warning("could not write cache file %s: %s", self._path, error)
+
+    async def _write_on_thread(self, state: State) -> None:
+        # The background loop's executor keeps no threads. Under gevent, fsync on the pool would block all greenlets.
+        if on_background_thread() and not is_gevent_patched():
+            await OnThread(self._write, pool=callback_threads)(state)
+        else:
+            await asyncio.to_thread(self._write, state)
 
     def _write(self, state: State) -> None:
         keys = [[to_text(key), to_text(kv.value), kv.create_revision, kv.mod_revision] for key, kv in state.items()]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import queue
 import threading
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -53,5 +54,22 @@ def test_configuration_update_starts_no_thread(endpoint: str, namespace: str, mo
             assert calls.get(timeout=SECONDS) == "recipes-callbacks"
             until(lambda: thread_pool.callback_threads._idle)
             monkeypatch.setattr(threading, "Thread", started)
+        monkeypatch.undo()
+    started.assert_not_called()
+
+
+def test_cache_file_is_written_without_a_new_thread(
+    endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(thread_pool, "IDLE_SECONDS", SECONDS)
+    cache = tmp_path / "shop.json"
+    svc = sync.Service("shop", endpoints=endpoint, namespace=namespace)
+    svc.config("config/shop", Settings, default=Settings(), cache=cache)
+    started = Mock(wraps=threading.Thread)
+    with svc:
+        until(lambda: cache.exists() and thread_pool.callback_threads._idle)
+        monkeypatch.setattr(threading, "Thread", started)
+        svc.client.put("config/shop", {"size": 1})
+        until(lambda: "size" in cache.read_text())
         monkeypatch.undo()
     started.assert_not_called()
