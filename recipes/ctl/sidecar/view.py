@@ -3,6 +3,7 @@
 A mirror reflects the store exactly. This view differs in three ways:
 
 - For :data:`SETTLE_SECONDS` after an outage, leased keys are not removed, so that expired instances can re-register.
+  An instance that vanished during the outage stays for as long as in a discovery view.
 - Keys missing from a wiped store stay visible. A service, or any other watched key or prefix, is kept until the new
   store has one of its keys. A store that shares a record with the view is a restored backup, and is shown as is.
 - If the cluster rejects a read that it allowed before, the view keeps its data and retries.
@@ -22,6 +23,7 @@ from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import BACKOFF_SECONDS_MAX
 from recipes.ctl.sidecar.backends import service_of
 from recipes.discovery.keys import SERVICES
+from recipes.discovery.removal_grace import GRACE_SECONDS
 from recipes.errors import ClientError, StoreReplacedError
 
 logger = get_logger(__name__)
@@ -134,6 +136,8 @@ class _StableMirror(Mirror):
         self._shown: State = {}
         self._unshown: set[bytes] = set()
         self._lost: dict[str, list[bytes]] = {}
+        self._in_grace: set[bytes] = set()
+        self._grace_timer: asyncio.TimerHandle | None = None
 
     def values(self) -> dict[str, bytes]:
         """Return the visible values by key."""
@@ -164,7 +168,7 @@ class _StableMirror(Mirror):
                 self._shown[key] = new
                 if old is None or old.value != new.value:
                     changes[self._name(key)] = new.value
-            elif old is not None and old.lease and keep_leased:
+            elif old is not None and old.lease and (keep_leased or key in self._in_grace):
                 self._shown[key] = old
                 self._unshown.add(key)
             elif old is not None:
@@ -193,7 +197,35 @@ class _StableMirror(Mirror):
 
     def _note(self, changes: list[Change]) -> None:
         self._unshown.update(change.key for change in changes)
+        for change in changes:
+            self._in_grace.discard(change.key)
+            if self._is_vanished_instance(change):
+                self._in_grace.add(change.key)
+                self._restart_grace()
         self._notify(self._selection)
+
+    def _is_vanished_instance(self, change: Change) -> bool:
+        if change.new is not None or self.has_another_store or not self._name(change.key).startswith(SERVICES):
+            return False
+        was_unchanged = change.old == self._shown.get(change.key)  # one that drained first has left on purpose
+        return was_unchanged and self.was_missed(change)
+
+    def _restart_grace(self) -> None:
+        if self._grace_timer is not None:
+            self._grace_timer.cancel()
+        self._grace_timer = asyncio.get_running_loop().call_later(GRACE_SECONDS, self._end_grace)
+
+    def _end_grace(self) -> None:
+        if self.stale_seconds:  # another outage hides whether they have registered again
+            self._restart_grace()
+        else:
+            self._in_grace.clear()
+            self._notify(self._selection)
+
+    async def close(self) -> None:
+        if self._grace_timer is not None:
+            self._grace_timer.cancel()
+        await super().close()
 
     def apply_listing(self, state: State, revision: int, *, first: bool = False) -> None:
         self.has_another_store |= self.expects_another_store or revision < self.revision

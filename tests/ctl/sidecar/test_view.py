@@ -25,6 +25,7 @@ async def test_service_discovery_cache_keeps_expired_instances_for_a_grace_perio
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "SETTLE_SECONDS", 3600)
+    monkeypatch.setattr(module, "GRACE_SECONDS", 3600)
     told: asyncio.Queue[Changes] = asyncio.Queue()
     async with (
         EmbeddedNode() as node,
@@ -45,6 +46,9 @@ async def test_service_discovery_cache_keeps_expired_instances_for_a_grace_perio
         await kv.txn(then=[leased[0], Put("services/db/2", "2")])
         assert await told.get() == {"services/db/2": b"2"}
         view._settled()
+        await kv.delete("services/web/alive")
+        assert await told.get() == {"services/web/alive": None}
+        view._mirrors[SERVICES]._end_grace()
         assert await told.get() == {"services/web/dead": None}
         await view.close()
 
