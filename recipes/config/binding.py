@@ -51,7 +51,7 @@ from recipes.config.schema import (
     unknown_fields,
     without_values,
 )
-from recipes.config.schema_generator import LenientSchemaGenerator, SharedSchemaGenerator
+from recipes.config.schema_generator import LenientSchemaGenerator, SharedSchemaGenerator, is_settings
 from recipes.config.secret_fields import secret_paths
 from recipes.config.string_formats import FORMAT_MARK
 from recipes.config.syntax import foreign_format, is_number_key, json_mistake, with_key_style
@@ -331,6 +331,12 @@ class Binding(Generic[Model]):
         In a pydantic-settings model this can be any field. In other models it applies to secrets and to scalars from a
         default factory. Their constant defaults are written so that programs without the model can see them.
         """
+        classes = self._survey.classes
+        if any(is_settings(kind) and not getattr(kind, "__pydantic_custom_init__", True) for kind in classes):
+            raise ValueError(
+                "pydantic-settings 2.6.0 ignores the environment when it validates a document, so secrets from the "
+                "environment would be stored: upgrade it to 2.6.1 or later"
+            )
         whole = self._read_back(plain)
         if whole is None:
             return plain

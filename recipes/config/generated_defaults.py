@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable
 from contextlib import suppress
+from itertools import count
 from typing import TypeVar, cast
 
 import pydantic
@@ -12,6 +14,40 @@ from recipes.client.types import Json
 from recipes.config.model_tree import DeclaredField, declared_fields, editable_copy, is_volatile, parts_of, with_parts
 
 T = TypeVar("T")
+
+
+class _ItemIds:
+    """Identifies the items of one stored list, so that a generated value moves with its item."""
+
+    def __init__(self) -> None:
+        self._by_digest: dict[int, int] = {}  # also of earlier lists: the last one may have been only a draft
+        self._last: list[tuple[int, int]] = []  # each item's digest and ID
+        self._unused = count()
+
+    def of(self, items: list[Json]) -> list[int]:
+        """Return an ID per item. New content counts as an edit of the item in its place, unless the list has shrunk."""
+        digests = [_digest(item) for item in items]
+        before = list(enumerate(self._last[: len(items)]))
+        unchanged = [(index, item_id) for index, (digest, item_id) in before if digest == digests[index]]
+        moved = [(index, self._by_digest[one]) for index, one in enumerate(digests) if one in self._by_digest]
+        edited = [(index, item_id) for index, (_, item_id) in before if len(items) >= len(self._last)]
+        matched: dict[int, int] = {}
+        taken = set()
+        for index, item_id in (*unchanged, *moved, *edited):
+            if index not in matched and item_id not in taken:
+                matched[index] = item_id
+                taken.add(item_id)
+        ids = [matched[index] if index in matched else next(self._unused) for index in range(len(items))]
+        self._last = list(zip(digests, ids, strict=True))
+        self._by_digest.update(self._last)
+        return ids
+
+
+def _digest(item: Json) -> int:
+    """Hash an item, whatever the order of its fields."""
+    if isinstance(item, dict):
+        return hash(frozenset((name, _digest(value)) for name, value in item.items()))
+    return hash(repr(item))
 
 
 class GeneratedDefaults:
@@ -24,6 +60,7 @@ class GeneratedDefaults:
     def __init__(self, dump: Callable[[object], Json]) -> None:
         self._dump = dump
         self._values: dict[tuple[object, ...], object] = {}
+        self._item_ids: defaultdict[tuple[object, ...], _ItemIds] = defaultdict(_ItemIds)
 
     def remember(self, default: object) -> None:
         """Note the generated values of the application's default."""
@@ -53,12 +90,14 @@ class GeneratedDefaults:
         targets = parts_of(result) or {}
         fields = declared_fields(value)
         stored = {"root": plain} if isinstance(value, pydantic.RootModel) else parts_of(plain) or {}
+        has_groups = isinstance(plain, list) and any(isinstance(item, dict) for item in plain)
+        ids = dict(enumerate(self._item_ids[path].of(cast("list[Json]", plain)))) if has_groups else {}
         changed = {}
         for name, part in (parts_of(value) or {}).items():
             field = fields.get(name)
             key = name if field is None else field.key
             inner = cast(Json, stored.get(key, stored.get(str(name))))
-            place = (*path, type(value), name)
+            place = (*path, type(value), ids.get(name, name))
             new = self._restored(part, inner, place, targets.get(name))
             if field is not None and key not in stored and _is_generated(value, name, field):
                 is_plain_group = field.factory is type(part) and bool(declared_fields(part))

@@ -18,7 +18,9 @@ from recipes.config.keys import schema_key
 from recipes.config.merging import with_field
 from recipes.config.presets import lost_presets, presets_of, shared_default
 from recipes.config.redaction import Redactor
-from recipes.config.schema import Schema, problems, rules_at
+from recipes.config.rollout import decode_paths
+from recipes.config.schema import Schema, problems, properties_at, rules_at
+from recipes.config.secret_fields import ALIASES_MARK
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +50,7 @@ class SchemaEditor:
             named = {path: for_tree(value, rules_at(schema, path)) for path, value in named.items()}
         plain = assign(stored, named, partial(shared_default, schema, stored))
         self._reject(misspelled(plain, named, schema), plain)
+        self._check_aliases(stored, [path[:-1] for path in named])
         self._check_result(stored, plain, named)
         self._reject(lost_nulls(named, schema, self.format), plain)
         if self.check and (errors := lost_presets(schema, stored, named)):
@@ -59,6 +62,7 @@ class SchemaEditor:
         if stored is None:
             raise ValueError("nothing is stored")
         paths = [path_of(name, stored, self.schema) for name in names]
+        self._check_aliases(stored, paths)
         plain: Json = stored
         for path in paths:
             if not has_field(stored, path):
@@ -70,6 +74,23 @@ class SchemaEditor:
                 plain = with_field(plain, path, None)
         self._check_result(stored, plain, paths)
         return plain
+
+    def _check_aliases(self, stored: Json, paths: Collection[Path]) -> None:
+        """A group that is created under its main name would hide all that is stored under an alias."""
+        for path in sorted({one[: end + 1] for one in paths for end in range(len(one))}):
+            if self.check and not has_field(stored, path) and (alias := self._stored_alias(stored, path)):
+                raise ValueError(
+                    f"{'.'.join(path)} is stored under its alias {'.'.join(alias)}: "
+                    "rename it in the document, or name the alias and pass --unchecked"
+                )
+
+    def _stored_alias(self, stored: Json, path: Path) -> Path | None:
+        for fields in properties_at(self.schema, path[:-1]):
+            rules = fields.get(path[-1])
+            for alias in decode_paths(rules.get(ALIASES_MARK)) if isinstance(rules, dict) else ():
+                if has_field(stored, (*path[:-1], *alias)):
+                    return (*path[:-1], *alias)
+        return None
 
     def _check_default_returns(self, path: Path) -> None:
         group = ".".join(path[:-1])

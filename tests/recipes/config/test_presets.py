@@ -11,7 +11,16 @@ from typing import Annotated, Any
 import pytest
 from hypothesis import event, given, settings
 from hypothesis import strategies as st
-from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, TypeAdapter, create_model, model_validator
+from pydantic import (
+    AfterValidator,
+    AliasChoices,
+    BaseModel,
+    BeforeValidator,
+    Field,
+    TypeAdapter,
+    create_model,
+    model_validator,
+)
 
 from recipes import Flag
 from recipes.config.binding import Binding, raw_of, to_plain
@@ -207,3 +216,40 @@ def test_validators_derive_fields_from_the_kept_factory_value() -> None:
     default = Signed()
     now = Program(default).set({"price": 2})
     assert (now.key, now.label, now.prices) == (default.key, f"{default.key}/2", [0, 2])
+
+
+@pytest.mark.parametrize("alias", ["database", "main_db"])
+def test_group_that_is_stored_under_an_alias_is_not_hidden(alias: str) -> None:
+    class Aliased(BaseModel, populate_by_name=True):
+        main_db: dict[str, str] = Field({}, validation_alias=AliasChoices("db", "database"))
+
+    stored = {alias: {"host": "main"}}
+    editor = SchemaEditor("c", Program(Aliased()).schema, "json", Redactor(), check=True)
+    with pytest.raises(ValueError, match=f"db is stored under its alias {alias}"):
+        editor.set({"db.user": "ada"}, stored)
+    with pytest.raises(ValueError, match="alias"):
+        editor.unset(["db.host"], stored)
+    edited = dataclasses.replace(editor, check=False).set({f"{alias}.user": "ada"}, stored)
+    assert Aliased.model_validate(edited).main_db == {"host": "main", "user": "ada"}
+
+
+def test_generated_values_follow_their_list_items() -> None:
+    class Tenant(BaseModel):
+        name: str
+        key: str = Field(default_factory=secrets.token_hex)
+
+    binding = Binding("c", create_model("Tenants", tenants=(list[Tenant], [])), "json")
+
+    def keys(names: str) -> list[str]:
+        document = json.dumps({"tenants": [{"name": name} for name in names]})
+        return [tenant.key for tenant in binding.read(raw_of(document, "json")).tenants]
+
+    a, b = keys("ab")
+    assert keys("ba") == [b, a]
+    assert keys("b") == [b]
+    c, *others = keys("cab")
+    assert others == [a, b]
+    assert c not in others
+    assert keys("cAb") == [c, a, b]  # an edit in place
+    assert len(set(keys("aAbb"))) == 4
+    assert keys("aAbb") == keys("aAxb")

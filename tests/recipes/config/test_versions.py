@@ -202,3 +202,13 @@ async def test_config_store_keeps_only_the_newest_rejection_reports(
         async with HotConfig(kv, "app", model=Older, default=Older(), instance=f"pod-{number}"):
             await eventually(lambda number=number: kv.get(f"app@refused/pod-{number}/{os.getpid()}"))
     assert [one.instance for one in await ConfigStore(kv, "app").refusals()] == ["pod-2", "pod-3", "pod-4"]
+
+
+@pytest.mark.usefixtures("_environment")
+def test_settings_are_not_written_if_validation_ignores_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(BaseSettings.__init__, "__pydantic_base_init__", True, raising=False)  # as in 2.6.0
+
+    class Affected(FromEnvironment): ...
+
+    with pytest.raises(ConfigInvalidError, match="upgrade it"):
+        Binding("app", Affected, "json").write(Affected())
