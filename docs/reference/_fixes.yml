@@ -864,6 +864,19 @@
       fix: |
         Nothing was stored. [Name the other values too](config.md#defaults-that-set-cannot-keep).
     - messages:
+        - … is stored under its alias …
+      fix: |
+        Nothing was stored. Publish the document with the field renamed, or name the alias and pass `--unchecked`.
+    - messages:
+        - pydantic-settings 2.6.0 ignores the environment when it validates a document
+      fix: |
+        Nothing was stored. Upgrade pydantic-settings. Until then, use `kvctl config set`.
+    - messages:
+        - this change may not reach …, because of an earlier rejection
+      fix: |
+        Those processes [keep an older version](config.md#changes-after-a-rejection). Set the rejected field to a value
+        that all services accept.
+    - messages:
         - …, so this change starts from …, which is in use
       fix: |
         The [rejected version](config.md#changes-after-a-rejection) is in the history. Correct it, add this change, and

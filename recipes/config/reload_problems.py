@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import shlex
 
+from recipes._base.problem import Problem
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
@@ -66,3 +67,8 @@ class ReloadProblems:
 def describe_version(version: int) -> str:
     """Return how messages refer to a version in use."""
     return f"version {version}" if version else "the default"
+
+
+def rejected_key(problem: Problem) -> str | None:
+    """Return the key of the configuration whose rejection a problem reports, or None for any other problem."""
+    return problem.subject.removeprefix("configuration ") if problem.kind == "config_rejected" else None

@@ -19,6 +19,7 @@ UNLISTED_NOTE = (
     "`kvctl role grant-recipe ROLE config KEY`"
 )
 PENDING_NOTE = "a pending process has not confirmed the latest change: it is busy, unreachable, or was killed"
+KILLED_NOTE = "a killed process without handlers stays listed, and turns pending at the next change"
 
 
 class Progress(NamedTuple):
@@ -100,6 +101,13 @@ def reader_statuses(
     return sorted(found, key=lambda one: (one.service, one.host, one.pid))
 
 
+def notes_on(readers: Sequence[ReaderStatus]) -> list[str]:
+    """Return what an operator must know to read the list correctly."""
+    if any(one.state == "pending" for one in readers):
+        return [PENDING_NOTE, UNLISTED_NOTE]
+    return [KILLED_NOTE, UNLISTED_NOTE] if readers else [UNLISTED_NOTE]
+
+
 def commonly_kept(readers: Sequence[ReaderStatus], names: Sequence[str]) -> int | None:
     """Return the one version that all readers keep, if no rejection concerns these fields. Otherwise None.
 
@@ -113,3 +121,15 @@ def commonly_kept(readers: Sequence[ReaderStatus], names: Sequence[str]) -> int 
     is_repair = any(is_about(one.rejection, names) for one in rejecting)
     versions = {one.version for one in rejecting}
     return None if may_accept or is_repair or len(versions) != 1 else versions.pop()
+
+
+def describe_blocked(readers: Sequence[ReaderStatus], names: Sequence[str]) -> str:
+    """Warn that a rejection of other fields keeps a change from some readers. Return "" if there is none."""
+    blocked = [one for one in readers if one.state == "rejected" and not is_about(one.rejection, names)]
+    if not blocked:
+        return ""
+    who = ", ".join(sorted({one.service or one.host for one in blocked}))
+    return (
+        f"this change may not reach {who}, because of an earlier rejection ({blocked[0].rejection}): "
+        "correct that too, or roll back and repeat the change"
+    )

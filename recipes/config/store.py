@@ -39,7 +39,7 @@ from recipes.config.schema import problems
 from recipes.config.schema_editor import SchemaEditor
 from recipes.config.schema_generator import is_settings
 from recipes.config.secret_fields import secret_paths
-from recipes.config.status import commonly_kept
+from recipes.config.status import ReaderStatus, commonly_kept, describe_blocked
 from recipes.config.syntax import with_key_style
 from recipes.errors import ClientError, ConfigConflictError, ConfigInvalidError
 
@@ -164,7 +164,10 @@ class ConfigStore(ConfigReader):
         conflicts = Retry(logger, f"update of {self.key}", max_backoff=UPDATE_BACKOFF_SECONDS_MAX)
         for _ in range(UPDATE_ATTEMPTS_MAX):
             head = await self._read(timeout)
-            kept = await self._used_instead(head, update.names, timeout)
+            readers = await self._readers_if_rejected(head, timeout)
+            kept = await self._used_instead(head, readers, update.names, timeout)
+            if kept is None and (blocked := describe_blocked(readers, update.names)):
+                warn_once(blocked)
             parse = partial(self._stored, head, kept)
             document, is_changed = await call_user_code(self._edited, self.key, parse, update.edit)
             entry = self._entry(Action.PUBLISH, document, 0, why, who, head)
@@ -192,17 +195,21 @@ class ConfigStore(ConfigReader):
             await conflicts.backoff()
         raise ConfigConflictError(f"{self.key} was not updated: other clients keep changing it; try again")
 
+    async def _readers_if_rejected(self, head: Head, timeout: float | timedelta | None) -> list[ReaderStatus]:
+        """Return the readers, but only if one may have rejected a version, since the list can be long."""
+        reports = refusals_prefix(self.key) if head.items else readers_prefix(self.key)
+        if not await self._if_permitted(reports, keys_only=True, limit=1, timeout=timeout):
+            return []
+        return await self._readers(head, timeout)
+
     async def _used_instead(
-        self, head: Head, names: Sequence[str], timeout: float | timedelta | None
+        self, head: Head, readers: Sequence[ReaderStatus], names: Sequence[str], timeout: float | timedelta | None
     ) -> ConfigVersion | None:
         """Return the version that all processes use, if they rejected the active one for other fields than these.
 
         They would reject an edit of the active version too, so a kill switch would not reach them.
         """
-        reports = refusals_prefix(self.key) if head.items else readers_prefix(self.key)
-        if not await self._if_permitted(reports, keys_only=True, limit=1, timeout=timeout):
-            return None
-        version = commonly_kept(await self._readers(head, timeout), names)
+        version = commonly_kept(readers, names)
         if version is None or version == head.version or not await self._is_rejected_by_all(head, timeout):
             return None
         return await self._kept(version) if version else ConfigVersion(0, Action.PUT, "")

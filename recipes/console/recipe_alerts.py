@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 
 from recipes._base.instance import Status
+from recipes.config.reload_problems import rejected_key
 from recipes.console.cluster_alerts import Alert
 from recipes.console.formatting import length, many
 from recipes.console.group_causes import group_cause
@@ -95,7 +96,7 @@ def recipe_alerts(live: LiveCatalog, below: str, now: float) -> list[Alert]:
         return [Alert("warn", "Application status is unknown", f"Cannot read the applications' keys: {live.problem}.")]
     return [
         *_services(live.catalog, below, now),
-        *_problems(live.catalog, below),
+        *_problems(live, below),
         *_configurations(live, below),
         *_stopped_queues(live.catalog, below, now),
         *_stuck_groups(live.catalog, below, now),
@@ -132,11 +133,13 @@ def _services(catalog: Catalog, below: str, now: float) -> Iterator[Alert]:
             yield Alert("warn", f"Service {_name(service)} has no instance left", advice)
 
 
-def _problems(catalog: Catalog, below: str) -> Iterator[Alert]:
-    for service in _below(catalog, RecipeKind.WORKERS, below):
+def _problems(live: LiveCatalog, below: str) -> Iterator[Alert]:
+    for service in _below(live.catalog, RecipeKind.WORKERS, below):
         alike: defaultdict[tuple[str, str], list[ProcessProblem]] = defaultdict(list)
         for one in problems_in(service):
-            alike[one.problem.kind, one.problem.subject].append(one)
+            has_own_alert = (key := rejected_key(one.problem)) is not None and service.namespace + key in live.refused
+            if not has_own_alert:
+                alike[one.problem.kind, one.problem.subject].append(one)
         for first, *others in alike.values():
             more = f" and {many(len(others), 'other process', 'other processes')}" if others else ""
             what = f"Service {_name(service)} has a problem in {first.host}:{first.pid}{more}"

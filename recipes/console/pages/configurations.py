@@ -13,7 +13,7 @@ from recipes.config.document import format_of
 from recipes.config.internals import kept_version, readers_of
 from recipes.config.reports import ConfigRefusal
 from recipes.config.rollout import describe_reach
-from recipes.config.status import PENDING_NOTE, UNLISTED_NOTE
+from recipes.config.status import notes_on
 from recipes.config.store import ConfigStore
 from recipes.console.confirmation import ask
 from recipes.console.diff import compare
@@ -63,8 +63,7 @@ async def show(ctx: RequestContext) -> Page:
         "readers": listed_readers,
         "pager": pager,
         "states": Counter(one.state for one in readers),
-        "pending_note": PENDING_NOTE,
-        "unlisted_note": UNLISTED_NOTE,
+        "reader_notes": notes_on(readers),
         "lines": None,
         "flags": await read_flags(store, current),
         "reach": "" if staged is None else describe_reach(await store.reached()),

@@ -26,7 +26,7 @@ from recipes.config.reader import BOM
 from recipes.config.reports import ConfigRefusal
 from recipes.config.rollout import describe_reach
 from recipes.config.schema import coerce_scalars, rules_at
-from recipes.config.status import PENDING_NOTE, UNLISTED_NOTE, ReaderStatus
+from recipes.config.status import ReaderStatus, notes_on
 from recipes.config.store import DOCUMENT_BYTES_MAX, ConfigStore
 from recipes.ctl.core.application import connected, show
 from recipes.ctl.core.arguments import pairs_of
@@ -158,9 +158,8 @@ def status(invocation: Invocation) -> None:
     if invocation.printer().name != "json":
         records = [{**one, "version": "default"} if one["version"] == 0 else one for one in records]
     show(invocation, records, ("service", "host", "pid", "version", "state", "rejection"))
-    if any(one.state == "pending" for one in readers):
-        invocation.eprint(f"note: {PENDING_NOTE}")
-    invocation.eprint(f"note: {UNLISTED_NOTE}")
+    for note in notes_on(readers):
+        invocation.eprint(f"note: {note}")
 
 
 def _plain(store: ConfigStore, document: str) -> Json:

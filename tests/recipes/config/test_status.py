@@ -90,6 +90,22 @@ async def test_status_names_the_service_that_rejected_a_version(kv: Client, decl
     await shows(kv)
 
 
+async def test_update_warns_of_a_service_that_it_cannot_reach(
+    kv: Client, declare: Declare, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = ConfigStore(kv, "c")
+    billing, settings = declare("billing", Strict())
+    async with declare("front", Settings())[0], billing:
+        new = await store.publish({"size": 50})
+        await shows(kv, ("billing", 0, "rejected"), ("front", new, "current"))
+        await eventually(store.refusals)
+        await store.update({"debug": True})
+        await eventually(store.refusals)
+        await store.update({"size": 5})
+        await settings.wait_for(lambda now: now.debug, timeout=SECONDS)
+    assert caplog.text.count("may not reach billing, because of an earlier rejection (size: ") == 1
+
+
 async def test_rejected_canary_is_a_problem_until_it_is_aborted(kv: Client, declare: Declare) -> None:
     store = ConfigStore(kv, "c")
     svc, _ = declare("shop", Strict(), labels={"zone": "a"})

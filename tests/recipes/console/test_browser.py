@@ -305,6 +305,21 @@ def test_console_overview_alerts_appear_and_clear_live(
     browser.see(f"Service web of {shop} has no instance left")
 
 
+def test_console_alerts_once_for_a_rejection_and_lists_the_process(
+    browser: Browser, url: str, endpoint: str, namespace: str
+) -> None:
+    svc = Service("billing", endpoints=endpoint, namespace=namespace)
+    svc.config("config/app", Settings, default=Settings())
+    with svc:
+        svc.client.put("config/app", '{"size": "large"}')
+        until(lambda: any(b"config_rejected" in item.value for item in svc.client.range("", prefix=True)))
+        browser.open(f"{url}/?in={namespace}")
+        browser.see("1 process rejected the configuration")
+        assert "has a problem" not in browser.text
+        browser.open(f"{url}/configurations?in={namespace}&key=config/app")
+        browser.see("Processes", "billing", "stays listed")
+
+
 class DocumentedNginx(ServerProcess):
     """nginx before a console, with the lines of the manual."""
 
