@@ -24,6 +24,7 @@ from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.client.session import Session
 
 _TAKE_COROUTINES = ("from_thread", "run_coroutine_threadsafe", "wait_for")
+_CONSUME_RESULT = ("POP_", "TO_BOOL", "UNARY_NOT", "RETURN_VALUE")
 
 
 class BlockingView:
@@ -89,18 +90,33 @@ def _call(
     if running_loop() is loop:
         return work
     caller = sys._getframe(1)
-    is_timed_wait = getattr(method, "func", None) is _wait and bool(args or kwargs)  # 0.6.0 had no such call
-    if running_loop() is not None or (not is_timed_wait and _expects_coroutine(caller.f_code, caller.f_lasti)):
+    if getattr(method, "func", None) is _wait:
+        is_timed = bool(args or kwargs)  # 0.6.0 had no such call
+        needs_coroutine = not is_timed and _passes_wait_on(caller.f_code, caller.f_lasti)
+    else:
+        needs_coroutine = _expects_coroutine(caller.f_code, caller.f_lasti)
+    if running_loop() is not None or needs_coroutine:
         return run_on_loop(work, loop)
     return run_blocking(work, loop)
+
+
+@lru_cache(maxsize=1024)
+def _passes_wait_on(code: CodeType, offset: int) -> bool:
+    """Return whether the result of the ``wait()`` at a bytecode offset is stored or used as an argument.
+
+    A blocking wait without a timeout has no useful result, so such code wants the coroutine, as up to 0.6.0, and
+    probably adds a timeout to it. If the call blocked, that leader would hang for its whole term.
+    """
+    following = next(one for one in dis.get_instructions(code) if one.offset > offset and one.opname != "EXTENDED_ARG")
+    is_callback = "wait" not in code.co_names  # as in executor.submit(event.wait)
+    return not is_callback and not following.opname.startswith(_CONSUME_RESULT)
 
 
 @lru_cache(maxsize=1024)
 def _expects_coroutine(code: CodeType, offset: int) -> bool:
     """Return whether the call at a bytecode offset is written in the arguments of a function that runs coroutines.
 
-    Up to 0.6.0, ``svc.from_thread(asyncio.wait_for(leadership.revoked.wait(), 5))`` was the way to wait with a timeout.
-    If the inner call blocked, such a leader would hang for its whole term.
+    Up to 0.6.0, ``svc.from_thread(asyncio.wait_for(job.ack(), 5))`` was the way to make such a call.
     """
     # Source positions decide, not the order of instructions: a loop's condition and a finally are compiled twice.
     runners = set()

@@ -110,7 +110,8 @@ async def test_plain_leader_of_an_async_service_blocks_until_its_term_ends(svc, 
         leadership.proclaim("me")
         svc.from_thread(kv.put("alive", "1", lease=leadership.session))
         steps.append(leadership.revoked.wait(0.01))
-        steps.append(leadership.revoked.wait())
+        leadership.revoked.wait()
+        steps.append(leadership.revoked.is_set())
 
     async with svc:
         await eventually(lambda: steps)
@@ -135,6 +136,9 @@ async def test_plain_leader_can_still_pass_coroutines_to_the_loop(svc):
         svc.from_thread(call)
         with suppress(TimeoutError):
             svc.from_thread(asyncio.wait_for(leadership.revoked.wait(), 0.01))
+        revoked = leadership.revoked.wait()
+        with suppress(TimeoutError):
+            svc.from_thread(asyncio.wait_for(revoked, 0.01))
         steps.append(isinstance(leadership, Leadership))
         steps.append(svc.from_thread(leadership.revoked.wait()))
 
