@@ -24,6 +24,7 @@ from kvserver.mvcc.columns import Columns
 from kvserver.mvcc.records import decode
 from kvserver.mvcc.requests import (
     ONE_DELETED,
+    ChargePart,
     Header,
     SerializedResponse,
     delete_range_body,
@@ -356,7 +357,9 @@ def touched_keys(store: Store, txn: Txn, limit: int) -> int:
     return keys
 
 
-def execute_slices(store: Store, txn: Txn, header: Header) -> Generator[None, None, SerializedResponse]:
+def execute_slices(
+    store: Store, txn: Txn, header: Header, charge: ChargePart | None = None
+) -> Generator[None, None, SerializedResponse]:
     """Incremental version of :func:`execute`, with the same errors.
 
     A writing txn has the restrictions of ``Store.txn_slices``. A read-only txn sees the state as of the first step,
@@ -372,7 +375,7 @@ def execute_slices(store: Store, txn: Txn, header: Header) -> Generator[None, No
         if len(txn.summary.leases) > SLICE_OPERATIONS or _may_fail(store, txn):
             yield from _check_path_slices(store, path, revision)
         succeeded = outcomes[0]
-        steps = _run_slices(store, txn, succeeded, iter(outcomes[1:]), revision)
+        steps = _run_slices(store, txn, succeeded, iter(outcomes[1:]), revision, charge)
         if not txn.is_read_only:
             steps = store.txn_slices(steps)
         while True:
@@ -482,7 +485,7 @@ def _check_path_slices(store: Store, path: list[Operation], current: int) -> Gen
 
 
 def _run_slices(
-    store: Store, txn: Txn, succeeded: bool, outcomes: Iterator[bool], revision: int
+    store: Store, txn: Txn, succeeded: bool, outcomes: Iterator[bool], revision: int, charge: ChargePart | None
 ) -> Generator[None, None, list[bytes]]:
     """Incremental version of :func:`_run`, for a branch of a txn."""
     parts: list[bytes] = []
@@ -491,8 +494,10 @@ def _run_slices(
             yield
         if isinstance(some, list):
             responses = _run(store, some, outcomes, revision)
+            if charge is not None:
+                charge(sum(map(len, responses)))
         else:
-            responses = yield from _run_large(store, some, outcomes, revision)
+            responses = yield from _run_large(store, some, outcomes, revision, charge)
         # Many small parts are slow to send.
         whole = join_if_small(responses)
         parts += [whole] if isinstance(whole, bytes) else whole
@@ -500,19 +505,19 @@ def _run_slices(
 
 
 def _run_large(
-    store: Store, request: _Large, outcomes: Iterator[bool], revision: int
+    store: Store, request: _Large, outcomes: Iterator[bool], revision: int, charge: ChargePart | None
 ) -> Generator[None, None, list[bytes]]:
     """Incrementally run a large operation and return its TxnResponse entry in parts."""
     if isinstance(request, Txn):
         succeeded = next(outcomes)
         yield
-        inner = yield from _run_slices(store, request, succeeded, outcomes, revision)
+        inner = yield from _run_slices(store, request, succeeded, outcomes, revision, charge)
         response = [_EMPTY_HEADER, _SUCCEEDED if succeeded else b"", *inner]
         field = 0x22
     elif isinstance(request, RangeRequest):
         current = revision + 1 if store.txn_changes else revision
         result = yield from store.range_slices(request.key, request.range_end, options_of(request), current)
-        kvs = yield from joined(result.kvs)
+        kvs = yield from joined(result.kvs, charge)
         response = [_header(current), *kvs, range_tail(result)]
         field = 0x0A
     else:

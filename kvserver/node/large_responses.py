@@ -14,6 +14,7 @@ from kvserver import errors
 from kvserver.errors import KvError
 from kvserver.limits import RESPONSE_PART_BYTES
 from kvserver.mvcc.ranges import run
+from kvserver.mvcc.requests import ChargePart, SerializedResponse
 from kvserver.mvcc.response_size import response_size_bound, response_size_slices, whole_store_bytes
 from kvserver.mvcc.txn import Operation
 from kvserver.node.core.engine import Engine
@@ -23,6 +24,8 @@ from kvserver.response_budget import Charge, ResponseBudget
 
 Start = Callable[[Done], None]
 """Runs an admitted request."""
+
+Read = Callable[[ChargePart], Generator[None, None, SerializedResponse]]
 
 
 class LargeResponses:
@@ -34,12 +37,17 @@ class LargeResponses:
         self._budget = budget
 
     def range(self, request: RangeRequest, done: Done) -> None:
-        """Read a range in slices.
+        """Read a range in slices."""
+        read = partial(self._engine.machine.range_slices, request)
+        self.try_read(read, partial(self.range_when_admitted, request, done), done)
 
-        The first attempt charges the parts as it builds them, because an estimate would read the range twice.
+    def try_read(self, read: Read, without_room: Callable[[], None], done: Done) -> None:
+        """Run a read that charges its parts as it builds them, because an estimate would read everything twice.
+
+        If the budget has no room, the read is dropped and ``without_room`` is called instead of ``done``.
         """
         if self._budget.waiting:
-            self.range_when_admitted(request, done)
+            without_room()
             return
         charge = Charge(self._budget)
 
@@ -50,11 +58,11 @@ class LargeResponses:
         def attempted(result: Result) -> None:
             if isinstance(result, _NoRoomError):
                 charge.release()
-                self.range_when_admitted(request, done)
+                without_room()
             else:
                 _finish(charge, done, result)
 
-        self._engine.add_job(self._engine.machine.range_slices(request, charge_part), attempted)
+        _start(lambda finished: self._engine.add_job(read(charge_part), finished), attempted)
 
     def range_when_admitted(self, request: RangeRequest, done: Done) -> None:
         """Read a range that does not fit the budget now."""
@@ -122,7 +130,7 @@ class LargeResponses:
 
 
 class _NoRoomError(KvError):
-    """Ends the first attempt at a range. It never reaches a client."""
+    """Ends the first attempt at a read. It never reaches a client."""
 
 
 def _start(start: Start, done: Done) -> None:

@@ -371,7 +371,11 @@ class NodeService:
             if is_small or self._has_room(response):
                 done(response)
                 return
-        self._large.admit(txn, partial(self._read_txn_in_slices, caller, txn), done, in_slices=is_long)
+        admit = partial(self._large.admit, txn, partial(self._read_txn_in_slices, caller, txn), done, in_slices=is_long)
+        if is_long and not txn.is_long and txn.length <= limits.TXN_OPERATIONS_FEW:  # such as a page of a topic
+            self._large.try_read(partial(self._machine.read_txn_slices, txn), admit, done)
+        else:
+            admit()
 
     def _read_txn_in_slices(self, caller: Caller | None, txn: Txn, done: Done) -> None:
         steps = self._machine.read_txn_slices(txn)

@@ -8,6 +8,7 @@ from base64 import b64encode
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import ExitStack, aclosing
 from pathlib import Path
+from unittest.mock import create_autospec
 
 import orjson
 import pytest
@@ -15,6 +16,7 @@ import pytest_asyncio
 
 from kvserver import limits, server
 from kvserver.config import Config
+from kvserver.mvcc.store import Store
 from kvserver.proto.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
 from kvserver.response_budget import Charge, ResponseBudget
 from recipes import Client, ClientError, Get, Put
@@ -137,6 +139,16 @@ async def test_large_response_waits_for_free_response_memory_without_blocking_sm
     assert not call.done()
     held.release()
     await call
+
+
+async def test_page_in_a_read_only_txn_is_read_once(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    for first in range(0, 5000, 100):
+        await node.kv.txn(then=[Put(f"topic/{number}", "") for number in range(first, first + 100)])
+    read = create_autospec(Store.range_slices, side_effect=Store.range_slices)
+    monkeypatch.setattr(Store, "range_slices", read)
+    result = await node.kv.txn(then=[Get("topic/", prefix=True, sort_by="mod", limit=2000), Get("floor")])
+    assert len(result.range(0)) == 2000
+    assert [call.args[1] for call in read.call_args_list].count(b"topic/") == 1
 
 
 async def test_txn_that_times_out_waiting_for_the_response_budget_is_not_applied(node: Node) -> None:

@@ -775,11 +775,11 @@ class StateMachine:
             raise errors.CorruptError
         return execute(self.store, txn, self.headers.framed)
 
-    def read_txn_slices(self, txn: Txn) -> Generator[None, None, SerializedResponse]:
+    def read_txn_slices(self, txn: Txn, charge: ChargePart | None = None) -> Generator[None, None, SerializedResponse]:
         """Run a large read-only txn in slices. Raises the same errors as :meth:`range`, before the first step."""
         if self.corrupt:
             raise errors.CorruptError
-        return execute_slices(self.store, txn, self.headers.framed)
+        return execute_slices(self.store, txn, self.headers.framed, charge)
 
     def alarms(self, *, lasting_only: bool = False) -> list[AlarmMember]:
         """List the active alarms. ``lasting_only`` excludes the self-clearing alarm."""
