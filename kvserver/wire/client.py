@@ -44,6 +44,9 @@ Otherwise the calls of concurrent tasks travel as one batch, and client and serv
 
 _KEEPALIVE_TIMEOUT_SECONDS = 10.0
 
+RECEIVE_BYTES = 96 * 1024
+"""Bytes per read. asyncio allocates 256 KiB for each, which glibc maps and unmaps with three system calls."""
+
 
 class UnaryFuture(asyncio.Future[bytes]):
     """The result of a unary call. Cancelling it resets the stream.
@@ -478,6 +481,8 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
+        if hasattr(transport, "max_size"):
+            transport.max_size = RECEIVE_BYTES
         if self._keepalive_seconds is not None:
             self._tick_timer = self._loop.call_later(self._tick_seconds(), self._tick)
         self._flush()
