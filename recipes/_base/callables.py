@@ -139,6 +139,8 @@ def deferred_kind(result: object) -> str | None:
 def call_checked(function: Callable[..., T], args: tuple[object, ...]) -> T:
     """Call a function; raise TypeError if it only created a generator, or the context manager around one."""
     result = function(*args)
+    if result is None or type(result) is CoroutineType:
+        return result
     created = result.gen if isinstance(result, _GeneratorContextManagerBase) else result
     if (inspect.isgenerator(created) or inspect.isasyncgen(created)) and not inspect.isawaitable(created):
         name = created.__name__

@@ -20,6 +20,11 @@ def _database() -> Any:
     return database if is_ready else None
 
 
+def uses_database() -> bool:
+    """Return whether a handler may open connections."""
+    return _database() is not None
+
+
 def close_old_connections() -> None:
     """Close this thread's broken or expired connections."""
     if (database := _database()) is not None:

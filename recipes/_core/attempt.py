@@ -113,7 +113,7 @@ class Attempt(Generic[T]):
         self.item = item
         self.trace = trace
         self.suspicion = suspicion
-        self.may_follow = runner.allows_followers and isinstance(handler.function, OnThread) and not steps
+        self.may_follow = isinstance(handler.function, OnThread) and not steps and runner.allows_followers
         self._runner = runner
         self._handler = handler
         self._held = held
@@ -327,12 +327,11 @@ class Attempt(Generic[T]):
 
     def _failure(self, error: BaseException | None) -> BaseException | None:
         """Return what the item is settled with: None for a success, and a cancellation if it does not count."""
-        is_interrupted = isinstance(error, asyncio.CancelledError | AttemptStoppedError)
         if self._signal.reason is StopReason.TIMEOUT:
             failure: Exception = TimeoutError(f"the handler timed out after {self._handler.timeout:g} s")
             failure.__cause__ = error if error is not None and error.__traceback__ else None  # shows where it hung
             return failure
-        if error is not None and not is_interrupted:
+        if error is not None and not isinstance(error, asyncio.CancelledError | AttemptStoppedError):
             return error
         if self._held is not None and not self._held._given_up and self._held.lost.is_set():
             return self._held.lost_error()

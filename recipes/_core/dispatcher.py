@@ -152,7 +152,7 @@ class Lane(Generic[A]):
             if not self._isolation.admits(suspicion, self._shell.wake_from_thread):
                 self.unreserve()
                 return False
-        if not self._reserve(1):
+        if self._in_use >= self.concurrency or not self._reserve(1):
             return False
         if suspicion is not self._reserved_as and not self._isolation.enter(suspicion, self._shell.wake_from_thread):
             self.unreserve()

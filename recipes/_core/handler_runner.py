@@ -63,6 +63,7 @@ class Runner(Generic[A]):
         self._is_draining = False
         self._posted: deque[Callable[[], None]] = deque()
         self._is_collecting = False
+        self._take: Callable[[], A | None] | None = None
 
     @property
     def allows_followers(self) -> bool:
@@ -70,6 +71,15 @@ class Runner(Generic[A]):
 
     def wake(self) -> None:
         """See :class:`~recipes._core.dispatcher.Shell`, also for the next two."""
+        take = self._take
+        self._take = None
+        while take is not None and not self.is_stopping():
+            if not self.lane.reserve():
+                self._take = take
+                return
+            if (attempt := take()) is None:
+                break
+            self.lane.start(attempt)
         self.changed.set()
 
     def wake_from_thread(self) -> None:
@@ -107,6 +117,17 @@ class Runner(Generic[A]):
         except asyncio.CancelledError:
             self.lane.unreserve()
             raise
+
+    async def reserve_spare(self, take: Callable[[], A | None]) -> None:
+        """Like :meth:`reserve`, but a freed slot goes straight to the attempt that ``take`` returns, if any.
+
+        That saves an iteration of the event loop per item, for a recipe whose claims need no request.
+        """
+        self._take = take
+        try:
+            await self.reserve()
+        finally:
+            self._take = None
 
     async def until_idle(self) -> None:
         """Wait until no attempt is running."""

@@ -466,6 +466,11 @@ class GroupSubscriber(Openable):
     ) -> None:
         """Join the group if necessary, and start an attempt for each delivery. An idle member holds no slot."""
         runner: Runner[_DeliveryAttempt[T]] = Runner(host.dispatcher, concurrency)
+
+        def take() -> _DeliveryAttempt[T] | None:
+            delivery = None if self._closed else self._take()
+            return None if delivery is None else _DeliveryAttempt(runner, handler, argument(delivery), delivery)
+
         self._consumers += 1
         try:
             async with self._joining:
@@ -473,7 +478,7 @@ class GroupSubscriber(Openable):
                     self._opened_by_run = True
                     await self._open_when_possible(host)
             while True:
-                await runner.reserve()
+                await runner.reserve_spare(take)
                 if (delivery := self._next_if_ready()) is not None:
                     runner.lane.start(_DeliveryAttempt(runner, handler, argument(delivery), delivery))
                 else:

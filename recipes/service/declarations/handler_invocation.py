@@ -6,12 +6,12 @@ import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import closing
-from functools import partial, wraps
+from functools import wraps
 from types import MappingProxyType
 from typing import Any
 
 from recipes._base.callables import call_checked
-from recipes._base.django_connections import close_old_connections, own_connections
+from recipes._base.django_connections import close_old_connections, own_connections, uses_database
 from recipes._base.loggers import get_logger
 from recipes._core.stop_signal import current_stop
 from recipes._core.threads import OnThread
@@ -78,6 +78,8 @@ class Invoker:
             with HandlerScope(runtime):
                 arguments = parse(item)
                 context = item if is_context else None
+                if not runtime.hooks and not uses_database():
+                    return self._checked(await self._bind(context, arguments)())
                 return await self._await_in_hooks(context, arguments, lambda: self._bind(context, arguments)())
 
         @wraps(self._function, updated=())
@@ -103,8 +105,7 @@ class Invoker:
         if (signal := current_stop.get()) is not None:
             signal.check()
             signal.has_begun = not hasattr(self._function, LOCKED)
-        bound = self._signature.bind(context, arguments)
-        return partial(self._function, *bound.args, **bound.kwargs)
+        return self._signature.bound_call(self._function, context, arguments)
 
     def _run_on_own_loop(self, result: Coroutine[Any, Any, object]) -> object:
         """Run the coroutine of a blocking service's handler. Released programs expect blocking objects."""
@@ -118,7 +119,8 @@ class Invoker:
         return self._checked(asyncio.run(result))
 
     def _checked(self, result: object) -> object:
-        check_has_run(self._signature.label, self._function, result, "pass a function that returns")
+        if result is not None:
+            check_has_run(self._signature.label, self._function, result, "pass a function that returns")
         return result
 
     def _for_hooks(self, context: object, arguments: Mapping[str, Any]) -> HandlerCall | None:

@@ -111,6 +111,8 @@ class HandlerSignature:
         self.context = contexts[0] if contexts else None
         self._has_positional_only = any(one.kind is one.POSITIONAL_ONLY for one in parameters)
         self._var_positional = next((one.name for one in parameters if one.kind is one.VAR_POSITIONAL), None)
+        is_plain = self.context is None and all(one.kind is one.POSITIONAL_OR_KEYWORD for one in parameters)
+        self._plain_names = tuple(one.name for one in parameters) if is_plain else None
         self.public = self._full.replace(parameters=[one for one in parameters if one.name != self.context])
 
     def arguments(self, *, variadic: bool = False) -> Collection[inspect.Parameter]:
@@ -193,6 +195,13 @@ class HandlerSignature:
         if self._has_positional_only or self._var_positional in values:
             bound.apply_defaults()
         return bound
+
+    def bound_call(self, function: Callable[..., Any], context: object, values: Mapping[str, Any]) -> Callable[[], Any]:
+        """Return a call of ``function`` with the arguments of :meth:`bind`. Hot: every job and message."""
+        if tuple(values) == self._plain_names:
+            return partial(function, *values.values())
+        bound = self.bind(context, values)
+        return partial(function, *bound.args, **bound.kwargs)
 
 
 def complete_adapter(annotation: Any, **options: Any) -> TypeAdapter[Any]:
