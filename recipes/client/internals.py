@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
+    from kvserver.proto import kv_pb2
     from recipes._base.problem import ProblemList
     from recipes.client.core import Core
     from recipes.client.transport.watch import WatchHub
@@ -52,6 +53,11 @@ def is_client_closed(client: HasCore) -> bool:
 def watch_hub(client: HasCore) -> WatchHub:
     """Return the hub that multiplexes the client's watches. It takes raw keys, and delivers events to a sink."""
     return client._core.watches
+
+
+def raw_records(found: RangeResult) -> list[kv_pb2.KeyValue]:
+    """Return a range's protobuf messages, whose keys include the namespace. For hot paths."""
+    return found._raw.kvs[:]
 
 
 def create_revisions(found: RangeResult) -> dict[str, int]:

@@ -221,8 +221,3 @@ class Watcher(Reader):
                 queue.loop.call_soon_threadsafe(queue.stop)
             except RuntimeError:
                 pass  # the loop is closed, and the watch with it
-
-
-def unread_bytes(watcher: Watcher) -> int:
-    """Return the memory of the events that a watcher has buffered. Internal API."""
-    return watcher._queue._bytes

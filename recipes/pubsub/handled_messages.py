@@ -42,6 +42,9 @@ HANDLED_BYTES_MAX = 16 * 1024 * 1024
 HANDLED_QUOTA_SHARE = 0.05
 """Handled messages are kept up to that size, or up to this share of the server's quota if that is less."""
 
+ASSUMED_BYTES_MAX = 256 * 1024
+"""The limit by which the first check is scheduled, before the quota is known: that of a very small store."""
+
 MESSAGE_OVERHEAD_BYTES = 300
 """What a message takes in a server's memory besides its value."""
 
@@ -66,6 +69,7 @@ class HandledLimit:
         self._bytes_max = 0
         self._largest_bytes = 0
         self._unchecked_bytes = 0
+        self._head_start = random.random()  # a share of the first interval, so that short-lived publishers check too
         self._loop: asyncio.AbstractEventLoop | None = None
         self._recheck: asyncio.TimerHandle | None = None
         self._backlog_check: asyncio.Task[None] | None = None
@@ -74,20 +78,20 @@ class HandledLimit:
         """Count published messages and the bytes of their values."""
         self._largest_bytes = max(self._largest_bytes, size // messages + MESSAGE_OVERHEAD_BYTES)
         self._unchecked_bytes += size + messages * MESSAGE_OVERHEAD_BYTES
-        if not self._bytes_max and (known := _limits.get(core_of(self._client))):
-            self._bytes_max = known
-            self._unchecked_bytes += random.randrange(known // 10 + 1)  # so that short-lived publishers check too
+        self._bytes_max = self._bytes_max or _limits.get(core_of(self._client), 0)
 
     @property
     def is_due(self) -> bool:
-        """Whether a tenth of the limit was published since the last check, or the limit is not known yet."""
-        return self._unchecked_bytes > self._bytes_max // 10
+        """Whether a tenth of the limit was published since the last check."""
+        limit = self._bytes_max or min(ASSUMED_BYTES_MAX, HANDLED_BYTES_MAX)
+        return self._unchecked_bytes > limit // 10 * (1 - self._head_start)
 
     def begin_check(self) -> bool:
         """Return whether a check is due, and if so restart the count, so that concurrent publishes skip theirs."""
         is_due = self.is_due
         if is_due:
             self._unchecked_bytes = 0
+            self._head_start = 0.0
         return is_due
 
     async def enforce(self, state: RetentionState, *, is_full: bool) -> int:

@@ -11,29 +11,33 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, NoReturn, Self
 
+from kvserver.proto import kv_pb2
 from recipes._base.arguments import TimeLimit
 from recipes._base.callables import check_function, perform
 from recipes._base.lifecycle import Reader, optionally_awaited
 from recipes._base.loggers import get_logger
 from recipes._core.metadata import TIME_PATTERN, headers_in, key_in, sequence_in, time_in
 from recipes.client.client import Client
+from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.event_loops.forking import Origin
+from recipes.client.internals import raw_records
+from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, Payload, RangeResult
-from recipes.client.watcher import Watcher, unread_bytes
 from recipes.errors import ClientError, CompactedError, StoreReplacedError
 from recipes.pubsub.keys import TOPICS, Span, TopicKeys
+from recipes.pubsub.shared_watch import Inbox
 
 logger = get_logger("recipes.subscriber")
 
 PAGE_MESSAGES = 10_000
-"""Maximum messages per replay page. The server scans the whole topic for each page."""
+"""Maximum messages per replay page. etcd scans the whole topic for each page."""
 
 PAGE_MESSAGES_FIRST = 16
 """Messages in the first page, before their size is known."""
@@ -128,16 +132,32 @@ def to_message(keys: TopicKeys, item: KeyValue) -> Message:
     return Message._of(keys.name + rest, name, item.mod_revision, item.value)
 
 
-def to_messages(keys: TopicKeys, items: list[KeyValue]) -> list[Message]:
-    """Return the messages in the topic's order. A watch and a range return those of one txn in different orders."""
+def to_messages(records: Sequence[kv_pb2.KeyValue], namespace_bytes: int) -> list[Message]:
+    """Return the messages in the topic's order, given their records in revision order. Hot: benchmark ``replay``."""
+    start = namespace_bytes + len(TOPICS)
+    messages = []
+    previous = 0
+    has_batches = False
+    for record in records:
+        topic, _, name = record.key[start:].decode("utf-8", "surrogateescape").partition("/")
+        message_id, _, metadata = name.partition("/")
+        offset = record.mod_revision
+        has_batches |= offset == previous
+        previous = offset
+        messages.append(Message(topic, message_id, offset, record.value, metadata))
+    if has_batches:  # a watch and a range return the keys of one txn in different orders
+        messages.sort(key=_order)
+    return messages
 
-    def order(item: KeyValue) -> tuple[int, int, bytes]:
-        metadata = "".join(item.key.split("/", 3)[3:])
-        return item.mod_revision, sequence_in(metadata) if metadata else 0, item.raw_key
 
-    if len(items) > 1:
-        items = sorted(items, key=order)
-    return [to_message(keys, item) for item in items]
+def _order(message: Message) -> tuple[int, int, bytes]:
+    sequence = sequence_in(message._metadata) if message._metadata else 0
+    return message.offset, sequence, to_bytes(f"{message.topic}/{message._name}")
+
+
+def messages_in(client: Client, page: RangeResult) -> list[Message]:
+    """Return the messages of a range that is sorted by mod revision."""
+    return to_messages(raw_records(page), len(client.namespace))
 
 
 class Subscriber(Reader):
@@ -178,7 +198,7 @@ class Subscriber(Reader):
         self._known = after is not None
         self._pending: deque[Message | Resync] = deque()
         self._read_offset = after or 0
-        self._watcher: Watcher | None = None
+        self._inbox: Inbox[Message] | None = None
         self._page_messages = PAGE_MESSAGES_PROBE if page_bytes else min(PAGE_MESSAGES_FIRST, PAGE_MESSAGES)
         self._page_bytes = page_bytes or PAGE_BYTES
         self._closed = False
@@ -242,7 +262,7 @@ class Subscriber(Reader):
 
     async def _receive(self) -> None:
         """Read one page, or one revision from the watch. That may yield nothing."""
-        if self._watcher is None:
+        if self._inbox is None:
             try:
                 await self._begin()
                 self._retry.reset()
@@ -251,7 +271,7 @@ class Subscriber(Reader):
                     await self._retry.after(error)
             return
         try:
-            event = await self._watcher.next()
+            messages = await self._inbox.next()
         except CompactedError as error:
             # Compacted while disconnected: replay what is left, then watch again.
             self._stop_watching()
@@ -260,22 +280,20 @@ class Subscriber(Reader):
             self._mode = "read"
             self._known = self._read_offset > 0
             return
-        self._read_offset = event.revision
-        items = [one.item for one in (event, *self._watcher.rest(event.revision))]
-        self._pending.extend(to_messages(self._keys, items))
+        self._read_offset = messages[0].offset
+        self._pending.extend(messages)
 
     def _check_process(self) -> None:
         """Raise in a forked child, because parent and child would both continue from the same offset."""
         if self._origin is None:
             self._origin = Origin()
-        self._origin.check(f"the subscription to topic {self._keys.name!r}")
+        if self._origin.is_parent:
+            self._origin.check(f"the subscription to topic {self._keys.name!r}")
 
     async def _begin(self) -> None:
         """Read a page of stored messages, or start watching once all are read."""
         if self._mode == "now":
-            watcher = self._client.watch(self._first, range_end=self._end, deletes=False)
-            self._watcher = watcher
-            self._read_offset = await watcher.started()
+            self._read_offset = await self._watch(0).started()
             self.offset = self._read_offset
             return
         if self._last is not None:
@@ -288,9 +306,12 @@ class Subscriber(Reader):
             self._known = True
         if await self._read_page() and not self._closed:
             self._mode = "watch"
-            self._watcher = self._client.watch(
-                self._first, range_end=self._end, deletes=False, start_revision=self._read_offset + 1, progress=True
-            )
+            self._watch(self._read_offset + 1)
+
+    def _watch(self, start_revision: int) -> Inbox[Message]:
+        self._stop_watching()
+        self._inbox = Inbox(self._client, (self._first, self._end), start_revision, to_messages)
+        return self._inbox
 
     async def _read_page(self) -> bool:
         """Read a page of messages after the offset. Return whether it was the last page."""
@@ -308,21 +329,20 @@ class Subscriber(Reader):
         if not self._known:  # so that resuming inside the first batch does not report earlier trims as a gap
             self.offset = min(gone, page[0].mod_revision - 1) if page else gone
         self._known = True
-        items = list(page)
-        if size := sum(len(item.value) for item in items):
-            self._page_messages = min(PAGE_MESSAGES, max(1, self._page_bytes * len(items) // size))
-        if page.more:
-            whole = [item for item in items if item.mod_revision < items[-1].mod_revision]
-            if not whole:
-                revision = items[0].mod_revision
+        messages = messages_in(self._client, page)
+        if size := sum([len(message.value) for message in messages]):
+            self._page_messages = min(PAGE_MESSAGES, max(1, self._page_bytes * len(messages) // size))
+        if page.more:  # the limit may have split the last batch
+            last = messages[-1].offset
+            messages = [message for message in messages if message.offset < last]
+            if not messages:
                 together = await self._client.range(
-                    self._first, range_end=self._end, min_mod_revision=revision, max_mod_revision=revision
+                    self._first, range_end=self._end, min_mod_revision=last, max_mod_revision=last
                 )
-                whole = list(together)
-            items = whole
-        self._pending.extend(to_messages(self._keys, items))
+                messages = messages_in(self._client, together)
+        self._pending.extend(messages)
         if page.more:
-            self._read_offset = items[-1].mod_revision if items else after
+            self._read_offset = messages[-1].offset if messages else after
             return False
         self._read_offset = read_at
         return True
@@ -350,33 +370,38 @@ class Subscriber(Reader):
         return batch
 
     def _unread_bytes(self) -> int:
-        return 0 if self._watcher is None else unread_bytes(self._watcher)
+        return 0 if self._inbox is None else self._inbox.unread_bytes
 
     def _suspend(self) -> None:
         """Drop the watch, so that nothing accumulates. Reading continues by pages, whose messages may be larger."""
-        if self._watcher is not None:
+        if self._inbox is not None:
             self._stop_watching()
             self._page_messages = PAGE_MESSAGES_PROBE
 
     def _stop_watching(self) -> None:
-        watcher = self._watcher
-        self._watcher = None
-        if watcher is not None:
-            watcher.close()
+        if self._inbox is not None:
+            self._inbox.close()
+            self._inbox = None
 
     @optionally_awaited
     def close(self) -> None:
         """Close the subscription and end any pending iteration. Idempotent."""
         self._closed = True
         self._pending.clear()
-        if self._watcher is not None:
-            self._watcher.close()
+        if self._inbox is not None:
+            self._inbox.close()
 
     async def __aenter__(self) -> Self:
         self._check_process()
         if self._mode == "now":
             await self._begin()
         return self
+
+    def __del__(self) -> None:
+        # The collector may run on any thread; the watch belongs to its loop.
+        inbox = getattr(self, "_inbox", None)
+        if inbox is not None and (loop := inbox.loop) is not None:
+            post_unless_closed(loop, inbox.close)
 
     def __repr__(self) -> str:
         return f"Subscriber({self._keys.name!r}, offset={self.offset})"

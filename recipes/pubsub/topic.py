@@ -32,6 +32,7 @@ from hashlib import blake2b
 from typing import TypeVar
 from uuid import UUID
 
+from kvserver.proto.rpc_pb2 import Compare, TxnRequest
 from recipes._base.arguments import in_seconds, plain_name, whole_number
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handoff import Handoff, compose_handoff, receipt_lease
@@ -39,8 +40,9 @@ from recipes._core.metadata import encode_metadata, stamp, with_sequence
 from recipes._core.redelivery import is_store_full
 from recipes._core.telemetry import Sending
 from recipes.client.client import Client
-from recipes.client.idempotent_writes import commit_once
-from recipes.client.internals import default_timeout
+from recipes.client.idempotent_writes import commit_once, seconds_until
+from recipes.client.internals import core_of, default_timeout
+from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.txn import CreateRevision, Delete, Put
 from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError
@@ -51,7 +53,7 @@ from recipes.pubsub.deduplication import note_revision, published_at, recent_rev
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention import Retention
 from recipes.pubsub.retention_policy import MESSAGES_KEPT, RetentionPolicy
-from recipes.pubsub.subscriber import Message, Subscriber, to_messages
+from recipes.pubsub.subscriber import Message, Subscriber, messages_in
 
 T = TypeVar("T")
 
@@ -70,8 +72,10 @@ DELETED_GROUPS = 50
 ID_BYTES = 8
 """Random bytes in a message's id."""
 
+_CREATE = Compare.CREATE
 
-@dataclass(frozen=True, slots=True)
+
+@dataclass(slots=True)
 class _Batch:
     """The messages of one publish.
 
@@ -196,27 +200,63 @@ class Topic:
         return await write()
 
     async def _publish(self, batch: _Batch, variants: str, timeout: float | timedelta | None) -> int:
-        first = next(iter(batch.messages))
+        seconds = default_timeout(self._client) if timeout is None else in_seconds(timeout)
         while True:
             lease_id = await self._retention.bucket(timeout)
-            puts = self._puts(batch, lease_id)
             since = await recent_revision(self._client, batch.marker, timeout)
-            seconds = default_timeout(self._client) if timeout is None else in_seconds(timeout)
-            verify = partial(published_at, self._client, self._keys, batch.marker, since, now() + seconds)
             try:
-                offset = await commit_once(
-                    self._client, first, puts, timeout=seconds, id=batch.id, variants=variants, verify=verify
-                )
+                offset = await self._commit(batch, variants, lease_id, since, seconds)
             except LeaseNotFoundError:
                 if not lease_id:
                     raise
                 await self._retention.drop_bucket(lease_id)  # revoked, or this process was paused until it expired
                 continue
-            assert offset is not None, "a publication has no conditions"
             if offset > since:  # otherwise the offset is from an earlier call with this id
                 note_revision(self._client, offset)
             await self._retention.published(len(batch.messages), batch.size)
             return offset
+
+    async def _commit(self, batch: _Batch, variants: str, lease_id: int, since: int, seconds: float) -> int:
+        """Store the messages at most once, and return their offset. ``since`` is a revision from before the call."""
+        client = self._client
+        deadline = now() + seconds
+        failed = None
+        if not variants:
+            try:
+                response = await core_of(client).rpc.kv.txn(self._first_attempt(batch, lease_id), timeout=seconds)
+                if response.succeeded:
+                    return response.header.revision
+            except ClientError as error:
+                failed = error
+        offset = await commit_once(
+            client,
+            next(iter(batch.messages)),
+            self._puts(batch, lease_id),
+            timeout=seconds_until(deadline),
+            id=batch.id,
+            variants=variants,
+            verify=partial(published_at, client, self._keys, batch.marker, since, deadline),
+            failed=failed,
+        )
+        assert offset is not None, "a publication has no conditions"
+        return offset
+
+    def _first_attempt(self, batch: _Batch, lease_id: int) -> TxnRequest:
+        """Return the txn for messages with a new id. Hot (benchmark ``publish``), so it is filled in place."""
+        namespace = self._client.namespace
+        request = TxnRequest()
+        is_absent = request.compare.add()  # a retry may overtake this request
+        is_absent.key = namespace + to_bytes(next(iter(batch.messages)))
+        is_absent.target = _CREATE
+        is_absent.create_revision = 0
+        for note in self._retention.bucket_puts(lease_id, len(batch.messages)):
+            request.success.append(note.encode(namespace))
+        for key, value in batch.messages.items():
+            put = request.success.add().request_put
+            put.key = namespace + to_bytes(key)
+            put.value = value
+            put.lease = lease_id
+        return request
 
     async def prepare_publish(
         self,
@@ -274,14 +314,14 @@ class Topic:
         *,
         is_prepared: bool = False,
     ) -> _Batch:
-        if isinstance(values, str | bytes):
+        if isinstance(values, (str, bytes)):
             raise TypeError("publish_many would publish each character of a string: pass a list, or call publish")
         if isinstance(values, dict):
             raise TypeError("publish_many would publish the keys of a dict: pass a list, or call publish")
         if not 0 < len(values) <= BATCH_MESSAGES_MAX:
             raise ValueError(f"{len(values)} messages: a batch must have 1 to {BATCH_MESSAGES_MAX}")
         key = ordering_key(key)
-        stored = [to_payload(value) for value in values]
+        stored = list(map(to_payload, values))
         size = sum(map(len, stored))
         if size > MESSAGE_BYTES_MAX:
             raise ValueError(
@@ -429,14 +469,14 @@ class Topic:
         page = await self._client.range(
             self._keys.messages, prefix=True, min_mod_revision=after + 1, sort_by="mod", limit=limit
         )
-        items = list(page)
+        messages = messages_in(self._client, page)
         if page.more:  # the limit may have split the messages of one txn, which the server does not sort as we do
-            last = items[-1].mod_revision
+            last = messages[-1].offset
             together = await self._client.range(
                 self._keys.messages, prefix=True, min_mod_revision=last, max_mod_revision=last
             )
-            items = [item for item in items if item.mod_revision < last] + list(together)
-        return to_messages(self._keys, items)[: limit or None]
+            messages = [message for message in messages if message.offset < last] + messages_in(self._client, together)
+        return messages[: limit or None]
 
     def __repr__(self) -> str:
         return f"Topic({self.name!r})"
