@@ -164,6 +164,9 @@ $(VENV)/.bench: $(VENV)/.dev
 bench-peers: $(VENV)/.bench ## tasks and locks beside Dramatiq, Celery, Huey and redis-py; takes 6 minutes (ONLY=enqueue)
 	$(BIN)/python -m tests.bench.peers$(if $(ONLY), --only "$(ONLY)")
 
+bench-coordination: $(VENV)/.bench ## the five recipes beside ZooKeeper, NATS JetStream and Redis Streams; takes 5 minutes (ONLY=replay)
+	$(BIN)/python -m tests.bench.coordination$(if $(ONLY), --only "$(ONLY)")
+
 bench-recipes: $(VENV)/.dev ## locks and queues on kvserver and etcd, with one and three members; some rows (ONLY=queue)
 	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json$(if $(ONLY), --only "$(ONLY)")
 
@@ -202,7 +205,7 @@ bench:
 	@$(call choose,$(BENCHMARKS),bench-)
 else
 
-bench: bench-peers bench-transport bench-tasks bench-reads bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## all benchmarks, for about an hour; one of them: make bench NAME=peers; NAME=list shows all
+bench: bench-coordination bench-peers bench-transport bench-tasks bench-reads bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## all benchmarks, for about an hour; one of them: make bench NAME=peers; NAME=list shows all
 	$(BIN)/python -m tests.bench --json bench-1.json
 	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
 
@@ -228,4 +231,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-chaos test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-peers bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-chaos test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces

@@ -1,9 +1,9 @@
 """``python -m tests.bench.pages RUN.json ...``: write the figures of runs into the documentation.
 
 A run is a file written by ``python -m tests.bench --json``. The default run, those with ``--members 3`` and
-``--large``, and those of ``tests.bench.workloads`` and ``tests.bench.peers`` complement each other. Each table replaces
-the text between ``<!-- bench NAME -->`` and ``<!-- end -->``; tables that no run covers are left unchanged. ``--print``
-shows the tables and writes nothing.
+``--large``, and those of ``tests.bench.workloads``, ``tests.bench.peers`` and ``tests.bench.coordination`` complement
+each other. Each table replaces the text between ``<!-- bench NAME -->`` and ``<!-- end -->``; tables that no run covers
+are left unchanged. ``--print`` shows the tables and writes nothing.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.bench.cases import ENCRYPTED, SIX
+from tests.bench.coordination import tables as coordination
 from tests.bench.drawing import draw
 from tests.bench.figures import geometric_mean
 from tests.bench.fixed import PERCENTILES
@@ -44,6 +45,7 @@ class Runs:
         self.runs = [run for run in runs if "rows" in run]
         self.workloads = [run for run in runs if "workloads" in run]
         self.peers = [run for run in runs if "peers" in run]
+        self.coordination = [run for run in runs if "coordination" in run]
         self.rows = {(run["environment"]["members"], row["name"]): row for run in self.runs for row in run["rows"]}
 
     def median(self, name: str, server: str, members: int = 1) -> float | None:
@@ -255,6 +257,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     places = {place[2]: place[3] for page in pages() for place in PLACE.finditer(page.read_text())}
     for run in runs.peers:
         found |= peers.tables(run, against_etcd(found.get("calls") or places["calls"]))
+    recipe_headlines = places.get("headlines", "")
+    other_headlines = found.get("headlines", recipe_headlines)
+    for run in runs.coordination:
+        found |= coordination.tables(run)
+        recipe_headlines = found["headlines"]
+    if "headlines" in found:
+        found["headlines"] = coordination.merge_headlines(recipe_headlines, other_headlines)
     if options.print:
         print("\n\n".join(f"{name}:\n\n{text}" for name, text in found.items()))
         return 0

@@ -14,33 +14,20 @@ from pathlib import Path
 from tests.bench import pages, redis_server, report
 from tests.bench.__main__ import FAILURES
 from tests.bench.peers.entrants import ENTRANTS
+from tests.bench.peers.options import parse_options
 from tests.bench.peers.race import Result, Track
 from tests.bench.peers.tables import tables
 
 LIBRARIES = ("redis", "hiredis", "dramatiq", "celery", "huey")
 
 
-def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="python -m tests.bench.peers", description="tasks and locks beside peers")
-    parser.add_argument("--rounds", type=int, default=5, help="runs of each entrant; the tables show the median")
-    parser.add_argument("--only", nargs="+", metavar="WORDS", help="entrants whose name has one of these")
-    parser.add_argument("--dir", type=Path, default="/var/tmp", help="the data directory; a disk, not a tmpfs")
-    parser.add_argument("--json", type=Path, default="bench-peers.json", metavar="PATH", help="where all runs go")
-    parser.add_argument("--write", action="store_true", help="write the tables into the documentation")
-    return parser
-
-
 def main(arguments: Sequence[str] | None = None) -> int:
     """Measure and print the tables; return 1 if a run failed."""
-    parser = _parser()
-    options = parser.parse_args(arguments)
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.peers", description="tasks and locks beside peers")
+    options = parse_options(parser, arguments, rounds=5, json="bench-peers.json")
     names = [name for name in ENTRANTS if any(words.lower() in name.lower() for words in options.only or [""])]
     if not names:
         parser.error("--only matches none of the entrants:\n" + "\n".join(ENTRANTS))
-    if options.only and options.write:
-        parser.error("--write needs every row: omit --only")
-    if not options.dir.is_dir() or report.file_system(options.dir) == "tmpfs":
-        parser.error(f"--dir={options.dir}: choose a directory on a disk; on a tmpfs a sync costs nothing")
     if missing := redis_server.missing(*LIBRARIES):
         print("The comparison with peers is left out.", *missing, sep="\n  ", file=sys.stderr)
         return int(options.write)

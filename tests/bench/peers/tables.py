@@ -9,6 +9,9 @@ from tests.bench.markdown import Line, machine, number, table
 from tests.bench.peers.entrants import AGAINST_RELEASE, HEADLINES, ROWS
 from tests.bench.peers.race import Result
 
+RATE_COLUMNS = ("peer", "kvserver", "the peer", "ratio", "cores, kvserver", "cores, the peer")
+HEADLINE_COLUMNS = ("workload", "compared with", "relative speed")
+
 
 def tables(run: dict[str, Any], against_etcd: str = "") -> dict[str, str]:
     """Return the tables by the name of their marker in the pages, with the rows whose two sides were measured.
@@ -26,7 +29,7 @@ def tables(run: dict[str, Any], against_etcd: str = "") -> dict[str, str]:
             ours, theirs = medians[row.ours], medians[row.theirs]
             ratio = number(ours.rate / theirs.rate, 2)
             rates = number(ours.rate), number(theirs.rate)
-            lines.append([row.workload, row.peer, *rates, ratio, _cores(ours), _cores(theirs)])
+            lines.append([row.workload, row.peer, *rates, ratio, cores(ours), cores(theirs)])
             if row.theirs in HEADLINES:
                 headlines.setdefault(row.theirs, [row.workload, row.peer, ratio])
     if against_etcd:
@@ -39,16 +42,16 @@ def tables(run: dict[str, Any], against_etcd: str = "") -> dict[str, str]:
             new, old = (median(map(_microseconds, runs[each])) for each in (name, f"{name}, released"))
             faster = medians[name].rate / medians[f"{name}, released"].rate
             costs.append([label, number(new), number(old), number(new / old, 2), number(faster, 2)])
-    head = ["per second", "peer", "kvserver", "the peer", "ratio", "cores, kvserver", "cores, the peer"]
     return {
         "peer-machine": machine(run),
-        "peers": table(head, lines),
-        "headlines": table(["throughput", "compared with", "ratio"], headlines.values()),
+        "peers": table(["per second", *RATE_COLUMNS], lines),
+        "headlines": table(HEADLINE_COLUMNS, headlines.values()),
         "last-release": table(["library's CPU time (µs)", "measured", "previous", "ratio", "ratio of rates"], costs),
     }
 
 
-def _cores(result: Result) -> str:
+def cores(result: Result) -> str:
+    """Format the CPU use of the clients and of their server."""
     return f"{result.client_cores:.2f} + {result.server_cores:.2f}"
 
 

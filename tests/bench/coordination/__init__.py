@@ -1,0 +1,1 @@
+"""Discovery, locks, elections, pub/sub and hot reload beside ZooKeeper, NATS JetStream and Redis Streams."""

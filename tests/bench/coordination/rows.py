@@ -1,0 +1,72 @@
+"""The rows of the comparison: which load runs on which clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from tests.bench.coordination import brokers, coordinators, loads
+
+
+class Entrant(NamedTuple):
+    """A client, and its server. The tables show each product's fastest variant."""
+
+    product: str
+    server: str
+    client: type
+    variant: str = ""
+
+
+class Row(NamedTuple):
+    """A load.
+
+    Attributes:
+        headlines: The products that the README compares it with.
+        backlog: The messages that its topic is filled with first.
+    """
+
+    name: str
+    load: Callable[..., object]
+    entrants: tuple[Entrant, ...]
+    headlines: tuple[str, ...] = ()
+    backlog: int = 0
+    is_latency: bool = False
+
+
+COORDINATORS = (
+    Entrant("kvserver", "kvserver", coordinators.Recipes),
+    Entrant("ZooKeeper", "ZooKeeper", coordinators.Kazoo),
+)
+_OURS = Entrant("kvserver", "kvserver", brokers.Recipes)
+_REDIS = Entrant("Redis Streams", "Redis", brokers.RedisStreams)
+_NATS = Entrant("NATS JetStream", "NATS", brokers.NatsPush)
+PUBLISHERS = (_OURS, _NATS, _REDIS)
+READERS = (_OURS, _NATS._replace(variant="push"), _NATS._replace(client=brokers.NatsPull, variant="pull"), _REDIS)
+GROUPS = (
+    *READERS,
+    Entrant("FastStream on NATS", "NATS", brokers.FastStreamPush, "push"),
+    Entrant("FastStream on NATS", "NATS", brokers.FastStreamPull, "pull"),
+)
+
+
+def rows(backlog: int) -> list[Row]:
+    """Return the rows, given the size of the large topic."""
+    zookeeper = ("ZooKeeper",)
+    nats = (_NATS.product,)
+    small = backlog // 10
+    return [
+        Row("discovery: new instance to reader", loads.discover, COORDINATORS, zookeeper, is_latency=True),
+        Row("locks: one thread", partial(loads.lock, threads=1, locks=1), COORDINATORS, zookeeper),
+        Row("locks: eight threads, eight locks", partial(loads.lock, threads=8, locks=8), COORDINATORS),
+        Row("locks: four threads, one lock", partial(loads.lock, threads=4, locks=1), COORDINATORS),
+        Row("election: handovers", partial(loads.elect, candidates=3), COORDINATORS, zookeeper),
+        Row("pub/sub: one publisher", partial(loads.publish, publishers=1), PUBLISHERS, (*nats, _REDIS.product)),
+        Row("pub/sub: 50 publishers", partial(loads.publish, publishers=50), PUBLISHERS),
+        Row("pub/sub: round trips", partial(loads.fan_out, subscribers=1), READERS),
+        Row("pub/sub: fan-out to 500", partial(loads.fan_out, subscribers=500), READERS, nats),
+        Row(f"pub/sub: replay of {backlog:,}", partial(loads.replay, backlog=backlog), READERS, (), backlog),
+        Row(f"pub/sub: group, backlog of {small:,}", partial(loads.drain, backlog=small), GROUPS, (), small),
+        Row(f"pub/sub: group, backlog of {backlog:,}", partial(loads.drain, backlog=backlog), GROUPS, nats, backlog),
+        Row("hot reload: change to reader", loads.reload, COORDINATORS, zookeeper, is_latency=True),
+    ]

@@ -1,0 +1,46 @@
+"""The figures of a run as tables. This module needs none of the peers' libraries."""
+
+from __future__ import annotations
+
+from statistics import median
+from typing import Any
+
+from tests.bench.markdown import Line, machine, number, table
+from tests.bench.peers.race import Result
+from tests.bench.peers.tables import HEADLINE_COLUMNS, RATE_COLUMNS, cores
+
+RECIPES = ("discovery", "locks", "election", "pub/sub", "hot reload")
+"""Each row's name starts with one of these and a colon."""
+
+
+def tables(run: dict[str, Any]) -> dict[str, str]:
+    """Return the tables by the name of their marker in the pages, given what ``--json`` writes."""
+    lines: list[Line] = []
+    headlines: list[Line] = []
+    for name, row in run["coordination"].items():
+        best = {product: _fastest(variants) for product, variants in row["results"].items()}
+        ours, _ = best.pop("kvserver")
+        for product, (theirs, variant) in sorted(best.items()):
+            ratio = number(ours.rate / theirs.rate, 2)
+            figures = [f"{1000 / one.rate:.2f} ms" if row["is_latency"] else number(one.rate) for one in (ours, theirs)]
+            peer = f"{product}, {variant}" if variant else product
+            lines.append([name, peer, *figures, ratio, cores(ours), cores(theirs)])
+            if product in row["headlines"]:
+                headlines.append([name, product, ratio])
+    return {
+        "coordination-machine": machine(run),
+        "coordination": table(["per second, or latency", *RATE_COLUMNS], lines),
+        "headlines": table(HEADLINE_COLUMNS, headlines),
+    }
+
+
+def _fastest(variants: dict[str, list[Result]]) -> tuple[Result, str]:
+    return max((Result(*map(median, zip(*results, strict=True))), name) for name, results in variants.items())
+
+
+def merge_headlines(recipes: str, others: str) -> str:
+    """Return the README's table: the five recipes' rows of one table, and then the remaining rows of another."""
+    starts = tuple(f"| {recipe}: " for recipe in RECIPES)
+    first = [line for line in recipes.splitlines() if line.startswith(starts)]
+    rest = [line for line in others.splitlines()[2:] if not line.startswith(starts)]
+    return "\n".join([table(HEADLINE_COLUMNS, []), *first, *rest])
