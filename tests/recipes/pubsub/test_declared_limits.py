@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from recipes import Client, Service, Topic
@@ -29,6 +31,13 @@ def eager_checks(monkeypatch):
 def svc(endpoint, namespace, monkeypatch):
     monkeypatch.setattr(declared_limits, "START_SECONDS", 60)
     return Service("shop", endpoints=endpoint, namespace=namespace)
+
+
+@pytest.fixture
+def no_early_checks(monkeypatch):
+    """Remove the random head start by which a few publishers check retention with their first message."""
+    monkeypatch.setattr(retention, "random", SimpleNamespace(randrange=lambda end: 0))
+    monkeypatch.setattr(handled_messages, "random", SimpleNamespace(random=lambda: 0))
 
 
 async def store_handled(kv: Client, value: bytes) -> None:
@@ -88,13 +97,19 @@ async def test_running_service_restores_and_enforces_its_limits_without_publishi
 
 
 @pytest.mark.parametrize("limits", [{}, {"keep_messages": 10}, {"keep_bytes": 10_000}])
-async def test_first_publish_to_a_new_topic_takes_at_most_two_requests(svc, monkeypatch, limits):
+async def test_first_publish_to_a_new_topic_takes_at_most_two_requests(svc, monkeypatch, no_early_checks, limits):
     svc.topic("user.", prefix=True, **limits)
     async with svc:
         await svc.publish("user.1", "connects")
         costs = Costs(monkeypatch, svc.client)
         await svc.publish("user.2", "hi")
         assert 1 <= costs.requests.total() <= 2
+
+
+async def test_first_publish_of_a_connection_takes_two_requests(kv: Client, monkeypatch, no_early_checks):
+    costs = Costs(monkeypatch, kv)
+    await DefaultTopic(kv, "orders").publish("hi")
+    assert costs.requests.total() == 2
 
 
 async def test_publisher_without_limits_follows_a_raised_age_before_its_next_check(kv: Client, monkeypatch):

@@ -31,6 +31,7 @@ from recipes.pubsub.keys import TopicKeys
 from recipes.testing import FaultProxy, drop_connection, expire_session
 from tests.recipes.conftest import Connect, not_through_proxy
 from tests.recipes.timeouts import short_timeout
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -395,12 +396,17 @@ async def test_consumer_group_run_survives_failures_and_outages_and_drains_on_ca
             while "; retrying" not in caplog.text:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
         for text in "10":
-            await topic.publish(text)
+            offset = await topic.publish(text)
         proxy.restore()
         async with asyncio.timeout(SECONDS):
             await progress.acquire()
             await progress.acquire()
         assert sorted(handled) == ["0", "1"]
+
+        async def are_committed() -> bool:
+            return (await kv.range("topics.groups/orders/billing/shards/0000"))[0].json()["offset"] >= offset
+
+        await eventually(are_committed)  # otherwise "1" is retried after the outage, possibly later than "last"
         proxy.cut()
         async with asyncio.timeout(SECONDS):
             # Until the session has ended.
