@@ -13,7 +13,7 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 from datetime import timedelta
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from kvserver.errors import Code
 from recipes._base.loggers import get_logger
@@ -26,6 +26,7 @@ from recipes.client.lease_clock import now
 from recipes.client.txn import Put, Txn, Version
 from recipes.errors import ClientError
 from recipes.pubsub.consumer_group.expired_messages import fold
+from recipes.pubsub.deduplication import note_revision
 from recipes.pubsub.handled_messages import HandledLimit
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import RetentionPolicy, Segment
@@ -52,6 +53,7 @@ RECORDED_TOPICS_MAX = 1024
 """How many recorded policies a client remembers. A program may create a ``Topic`` for each publish."""
 
 _recorded: WeakKeyDictionary[Core, dict[tuple[bytes, str], RetentionPolicy]] = WeakKeyDictionary()
+_has_read_limits: WeakSet[Core] = WeakSet()
 
 
 class Retention:
@@ -97,6 +99,8 @@ class Retention:
 
     async def bucket(self, timeout: float | timedelta | None, *, verify: bool = False) -> int:
         """Return the lease for new messages, or 0 if they do not expire; see :meth:`TimeBuckets.lease`."""
+        if self._handled is not None and core_of(self._client) not in _has_read_limits:
+            await self._read_limits(timeout)
         has_adopted_age = self._buckets is not None and not self._is_declared
         if has_adopted_age and now() >= self._adopted_at + ADOPTED_SECONDS:
             await to_loop()
@@ -109,6 +113,20 @@ class Retention:
         if buckets.bookkeeping_lease != earlier:
             self._messages = self._check_messages  # the check moves the policy to the new lease
         return lease_id
+
+    async def _read_limits(self, timeout: float | timedelta | None) -> None:
+        """Adopt the recorded limits before a connection's first publish, which has to read a revision anyway."""
+        await to_loop()
+        try:
+            state = await read_state(self._client, self._keys, timeout=timeout)
+        except ClientError as error:
+            if error.code != Code.PERMISSION_DENIED and not is_store_full(error):
+                raise
+            logger.debug("topic %s: its limits could not be read: %s", self._keys.name, error)
+        else:
+            note_revision(self._client, state.revision)
+            self._adopt(state)
+        _has_read_limits.add(core_of(self._client))
 
     def bucket_puts(self, lease_id: int, messages: int) -> list[Put]:
         """Return the writes that note a publish in its bucket: the bucket's key, and for a batch its counter."""
