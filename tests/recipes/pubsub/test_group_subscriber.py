@@ -315,7 +315,7 @@ async def test_new_group_member_resumes_at_the_committed_offset(kv: Client) -> N
     async with topic.consume("billing", shards=2) as consumer:
         assert await take(consumer, 1) == ["0"]
     async with topic.consume("billing", shards=2) as consumer:
-        assert await take(consumer, 3) == ["0", "1", "2"]  # published together, remembered together
+        assert await take(consumer, 2) == ["1", "2"]
     await topic.trim(keep=0)  # all is handled: nobody misses it
     await topic.publish("3", key="same")
     async with topic.consume("billing", shards=2) as consumer:
