@@ -160,12 +160,10 @@ class GroupLedger:
         return range(least, least + sum(map(self._is_in_doubt, deleted)) + 1)
 
     def _is_in_doubt(self, message: Message) -> bool:
-        """Return whether a message is settled, but the group may not know. It commits whole offsets."""
-        batch = [self.histories[other] for other in self._topic.published.values() if other.offset == message.offset]
-        return self.histories[message].is_settled and not all(map(self._is_known_as_settled, batch))
-
-    def _is_known_as_settled(self, history: History) -> bool:
-        return history.is_dead or history.is_skipped or any(map(self._is_committed, history.ended("handled")))
+        """Return whether a message is settled, but the group may not know."""
+        history = self.histories[message]
+        is_known = history.is_dead or history.is_skipped or any(map(self._is_committed, history.ended("handled")))
+        return history.is_settled and not is_known
 
     def note_seek(self, first: float, retained_before: list[Message], replayed: int, skipped: int) -> None:
         """Record a seek to the offset ``first``, and check the counts that it has returned."""
