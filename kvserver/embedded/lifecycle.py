@@ -10,7 +10,8 @@ import signal
 import stat
 import sys
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import NoReturn
 
 from kvserver import limits
@@ -73,6 +74,7 @@ class EmbeddedServer:
         async with Server(config, fs=self._guard, standalone=True, credential=self._address.credential) as server:
             # The paths are relative, because the absolute ones may lead to another store after a move.
             open(os.path.basename(self._files.created), "ab").close()  # noqa: ASYNC230, nothing is served yet
+            _ignore_in_git()
             engine = server.engine
             deadlines = LeaseDeadlines(engine.machine.lessor, engine.raft.term, os.path.basename(self._files.deadlines))
             await deadlines.restore(may_have_users=os.environ.get(ALONE_VARIABLE) != "1")
@@ -129,6 +131,13 @@ class EmbeddedServer:
                     self._is_unused = True
                     log.info("no users are left; shutting down")
                     return
+
+
+def _ignore_in_git() -> None:
+    """Hide the store's two folders from git. The directory above them may also have a project's files."""
+    for folder in (Path(), Path(os.pardir, "member")):
+        with suppress(OSError), open(folder / ".gitignore", "xb") as file:  # it exists, or the disk is full
+            file.write(b"*\n")
 
 
 def _restrict_folder() -> bool:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Mapping, Sequence
 
 EMBEDDED = "embedded:"
@@ -18,6 +19,11 @@ EMBEDDED_HINT = "To run without a separate server, use the endpoint embedded:PAT
 
 PREFIXES = ("KVCTL_", "ETCDCTL_")
 """Variable name prefixes, in order of precedence. Empty variables are ignored."""
+
+_RESOLVED_PREFIX = "_KVSERVER_EMBEDDED_PATH_"
+"""Internal: with a relative path in hex, names the variable that has the directory to which it was last resolved."""
+
+_inherited_paths = {name: path for name, path in os.environ.copy().items() if name.startswith(_RESOLVED_PREFIX)}
 
 
 def variables_of(flag: str) -> tuple[str, ...]:
@@ -142,9 +148,28 @@ def _data_dir(text: str) -> str:
     if not path or is_url:
         raise ValueError(f'endpoint {text!r} is invalid: write "embedded:PATH", for example "embedded:./data"')
     path = os.path.expanduser(path)
+    if not os.path.isabs(path):
+        path = _resolve_relative(path)
     if dangling_link(os.path.abspath(path)):  # keep it in the path, so that no store is created at its target
         return os.path.abspath(path)
     return os.path.realpath(path)
+
+
+def _resolve_relative(path: str) -> str:
+    """Resolve a path in the working directory, or in a child of ``multiprocessing`` as its parent did.
+
+    Such a child imports the program again, possibly in another directory. Any other child is a program of its own.
+    """
+    variable = _RESOLVED_PREFIX + os.fsencode(os.path.normpath(path)).hex().upper()
+    is_spawned = "--multiprocessing-fork" in sys.orig_argv
+    has_fork_server = any("from multiprocessing.forkserver import main" in word for word in sys.orig_argv)
+    # A fork server keeps the environment of its start, and the parent may have opened a store here since.
+    follows_parent = is_spawned or (has_fork_server and not os.path.isdir(os.path.join(path, "embedded")))
+    if follows_parent and variable in _inherited_paths:
+        return _inherited_paths[variable]
+    resolved = os.path.join(os.getcwd(), path)
+    os.environ[variable] = resolved
+    return resolved
 
 
 def dangling_link(path: str) -> str | None:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import multiprocessing
 import os
 import socket
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -95,3 +98,37 @@ async def test_embedded_server_accepts_only_connections_that_first_send_its_secr
         assert sock.recv(1024) == request
     assert not admitted
     assert listener.refused_total == 2
+
+
+CHANGES_DIRECTORY = """
+import multiprocessing, os, subprocess, sys
+from recipes import Client, Service
+
+clients = [Service("shop").client, Client("embedded:other")]
+
+def report():
+    print(*(client.endpoints[0] for client in clients), sep="\\n")
+
+if __name__ == "__main__":
+    if len(sys.argv) == 1:
+        sys.exit(report())
+    os.chdir("work")
+    if sys.argv[1] == "subprocess":
+        subprocess.run([sys.executable, __file__])
+    else:
+        child = multiprocessing.get_context(sys.argv[1]).Process(target=report)
+        child.start()
+        child.join()
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.parametrize("method", [*multiprocessing.get_all_start_methods(), "subprocess"])
+def test_only_multiprocessing_children_keep_the_parents_store_after_chdir(method: str, tmp_path: Path) -> None:
+    (tmp_path / "work").mkdir()
+    (tmp_path / "shop.py").write_text(CHANGES_DIRECTORY)
+    environment = {**os.environ, "KVCTL_ENDPOINTS": "embedded:./data"}
+    output = subprocess.check_output([sys.executable, "shop.py", method], cwd=tmp_path, env=environment, text=True)
+    folder = tmp_path.resolve() / ("work" if method == "subprocess" else "")
+    assert output.splitlines() == [f"embedded:{folder / name}" for name in ("data", "other")]

@@ -267,3 +267,15 @@ def test_unsuitable_file_system_is_reported_with_the_remedy(
     with client(data_dir) as kv, pytest.raises(ClientError, match=f"{cause}.*choose a directory on a local file"):
         kv.get("key")
     assert not (data_dir / "member").exists()
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_git_ignores_a_new_store_but_no_other_files(data_dir: Path, is_shared: bool) -> None:
+    if is_shared:
+        data_dir.mkdir()
+        (data_dir / "prices.csv").touch()
+    assert kvctl(data_dir, "put", "key", "value")[0] == 0
+    subprocess.run(["git", "init", "-q"], cwd=data_dir.parent, check=True)
+    untracked = subprocess.check_output(["git", "ls-files", "-o", "--exclude-standard"], cwd=data_dir, text=True)
+    assert untracked.split() == (["prices.csv"] if is_shared else [])
