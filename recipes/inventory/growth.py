@@ -7,6 +7,7 @@ import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from recipes._core.store_quota import store_quota
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.inventory import backlog
@@ -14,13 +15,17 @@ from recipes.inventory.backlog import Retained, count_retained, written_by
 from recipes.inventory.consumer_lag import Lag
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.names import names_below
+from recipes.inventory.task_results import read_task_results
 from recipes.inventory.topics import has_members, read_progress
-from recipes.jobs.queue.keys import DEAD, QUEUES, queue_base
+from recipes.jobs.queue.keys import DEAD, QUEUES, queue_base, task_results_prefix
 from recipes.jobs.work.keys import RESULTS, results_prefix
 from recipes.pubsub.keys import CONSUMER_GROUPS, TopicKeys
 
 ABANDONED_SECONDS = 86_400
 """A consumer group without members is abandoned once it lags by this long, or by a thousand messages."""
+
+TASK_RESULTS_SHARE_MIN = 0.25
+"""The fraction of the quota from which the results of one queue are reported, although they expire."""
 
 
 class Growth(NamedTuple):
@@ -90,7 +95,10 @@ async def read_growth(client: Client, kind: RecipeKind, name: str | None = None)
         return []
     namespace = to_text(client.namespace)
     found: list[Growth] = []
-    for one in await names_below(client, roots[kind]) if name is None else [name]:
+    names = await names_below(client, roots[kind]) if name is None else [name]
+    if kind is RecipeKind.QUEUE:
+        found += await _of_task_results(client, namespace, names)
+    for one in names:
         if kind is RecipeKind.TOPIC:
             found += await _of_topic(client, namespace, one)
             continue
@@ -98,6 +106,22 @@ async def read_growth(client: Client, kind: RecipeKind, name: str | None = None)
             found += of_results(namespace, one, await count_retained(client, results_prefix(one)))
         found += of_dead_items(namespace, one, await count_retained(client, queue_base(one) + DEAD))
     return found
+
+
+async def _of_task_results(client: Client, namespace: str, queues: list[str]) -> list[Growth]:
+    kept = {queue: results for queue, results in (await read_task_results(client, queues)).items() if results.number}
+    if not kept:
+        return []
+    quota = await store_quota(client)
+    return [
+        Growth(
+            f"The results of queue {_named(namespace, queue)} take about {results.size_bytes / quota:.0%} of the quota",
+            "They include the arguments. Lower keep_results in Django's TASKS setting. To delete the existing results: "
+            f"kvctl del --prefix {shlex.quote(namespace + task_results_prefix(queue))}",
+        )
+        for queue, results in kept.items()
+        if results.size_bytes >= TASK_RESULTS_SHARE_MIN * quota
+    ]
 
 
 async def _of_topic(client: Client, namespace: str, topic: str) -> list[Growth]:

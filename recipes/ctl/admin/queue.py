@@ -7,7 +7,7 @@ import shlex
 from kvserver.system.textfile import readable
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.console.formatting import length, many
+from recipes.console.formatting import length, many, size
 from recipes.console.queue_causes import causes, last_error
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
@@ -19,6 +19,7 @@ from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.queue_activity import read_states
 from recipes.inventory.queue_state import QueueState
 from recipes.inventory.queues import queue_names
+from recipes.inventory.task_results import TaskResults, read_task_results
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue
 from recipes.jobs.queue.store import QueueStore
 
@@ -37,11 +38,14 @@ def run(invocation: Invocation) -> None:
 
 
 def _print_queues(invocation: Invocation) -> None:
-    async def read(client: Client) -> list[tuple[str, QueueState]]:
-        return list((await read_states(client, await queue_names(client))).items())
-
     record = _record if invocation.printer().name == "json" else _row
-    show(invocation, [record(name, state) for name, state in listed(invocation, RecipeKind.QUEUE, read)], COLUMNS)
+
+    async def read(client: Client) -> list[Record]:
+        states = await read_states(client, await queue_names(client))
+        results = await read_task_results(client, list(states))
+        return [record(name, state, results[name]) for name, state in states.items()]
+
+    show(invocation, listed(invocation, RecipeKind.QUEUE, read), COLUMNS)
 
 
 def _print_dead_letters(invocation: Invocation, name: str) -> None:
@@ -94,7 +98,7 @@ def delete(invocation: Invocation) -> None:
         invocation.line(readable(f"{name}: {many(count, 'dead letter')} discarded"))
 
 
-def _row(name: str, state: QueueState) -> Record:
+def _row(name: str, state: QueueState, results: TaskResults) -> Record:
     """The table counts each job once, like the console."""
     described = []
     for cause in causes(name, state):
@@ -102,7 +106,10 @@ def _row(name: str, state: QueueState) -> Record:
         described.append(cause.name + (separator + cause.detail if cause.detail else ""))
     if state.retries.error and not state.is_failing:
         described = [*(described or ["ok"]), f"last error: {last_error(state)}"]
-    return _record(name, state) | {
+    if results.number:
+        kept = f"keeps {many(results.number, 'result')} (about {size(results.size_bytes)})"
+        described = [*(described or ["ok"]), kept]
+    return _record(name, state, results) | {
         "ready": state.counts.queued,
         "delayed": state.scheduled,
         "retrying": f"{state.retrying}+" if state.retries.is_partial else state.retrying,
@@ -111,7 +118,7 @@ def _row(name: str, state: QueueState) -> Record:
     }
 
 
-def _record(name: str, state: QueueState) -> Record:
+def _record(name: str, state: QueueState, results: TaskResults) -> Record:
     """Scripts rely on the overlapping counts of ``QueueStats``."""
     counts = state.counts
     pause = counts.pause
@@ -135,6 +142,8 @@ def _record(name: str, state: QueueState) -> Record:
         "paused": pause is not None,
         "paused_since": pause.since.isoformat() if pause and pause.since else None,
         "paused_by": pause.by if pause else None,
+        "results": results.number,
+        "results_bytes": results.size_bytes,
     }
 
 

@@ -54,6 +54,11 @@ def hook_base(name: str) -> str:
     return queue_base(HOOK_QUEUE + name)
 
 
+def task_results_prefix(name: str) -> str:
+    """Return the prefix of the results that the Django backend keeps for a queue's jobs."""
+    return f"{queue_base(name)}{RECEIPTS}results/"
+
+
 def cancelled_key(name: str, item_id: str, token: int) -> str:
     """Return the key which shows that a job was cancelled while it had the claim with this fencing token."""
     return f"{queue_base(name)}{CANCELLED}{token}.{item_id}"
