@@ -785,10 +785,18 @@
       fix: |
         Fix that entry's schedule, or stop whatever else writes below `beats/`. The other entries are not affected.
     - messages:
-        - "job … is left for a worker that knows its task: …"
+        - "TASKS[…]: a job was enqueued inside a transaction, and may run before the commit"
       fix: |
-        A [Django task](../how-to/use-with-django.md) is new, renamed or removed. The job is offered again every two
-        minutes, and dead-lettered after `max_tries` attempts. Deploy a worker that has the task, then retry it.
+        Set [`on_commit`](../how-to/use-with-django.md#transactions) in the backend's `OPTIONS`.
+    - messages:
+        - … (job …) could not be enqueued after the commit
+      fix: |
+        The transaction is committed, but its job is probably lost. Fix the cause in the traceback. If `get_result`
+        does not find the id, enqueue the task again.
+    - messages:
+        - DATABASES[…] is SQLite, where concurrent transactions fail
+      fix: |
+        Set [`transaction_mode`](../how-to/use-with-django.md#sqlite). `kvworker` then runs eight jobs at a time.
     - messages:
         - "the result of … (job …) is not stored: …"
       fix: |

@@ -25,9 +25,10 @@ def uses_database() -> bool:
     return _database() is not None
 
 
-def close_old_connections() -> None:
-    """Close this thread's broken or expired connections."""
+def reset_connections() -> None:
+    """Close this thread's broken or expired connections, and clear the query log that they keep under ``DEBUG``."""
     if (database := _database()) is not None:
+        database.reset_queries()
         database.close_old_connections()
 
 

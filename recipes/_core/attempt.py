@@ -274,7 +274,7 @@ class Attempt(Generic[T]):
             deadline.add_done_callback(self.abandon)
             self._clean_ups.append(partial(deadline.remove_done_callback, self.abandon))
         if reason is not StopReason.DRAIN:
-            self._after(REMIND_SECONDS, function.remind)
+            self._after(REMIND_SECONDS, partial(function.remind, self._signal.label))
         elif deadline is None:
             logger.warning("%r runs on a thread, which cannot be cancelled: waiting for its outcome", function)
 
@@ -296,7 +296,7 @@ class Attempt(Generic[T]):
         function = self._handler.function
         if self._thread is not None and isinstance(function, OnThread):
             self._leave_thread_call().discard()
-            function.report_abandoned()
+            function.report_abandoned(self._signal.label)
         elif self._task is not None:
             run_in_background(self._task)
             logger.warning("%s is still running after cancellation; abandoning it", function_name(function))

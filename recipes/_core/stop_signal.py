@@ -36,13 +36,15 @@ class StopSignal:
     Attributes:
         reason: Why the attempt was stopped, or None.
         has_begun: Whether the function has begun. It has not while it waits for its own lock.
+        label: How warnings name the function. A handler that dispatches to other functions sets it.
     """
 
-    __slots__ = ("_waits", "has_begun", "reason")
+    __slots__ = ("_waits", "has_begun", "label", "reason")
 
     def __init__(self) -> None:
         self.reason: StopReason | None = None
         self.has_begun = False
+        self.label: str | None = None
         self._waits: list[Callable[[], None]] = []
 
     def set(self, reason: StopReason) -> None:

@@ -179,15 +179,16 @@ class OnThread(Adapter, Generic[T]):
         if not done.done():
             self.report_abandoned()
 
-    def remind(self) -> None:
+    def remind(self, label: str | None = None) -> None:
         """Warn that a call keeps running although it was stopped."""
         logger.warning(
-            "waiting for %r to return: it should check 'revoked' or 'lost'; a second interrupt stops waiting", self
+            "waiting for %s to return: it should check 'revoked' or 'lost'; a second interrupt stops waiting",
+            label or self,
         )
 
-    def report_abandoned(self) -> None:
+    def report_abandoned(self, label: str | None = None) -> None:
         """Warn that nothing waits for a call any longer."""
-        logger.warning("abandoning %r; its thread keeps running until the function returns", self)
+        logger.warning("abandoning %s; its thread keeps running until the function returns", label or self)
 
     def __repr__(self) -> str:
         return repr(self.function)

@@ -6,7 +6,6 @@ in a queue. A job names the Django task to call. Its id starts with the queue's 
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import secrets
@@ -14,16 +13,18 @@ import threading
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import cache
 from traceback import format_exc
 from typing import Any
+from weakref import WeakValueDictionary
 
 from recipes._base.arguments import default_owner, duration
 from recipes._base.loggers import get_logger
 from recipes._base.time_zones import with_standard_zone
-from recipes._core.stop_signal import AttemptStoppedError, unless_stopped
+from recipes._core.stop_signal import AttemptStoppedError, current_stop
 from recipes.client.shared_lease import KEEP_SECONDS_MAX
-from recipes.integrations.django.results import Record, ResultStore
+from recipes.integrations.django.calls import as_json, call_task, find_task, matching_task
+from recipes.integrations.django.results import ENQUEUED_AT_HEADER, Record, ResultStore, enqueued_at
 from recipes.integrations.django.tasks_api import (
     BaseTaskBackend,
     InvalidTask,
@@ -32,17 +33,17 @@ from recipes.integrations.django.tasks_api import (
     normalize_json,
     signals,
 )
+from recipes.integrations.django.transactions import after_commit, open_transactions
 from recipes.jobs.queue.retry_filter import RetryFilter
 from recipes.service.internals import runtime_of
+from recipes.service.tasks.task_arguments import SignatureMismatchError
 from recipes.sync import Job, Service, Task
 from recipes.sync.bridge import run
 
 # isort: split
 # Only now: tasks_api names the extra if Django is missing.
-from asgiref.sync import async_to_sync, iscoroutinefunction
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
-from django.utils.module_loading import import_string
 
 logger = get_logger("recipes.django")
 
@@ -57,10 +58,8 @@ DEFAULT_OPTIONS: Mapping[str, Any] = {
     "retry_delay": 5.0,
     "timeout": None,
     "keep_results": timedelta(days=1),
+    "on_commit": None,
 }
-
-UNKNOWN_TASK_DELAY_SECONDS = 120
-"""When a call is offered again after a worker did not know its task, as during a rolling deploy."""
 
 _QUEUE_NAME = re.compile(r"[\w.-]{1,38}")
 _RESULT_ID = re.compile(rf"({_QUEUE_NAME.pattern})\.[0-9a-f]{{24}}")
@@ -74,8 +73,9 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
     """Runs ``django.tasks`` on the cluster's queues, at least once. ``manage.py kvworker`` is its worker.
 
     Its ``OPTIONS`` are ``name``, ``endpoints``, ``namespace``, ``ttl`` and ``drain``, as for a ``Service``;
-    ``retry_on``, ``max_tries``, ``retry_delay`` and ``timeout``, as for ``@svc.task``; and ``keep_results``. By
-    default, an exception is not retried and a result is kept for a day.
+    ``retry_on``, ``max_tries``, ``retry_delay`` and ``timeout``, as for ``@svc.task``; ``keep_results``; and
+    ``on_commit``, which holds a job back until the surrounding database transaction commits. By default, an exception
+    is not retried, a result is kept for a day, and a job is enqueued immediately.
     """
 
     supports_defer = True
@@ -100,34 +100,70 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
             raise InvalidTask(f"queue {task.queue_name!r}: expected at most 38 letters, digits, '_', '.' and '-'")
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Queue a call, and return its ``TaskResult``. It does not wait for a database transaction to commit."""
+        """Queue a call, and return its ``TaskResult``. With ``on_commit``, the job waits for open transactions."""
         self.validate_task(task)
-        _find_task(task.module_path)
+        find_task(task.module_path)
         run_after = task.run_after
         if run_after is not None:  # without USE_TZ, it is in local time
             run_after = run_after.astimezone() if run_after.tzinfo is None else with_standard_zone(run_after)
         call = {
             "task": task.module_path,
-            "args": [_as_json(task, position, value) for position, value in enumerate(args, 1)],
-            "kwargs": {name: _as_json(task, name, value) for name, value in kwargs.items()},
+            "args": [as_json(task, position, value) for position, value in enumerate(args, 1)],
+            "kwargs": {name: as_json(task, name, value) for name, value in kwargs.items()},
             "priority": int(task.priority),
             "run_after": run_after,
         }
         job_id = f"{task.queue_name}.{secrets.token_hex(12)}"
         priority = base.TASK_MAX_PRIORITY - int(task.priority)
-        self._queues.task(task.queue_name).options(id=job_id, priority=priority, at=run_after).enqueue(**call)
-        record = Record(**call, enqueued_at=datetime.now(UTC))
+        now = datetime.now(UTC)
+        queue = self._queues.task(task.queue_name).options(
+            id=job_id, priority=priority, at=run_after, headers={ENQUEUED_AT_HEADER: now.isoformat()}
+        )
+        record = Record(**call, enqueued_at=now)
         result = replace(self._queues.result(task.queue_name, job_id, record), task=task)
-        signals.task_enqueued.send(type(self), task_result=result)
+
+        def send_held() -> None:
+            try:
+                queue.enqueue(**call)
+            except Exception:
+                logger.exception("%s (job %s) could not be enqueued after the commit", record.task, job_id)
+                return
+            finally:
+                self._queues.held.pop(job_id, None)
+            signals.task_enqueued.send(type(self), task_result=result)
+
+        if transactions := self._transactions_to_await():
+            self._queues.held[job_id] = record
+            after_commit(transactions, send_held)
+        else:
+            queue.enqueue(**call)
+            signals.task_enqueued.send(type(self), task_result=result)
         return result
+
+    def _transactions_to_await(self) -> list[Any]:
+        on_commit = self.options.get("on_commit")
+        if on_commit is None and open_transactions():
+            _warn_about_transaction(self.alias)
+        return open_transactions() if on_commit else []
 
     def get_result(self, result_id: str) -> Any:
         """Return a ``TaskResult``. Raise ``TaskResultDoesNotExist`` if it is unknown, cancelled or expired."""
         parts = _RESULT_ID.fullmatch(str(result_id))
-        record = None if parts is None else run(self._queues.results(parts[1]).current(result_id))
-        if parts is None or record is None:
+        if parts is None:
+            raise TaskResultDoesNotExist(result_id)
+        record = self._queues.held.get(result_id) or run(self._queues.results(parts[1]).current(result_id))
+        if record is None:
             raise TaskResultDoesNotExist(result_id)
         return self._queues.result(parts[1], result_id, record)
+
+
+@cache
+def _warn_about_transaction(alias: str) -> None:
+    logger.warning(
+        "TASKS[%r]: a job was enqueued inside a transaction, and may run before the commit; "
+        'add "on_commit": True to OPTIONS to hold such jobs back, or False to keep this behaviour',
+        alias,
+    )
 
 
 def worker_service(backend: TaskBackend, queues: Iterable[str], concurrency: int) -> Service:
@@ -139,20 +175,27 @@ def worker_service(backend: TaskBackend, queues: Iterable[str], concurrency: int
 
 
 class _Queues:
-    """The service of one backend, and its task for each queue."""
+    """The service of one backend, and its task for each queue.
+
+    Attributes:
+        held: The calls that wait for a commit, by job id. Only its commit hook keeps one alive, until a rollback.
+    """
 
     def __init__(self, backend: TaskBackend, concurrency: int = 1) -> None:
         options = {**DEFAULT_OPTIONS, **backend.options}
+        if not isinstance(options["on_commit"], bool | None):
+            raise TypeError(f"on_commit={options['on_commit']!r}: expected True or False")
+        self.held: WeakValueDictionary[str, Record] = WeakValueDictionary()
         self._alias = backend.alias
         self._sender = type(backend)
         self._keep_seconds = duration("keep_results", options["keep_results"], most=KEEP_SECONDS_MAX)
         self._is_retried = RetryFilter(options["retry_on"])
         self._task_options = {name: options[name] for name in ("retry_on", "max_tries", "retry_delay", "timeout")}
+        self._task_options["concurrency"] = concurrency
         self.service = Service(
             options["name"] or ("django" if backend.alias == "default" else f"django-{backend.alias}"),
             workers=False,
             concurrency=concurrency,
-            task_concurrency=concurrency,
             **{name: options[name] for name in ("endpoints", "namespace", "ttl", "drain")},
         )
         self._tasks: dict[str, Task[..., Any, str]] = {}
@@ -172,7 +215,7 @@ class _Queues:
             run_after: datetime | None = None,
         ) -> None:
             record = Record(task=task, args=args, kwargs=kwargs, priority=priority, run_after=run_after)
-            record.enqueued_at = job.enqueued_at
+            record.enqueued_at = enqueued_at(job.item)
             self._attempt(queue, job, record)
 
         with self._declaring:
@@ -185,13 +228,11 @@ class _Queues:
         return ResultStore(runtime_of(self.service).client, f"{self.service.name}.{queue}", self._keep_seconds)
 
     def _attempt(self, queue: str, job: Job, record: Record) -> None:
-        """Run one attempt on a worker's thread. The service retries or dead-letters the job if this raises."""
-        try:
-            task = _find_task(record.task)
-        except InvalidTask as error:
-            logger.warning("job %s is left for a worker that knows its task: %s", job.id, error)
-            job.nack(str(error), delay=UNKNOWN_TASK_DELAY_SECONDS)
-            return
+        """Run one attempt on a worker's thread. The service defers, retries or dead-letters the job if this raises."""
+        task = matching_task(record.task, record.args, record.kwargs)
+        label = f"{record.task} (job {job.id})"
+        if (stop := current_stop.get()) is not None:
+            stop.label = label
         results = self.results(queue)
         record = run(results.previous(job.id, job.lost.is_set)) or record
         if record.status == "SUCCESSFUL":
@@ -200,33 +241,40 @@ class _Queues:
         def save() -> bool:
             return run(results.write(job.id, record, job.guard(), job.lost.is_set))
 
-        def finish() -> None:
+        def finish(outcome: str) -> None:
+            logger.debug("%s %s", label, outcome)
             if save() and record.finished_at is not None:
                 signals.task_finished.send_robust(self._sender, task_result=self.result(queue, job.id, record))
 
+        before_attempt = record.model_copy()
         record.start(default_owner())
         if not save():
             raise job.lost_error()
+        logger.debug("%s started, attempt %d", label, job.tries)
         try:
             result = self.result(queue, job.id, record)
             signals.task_started.send(self._sender, task_result=result)
             context = [base.TaskContext(task_result=result)] if task.takes_context else []
-            value = normalize_json(_call(task, [*context, *result.args], result.kwargs))
+            value = normalize_json(call_task(task, [*context, *result.args], result.kwargs))
         except AttemptStoppedError:
             raise  # the job says what follows: after a drain, another attempt
+        except SignatureMismatchError:
+            record = before_attempt
+            save()
+            raise
         except BaseException as error:
             is_retried = isinstance(error, Exception) and self._is_retried(error)
             record.fail(
                 type(error), format_exc(), is_retried=is_retried and job.tries < self._task_options["max_tries"]
             )
-            finish()  # in the except block, where Django's receiver finds the traceback
+            finish("failed")  # in the except block, where Django's receiver finds the traceback
             raise
         record.succeed(value)
-        finish()
+        finish("succeeded")
 
     def result(self, queue: str, job_id: str, record: Record) -> Any:
         """Return a record as Django's ``TaskResult``."""
-        task = _find_task(record.task).using(
+        task = find_task(record.task).using(
             backend=self._alias, queue_name=queue, priority=record.priority, run_after=_for_django(record.run_after)
         )
         result = base.TaskResult(
@@ -245,43 +293,6 @@ class _Queues:
         )
         object.__setattr__(result, "_return_value", record.return_value)  # as Django's own backends do
         return result
-
-
-def _find_task(path: str) -> Any:
-    """Import a task. Nothing else can be called through a queue."""
-    try:
-        task = import_string(path)
-    except ImportError as error:
-        raise InvalidTask(f"the task {path} cannot be imported: {error}") from error
-    if not isinstance(task, base.Task):
-        raise InvalidTask(f"{path} is not a task: decorate a module-level function with @task, and keep its name")
-    return task
-
-
-def _call(task: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
-    """Call a task on this thread. An async one is cancelled when its attempt is stopped, as in a service."""
-    if iscoroutinefunction(task.func):
-        return async_to_sync(unless_stopped)(partial(task.acall, *args, **kwargs))
-    return task.call(*args, **kwargs)
-
-
-def _as_json(task: Any, argument: int | str, value: object) -> Any:
-    """Return an argument as the task will get it. The service's own errors would name neither of them."""
-    try:
-        text = json.dumps(normalize_json(value), allow_nan=False, ensure_ascii=False)
-        return json.loads(text.encode(), object_pairs_hook=_without_merged_keys)
-    except (TypeError, ValueError) as error:
-        kind = TypeError if isinstance(error, TypeError) else ValueError
-        raise kind(
-            f"task {task.module_path}: the argument {argument!r} cannot be stored as JSON ({error}); "
-            "pass plain data, such as a primary key or a string"
-        ) from None
-
-
-def _without_merged_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    if len(mapping := dict(pairs)) < len(pairs):
-        raise ValueError("keys such as 1 and '1' would be merged")
-    return mapping
 
 
 def _for_django(time: datetime | None) -> datetime | None:

@@ -20,11 +20,21 @@ from recipes.client.shared_lease import SharedLease
 from recipes.client.txn import Compare, Put
 from recipes.errors import ClientError, JobFailedError, is_outage
 from recipes.jobs.queue.internals import store_of
-from recipes.jobs.queue.keys import RECEIPTS, queue_base
+from recipes.jobs.queue.job import QueueItem
+from recipes.jobs.queue.keys import task_results_prefix
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.status import find_job
 
 logger = get_logger("recipes.django")
+
+ENQUEUED_AT_HEADER = "django-enqueued-at"
+"""The time that ``enqueue`` has returned. It is not in the payload, where 0.6.0's workers would reject it."""
+
+
+def enqueued_at(item: QueueItem) -> datetime | None:
+    """Return when ``enqueue`` was called. The job's own time is that of its write, which may follow a commit."""
+    text = item.headers.get(ENQUEUED_AT_HEADER)
+    return item.enqueued_at if text is None else datetime.fromisoformat(text)
 
 
 class Record(BaseModel):
@@ -50,7 +60,7 @@ class Record(BaseModel):
         self.last_attempted_at = datetime.now(UTC)
         self.started_at = self.started_at or self.last_attempted_at
         self.finished_at = None
-        self.worker_ids.append(worker)
+        self.worker_ids = [*self.worker_ids, worker]  # an earlier copy keeps its list
 
     def succeed(self, value: object) -> None:
         """Note the return value."""
@@ -82,7 +92,7 @@ class ResultStore:
         self._client = client
         self._queue = queue
         self._keep_seconds = keep_seconds
-        self._prefix = f"{queue_base(queue)}{RECEIPTS}results/"
+        self._prefix = task_results_prefix(queue)
 
     def _key(self, job_id: str) -> str:
         return f"{self._prefix}{job_id}.json"
@@ -98,7 +108,8 @@ class ResultStore:
         if job is None:
             return record if record is not None and record.finished_at is not None else None
         status = job.status(0)
-        record = record or Record.model_validate(json.loads(job.item.value) | {"enqueued_at": status.enqueued_at})
+        if record is None:
+            record = Record.model_validate(json.loads(job.item.value) | {"enqueued_at": enqueued_at(job.to_item())})
         if record.status == "SUCCESSFUL" or status.state == "running":
             return record
         if status.state != "dead":
@@ -131,7 +142,12 @@ class ResultStore:
         try:
             return await self._retry(job_id, is_lost).call(attempt)
         except ClientError as error:
-            logger.warning("the result of %s (job %s) is not stored: %s", record.task, job_id, error)
+            logger.warning(
+                "the result of %s (job %s) is not stored: %s; return less, or lower keep_results if the store is full",
+                record.task,
+                job_id,
+                error,
+            )
             return not is_lost()
 
     def _retry(self, job_id: str, is_lost: Callable[[], bool]) -> Retry:

@@ -12,11 +12,13 @@ with requires_extra("django"):
         from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
         from django.utils.json import normalize_json
     else:
-        from django_tasks import base, signals
+        from django_tasks import base, exceptions, signals
         from django_tasks import task_backends as backends
         from django_tasks.backends.base import BaseTaskBackend
-        from django_tasks.exceptions import InvalidTaskError as InvalidTask
         from django_tasks.exceptions import TaskResultDoesNotExist
         from django_tasks.utils import normalize_json
+
+        # Releases after 0.12 use Django's name.
+        InvalidTask = getattr(exceptions, "InvalidTask", None) or vars(exceptions)["InvalidTaskError"]
 
 __all__ = ["BaseTaskBackend", "InvalidTask", "TaskResultDoesNotExist", "backends", "base", "normalize_json", "signals"]

@@ -11,7 +11,7 @@ from types import MappingProxyType
 from typing import Any
 
 from recipes._base.callables import call_checked
-from recipes._base.django_connections import close_old_connections, own_connections, uses_database
+from recipes._base.django_connections import own_connections, reset_connections, uses_database
 from recipes._base.loggers import get_logger
 from recipes._core.stop_signal import current_stop
 from recipes._core.threads import OnThread
@@ -84,7 +84,7 @@ class Invoker:
 
         @wraps(self._function, updated=())
         def on_thread(item: object) -> object:
-            close_old_connections()
+            reset_connections()
             try:
                 with HandlerScope(runtime):
                     arguments = parse(item)
@@ -96,7 +96,7 @@ class Invoker:
                             result = self._run_on_own_loop(result)
                 return self._await_result(context, arguments, result) if inspect.iscoroutine(result) else result
             finally:
-                close_old_connections()
+                reset_connections()
 
         return on_loop if self._signature.is_async else OnThread(on_thread, lambda: runtime.deadline)
 

@@ -21,9 +21,9 @@ if TYPE_CHECKING:
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 
-    _signature = partial(inspect.signature, annotation_format=Format.FORWARDREF)
+    signature_of = partial(inspect.signature, annotation_format=Format.FORWARDREF)
 else:
-    _signature = inspect.signature
+    signature_of = inspect.signature
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -221,8 +221,8 @@ def _declared_signature(function: Callable[..., object]) -> inspect.Signature:
     # Django's method_decorator passes a partial of a bound method that claims to wrap the unbound one.
     inner = inspect.unwrap(function, stop=lambda layer: isinstance(layer, partial) or hasattr(layer, "__signature__"))
     if isinstance(inner, partial) and not inner.keywords:
-        return _signature(partial(inner.func, *inner.args))
-    return _signature(function)
+        return signature_of(partial(inner.func, *inner.args))
+    return signature_of(function)
 
 
 def _globals_of(function: Callable[..., object]) -> dict[str, Any]:

@@ -3,31 +3,46 @@
 from __future__ import annotations
 
 import asyncio
+import io
+import logging
 import os
+import runpy
 import secrets
+import shlex
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import wraps
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import django
 import pytest
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
+from django.db import connection, connections, transaction
 from django.test import override_settings
 
+from recipes.ctl.cli import main
 from recipes.integrations.django import backend as backend_module
+from recipes.integrations.django import tasks_api
 from recipes.integrations.django.tasks_api import InvalidTask, TaskResultDoesNotExist, backends, base, signals
+from recipes.inventory import growth
 from recipes.inventory.key_classifier import role_of
+from recipes.service.tasks import deferral
 from recipes.sync import Client, Queue
 from tests.support.waiting import SECONDS_MAX, until
 
 ENDPOINT = os.environ["KVCTL_ENDPOINTS"]
 BACKEND = "recipes.integrations.django.TaskBackend"
 
-settings.configure(INSTALLED_APPS=["recipes.integrations.django"], TASKS={"default": {"BACKEND": BACKEND}})
+settings.configure(
+    INSTALLED_APPS=["recipes.integrations.django"],
+    TASKS={"default": {"BACKEND": BACKEND}},
+    DATABASES={alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"} for alias in ("default", "other")},
+)
 django.setup()
 
 calls: list[object] = []
@@ -73,6 +88,27 @@ def misbehave(how: str) -> object:
     if how == "exit":
         raise SystemExit(3)
     return "x" * 3_000_000 if how == "large" else object()
+
+
+def with_tenant(function: Any) -> Any:
+    @wraps(function)
+    def wrapper(*args: object, **kwargs: object) -> object:
+        return function("tenant", *args, **kwargs)
+
+    return wrapper
+
+
+@base.task
+@with_tenant
+def decorated(tenant: str, suffix: str = "") -> str:
+    return tenant + suffix
+
+
+@base.task
+def count_queries() -> int:
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 1")
+    return len(connection.queries)
 
 
 def undecorated() -> None:
@@ -123,15 +159,16 @@ def dead_letters(kv: Client) -> list[Any]:
 
 def test_result_goes_from_ready_to_running_to_successful() -> None:
     result = wait.enqueue()
+    enqueued_at = result.enqueued_at
     assert len(result.id) < 64
     for ready in (result, wait.get_result(result.id)):
         assert (ready.status, ready.attempts, ready.started_at, ready.backend) == ("READY", 0, None, "default")
-        assert ready.enqueued_at is not None
+        assert ready.enqueued_at == enqueued_at
     with worker():
         assert (reaches(result, "RUNNING").attempts, result.finished_at) == (1, None)
         may_finish.set()
         assert reaches(result, "SUCCESSFUL").return_value is None
-    assert result.started_at == result.last_attempted_at <= result.finished_at
+    assert enqueued_at == result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
 
 
 def test_arguments_and_return_values_make_a_json_round_trip() -> None:
@@ -274,7 +311,7 @@ def test_async_task_that_outlasts_the_drain_is_cancelled_and_has_not_failed() ->
 def test_job_that_names_no_task_is_left_for_a_newer_worker(kv: Client, path: str) -> None:
     queue = Queue(kv, "django.default")
     queue.put({"task": path, "args": [], "kwargs": {}})
-    with worker():
+    with configured(max_tries=1), worker():
         until(lambda: queue.stats().delayed)
     assert not calls
 
@@ -308,6 +345,7 @@ def test_result_is_an_expiring_key_that_tools_ignore(kv: Client) -> None:
         ({"ENDPOINTS": "x"}, "unknown option 'ENDPOINTS'"),
         ({"retry_on": "OSError"}, "expected subclasses of Exception"),
         ({"keep_results": -1}, "keep_results"),
+        ({"on_commit": "default"}, "expected True or False"),
         ({"max_tries": 0}, "max_tries"),
     ],
 )
@@ -323,3 +361,167 @@ def test_invalid_option_is_a_configuration_error(options: dict[str, object], mes
 def test_worker_rejects_invalid_flags(flag: str, message: str) -> None:
     with pytest.raises(CommandError, match=message):
         call_command("kvworker", flag)
+
+
+def queued_ids() -> list[str]:
+    return [job.id for job in backends["default"]._queues.task("default").jobs()]
+
+
+def test_on_commit_holds_a_job_with_its_final_id_and_arguments() -> None:
+    items = [1]
+    with configured(on_commit=True):
+        immediate = echo.enqueue()
+        with transaction.atomic():
+            held = echo.enqueue(items)
+            items.append(2)
+            assert echo.get_result(held.id).status == "READY"
+            assert queued_ids() == [immediate.id]
+            with pytest.raises(TypeError, match="cannot be stored"):
+                echo.enqueue(object())
+        assert queued_ids() == [immediate.id, held.id]
+        stored = echo.get_result(held.id)
+    assert (stored.args, stored.enqueued_at) == ([[1]], held.enqueued_at)
+
+
+def test_rollback_to_a_savepoint_drops_only_its_jobs() -> None:
+    with configured(on_commit=True):
+        with transaction.atomic():
+            kept = echo.enqueue()
+            with transaction.atomic():
+                dropped = echo.enqueue()
+                transaction.set_rollback(True)
+        assert queued_ids() == [kept.id]
+        with pytest.raises(TaskResultDoesNotExist):
+            dropped.refresh()
+
+
+@pytest.mark.parametrize("rolled_back", [None, "default", "other"])
+def test_job_waits_for_the_commit_of_every_database(rolled_back: str | None) -> None:
+    with configured(on_commit=True):
+        with transaction.atomic("other"):
+            with transaction.atomic():
+                result = echo.enqueue()
+                if rolled_back:
+                    transaction.set_rollback(True, rolled_back)
+            assert not queued_ids()
+        assert queued_ids() == ([] if rolled_back else [result.id])
+
+
+def test_failed_enqueue_after_the_commit_is_logged_and_skips_no_other(caplog: pytest.LogCaptureFixture) -> None:
+    with configured(on_commit=True):
+        with transaction.atomic():
+            too_large = echo.enqueue("x" * 3_000_000)
+            later = echo.enqueue()
+        assert queued_ids() == [later.id]
+        with pytest.raises(TaskResultDoesNotExist):
+            too_large.refresh()
+    assert f"echo (job {too_large.id}) could not be enqueued" in caplog.text
+
+
+@pytest.mark.parametrize(("options", "warnings"), [({}, 1), ({"on_commit": False}, 0)])
+def test_unset_on_commit_warns_once(options: dict[str, Any], warnings: int, caplog: pytest.LogCaptureFixture) -> None:
+    backend_module._warn_about_transaction.cache_clear()
+    with configured(**options):
+        echo.enqueue()
+        assert "on_commit" not in caplog.text
+        with transaction.atomic():
+            echo.enqueue()
+            echo.enqueue()
+            assert len(queued_ids()) == 3
+    assert caplog.text.count('"on_commit": True') == warnings
+
+
+@pytest.mark.parametrize("task", [wait, decorated], ids=["plain", "decorated"])
+def test_new_parameter_is_deferred_without_an_attempt(kv: Client, task: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    with configured(max_tries=1):
+        result = task.enqueue(language="de")
+        with worker():
+            until(lambda: Queue(kv, "django.default").stats().delayed)
+        assert (reaches(result, "READY").attempts, result.started_at) == (0, None)
+        monkeypatch.setitem(globals(), task.name, echo)
+        with worker():
+            assert (reaches(result, "SUCCESSFUL").attempts, result.errors) == (1, [])
+
+
+def test_call_that_no_release_accepts_fails_after_the_deferral(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(deferral, "DEFERRAL_SECONDS", 0)
+    with worker():
+        assert "'language'" in reaches(wait.enqueue(language="de"), "FAILED").errors[0].traceback
+
+
+def test_injected_argument_and_type_error_in_the_task_are_not_deferred() -> None:
+    with worker():
+        assert reaches(decorated.enqueue(), "SUCCESSFUL").return_value == "tenant"
+        assert reaches(decorated.enqueue(suffix=1), "FAILED").errors[0].exception_class is TypeError
+
+
+def test_backport_may_rename_its_exception(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("django_tasks.exceptions.InvalidTask", InvalidTask, raising=False)
+    monkeypatch.delattr("django_tasks.exceptions.InvalidTaskError", raising=False)
+    assert runpy.run_path(tasks_api.__file__)["InvalidTask"] is InvalidTask
+
+
+def test_query_log_is_reset_between_jobs() -> None:
+    with override_settings(DEBUG=True), worker():
+        assert {reaches(count_queries.enqueue(), "SUCCESSFUL").return_value for _ in range(5)} == {1}
+
+
+def test_timeout_warning_names_the_task(caplog: pytest.LogCaptureFixture) -> None:
+    with configured(timeout=1), worker():
+        result = reaches(wait.enqueue(), "FAILED")
+    assert f"abandoning {wait.module_path} (job {result.id})" in caplog.text
+
+
+@pytest.fixture
+def served(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Replaces the service of ``kvworker``, so that the command returns."""
+    factory = Mock()
+    monkeypatch.setattr("recipes.integrations.django.management.commands.kvworker.worker_service", factory)
+    return factory
+
+
+@pytest.mark.usefixtures("served")
+@pytest.mark.parametrize("verbosity", [1, 2])
+def test_verbose_worker_logs_each_job(verbosity: int, caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level(logging.NOTSET, "recipes.django"):  # restores the level
+        call_command("kvworker", verbosity=verbosity)
+        with worker():
+            result = reaches(echo.enqueue(), "SUCCESSFUL")
+    assert (f"echo (job {result.id}) succeeded" in caplog.text) == (verbosity == 2)
+
+
+@pytest.mark.parametrize(
+    ("mode", "flags", "expected"), [(None, [], 1), (None, ["--concurrency=3"], 3), ("IMMEDIATE", [], 8)]
+)
+def test_worker_on_sqlite_needs_transaction_mode_for_its_default_concurrency(
+    mode: str | None,
+    flags: list[str],
+    expected: int,
+    served: Mock,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    for database in connections.all():
+        monkeypatch.setitem(database.settings_dict["OPTIONS"], "transaction_mode", mode)
+    call_command("kvworker", *flags)
+    assert served.call_args.args[2] == expected
+    assert ("transaction_mode" in caplog.text) == (mode is None)
+
+
+def kvctl(*arguments: str) -> str:
+    output = io.BytesIO()
+    assert main(arguments, io.BytesIO(), output, output, os.environ) == 0
+    return output.getvalue().decode()
+
+
+def test_kvctl_shows_the_size_of_results_and_how_to_free_it(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    with worker():
+        reaches(echo.enqueue("x" * 500_000), "SUCCESSFUL")
+    command = ["queue", "--namespace", kv.namespace.decode()]
+    assert "ok, keeps 1 result (about 1" in kvctl(*command)
+    assert "keep_results" not in kvctl(*command)
+    monkeypatch.setattr(growth, "store_quota", AsyncMock(return_value=2_000_000))
+    (warning,) = (line for line in kvctl(*command).splitlines() if "keep_results" in line)
+    assert "about 50% of the quota" in warning
+    kvctl(*shlex.split(warning.partition(": kvctl ")[2]))
+    assert "result" not in kvctl(*command)
