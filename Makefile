@@ -7,7 +7,7 @@ INSTALL_DEV := $(BIN)/pip install -q --disable-pip-version-check
 
 EVERYDAY := demo test test-quick test-slow lint docs pages proxies venv
 OCCASIONAL := campaign bench coverage pyright proto test-search test-minimum test-newest test-windows
-CAMPAIGNS := chaos model sim embedded robustness storage-soak calls frameworks pythons guides kubernetes stateful-set compose
+CAMPAIGNS := chaos model sim embedded robustness storage-soak calls frameworks wagtail pythons guides kubernetes stateful-set compose
 BENCHMARKS = $(shell sed -n 's/^bench-\([a-z-]*\):.*/\1/p' Makefile)
 
 # Selects a campaign or benchmark. Only the command line counts: some systems export the host's name as NAME.
@@ -108,6 +108,10 @@ test-calls: $(VENV)/.dev ## each client library calls instances that are restart
 test-frameworks: $(VENV)/.dev ## Celery beat and application servers under SIGTERM, kills, reloads and outages
 	$(INSTALL_DEV) -e '.[servers]'
 	$(BIN)/python -m tests.campaigns.frameworks
+
+test-wagtail: $(VENV)/.dev ## a new Wagtail site publishes pages on the Django task backend; needs PostgreSQL
+	$(INSTALL_DEV) 'wagtail>=8.1'
+	$(BIN)/python -m tests.campaigns.wagtail_site
 
 test-kubernetes: $(VENV)/.dev ## a control plane of Kubernetes on the node and on etcd; needs Go and micromamba
 	$(BIN)/python -m tests.foreign.control_plane
