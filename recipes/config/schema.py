@@ -367,7 +367,9 @@ def _plain_problems(value: Json, rules: Schema) -> Iterator[str]:
     if rules.get("format") == "time" and isinstance(value, str) and re.match(r"\d:\d\d", value):
         yield "should have two digits for the hour, as in 09:30"
     if isinstance(kind, str) and not _TYPES.get(kind, _anything)(value):
-        yield f"should be {_TYPE_NAMES.get(kind, kind)}"
+        fields = rules.get("properties")
+        example = f", such as {next(iter(fields))!r}" if isinstance(fields, dict) and fields else ""
+        yield f"should be {_TYPE_NAMES.get(kind, kind)}{example}"
         return
     if "const" in rules and str(value) != str(rules["const"]):
         yield f"should be {rules['const']}"

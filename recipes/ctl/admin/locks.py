@@ -9,9 +9,11 @@ from kvserver.system.textfile import readable
 from recipes.client.client import Client
 from recipes.client.txn import CreateRevision, Delete
 from recipes.client.types import Json
+from recipes.ctl.admin.namespaces import suggestions
 from recipes.ctl.core.application import connected, one_name, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
+from recipes.inventory.access import if_permitted
 from recipes.inventory.lock_holders import lock_states, split_name
 from recipes.inventory.locks import Queue, queues
 
@@ -66,9 +68,23 @@ async def _read(client: Client, prefix: str) -> tuple[list[Queue], set[str]]:
     return found, {one.key for state in await lock_states(client, related) for one in state.holders}
 
 
+async def _leader_hints(client: Client, name: str) -> list[str]:
+    """Suggest the elections ``leaders/SERVICE/NAME`` that have this service or name."""
+    found = await if_permitted(queues(client, "leaders/"), [])
+    return suggestions(name, [queue.name for queue in found if f"/{name}/" in f"{queue.name}/"])
+
+
 def _run(invocation: Invocation, what: str, first: str, others: str, value: str) -> None:
     prefix = one_name(invocation, "prefix") or ""
-    found, holding = connected(invocation, lambda client: _read(client, prefix))
+
+    async def read(client: Client) -> tuple[list[Queue], set[str]]:
+        found, holding = await _read(client, prefix)
+        if prefix and not found and what == "election" and invocation.printer().name != "json":
+            for hint in await _leader_hints(client, prefix):
+                invocation.eprint(readable(hint))
+        return found, holding
+
+    found, holding = connected(invocation, read)
     records: list[Record] = [
         {
             what: queue.name,

@@ -66,6 +66,11 @@ def listed(
     return connected(invocation, read_or_search)
 
 
+def suggestions(name: str, similar: Sequence[str]) -> list[str]:
+    """Return the hints that offer similar names for one that was not found."""
+    return [f"found nothing named {name}: did you mean {other}?" for other in similar[:SUGGESTIONS_MAX]]
+
+
 async def _check_is_name(invocation: Invocation, client: Client, kind: RecipeKind, name: str) -> None:
     """Reject ``kvctl queue list`` unless a queue has that name: its empty table would read as "there are no queues"."""
     roles = await if_permitted(sample_roles(client, kind), set())
@@ -84,7 +89,7 @@ async def _hints(client: Client, kind: RecipeKind, name: str | None) -> list[str
         names = [other for namespace, other in known if namespace == own]
         # A Service names its tasks and cron jobs SERVICE.FUNCTION.
         similar = [other for other in names if other.endswith(f".{name}")] or difflib.get_close_matches(name, names, 1)
-        return [f"found nothing named {name}: did you mean {other}?" for other in similar[:SUGGESTIONS_MAX]]
+        return suggestions(name, similar)
     hints = []
     for namespace, count in counts.most_common(SUGGESTIONS_MAX):
         what = kind.counted(count) if name is None else f"{name} is"

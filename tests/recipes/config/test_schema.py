@@ -120,7 +120,7 @@ def test_config_schema_check_validates_recursive_models() -> None:
         deep = {"next": deep}
     assert problems(deep, schema) == []
     assert unknown_fields(deep, schema) == {}
-    assert problems({"next": 3}, schema) == ["next: should be a group of fields"]
+    assert problems({"next": 3}, schema) == ["next: should be a group of fields, such as 'next'"]
 
 
 @pytest.mark.parametrize("path", ["pool", "db", "db.host", "db.url", "others.any.size", "price.real"])

@@ -12,7 +12,7 @@ import pytest
 
 from kvserver.system.processes import child_options, terminate
 from recipes.ctl.cli import main
-from recipes.sync import Client, Queue, Registry
+from recipes.sync import Client, Election, Queue, Registry
 from recipes.testing import EmbeddedNode
 from tests.support.processes import refusing_port
 from tests.support.waiting import until
@@ -46,6 +46,18 @@ def test_kvctl_queue_suggests_a_similar_name_for_an_unknown_queue() -> None:
             assert kvctl(node.endpoint, "queue", *command)[1] == hint
         for command in (["mail"], ["fulfilment-service.ship"], ["retry", "fulfilment-service.ship"]):
             assert not kvctl(node.endpoint, "queue", *command)[1]
+
+
+def test_kvctl_elections_suggests_the_full_name_of_a_services_election() -> None:
+    full_name = "leaders/dispatch/planner"
+    with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
+        Election(kv, full_name).campaign("north")
+        for name in ("planner", "dispatch", "dispatch/planner"):
+            hint = f"found nothing named {name}: did you mean {full_name}?\n"
+            assert kvctl(node.endpoint, "elections", name)[1] == hint
+        assert "north" in kvctl(node.endpoint, "elections", full_name)[0]
+        for quiet in ([full_name], ["other"], ["planner", "-w", "json"]):
+            assert not kvctl(node.endpoint, "elections", *quiet)[1]
 
 
 def test_empty_kvctl_listing_suggests_the_namespace_that_has_entries(shop: str) -> None:
