@@ -50,7 +50,7 @@ from kvserver.request_budget import RequestBudget, RequestShares
 from kvserver.response_budget import ResponseBudget, response_share
 from kvserver.security.credentials import Credentials
 from kvserver.security.expiry_watch import ExpiryWatch
-from kvserver.storage import FileSystem, IncompleteDataError, OsFileSystem
+from kvserver.storage import CorruptionError, FileSystem, IncompleteDataError, OsFileSystem
 from kvserver.system.background_tasks import start_background_task
 from kvserver.system.runtime import Clock, Rng, SystemClock, system_rng
 from kvserver.web import WebServer
@@ -141,7 +141,7 @@ class Server:
             except (MemberRemovedError, MemberFencedError):
                 if not self._given.join:
                     raise
-            except IncompleteDataError as error:
+            except (CorruptionError, IncompleteDataError) as error:
                 if not self._given.join:
                     raise
                 from kvserver.cluster.manager import wait_until_replaceable

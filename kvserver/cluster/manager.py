@@ -22,7 +22,7 @@ from kvserver.cluster.pki.cert_renewer import CertRenewer, renew_at_start
 from kvserver.cluster.pki.signer import Signer
 from kvserver.cluster.pki.trust_ledger import TrustLedger
 from kvserver.config import Config
-from kvserver.errors import ConfigError, KvError
+from kvserver.errors import ConfigError, DataDirError, KvError
 from kvserver.metrics import Metrics
 from kvserver.node.core.engine import Engine
 from kvserver.node.start.bootstrap import Identity
@@ -30,7 +30,7 @@ from kvserver.node.start.data_dir import has_empty_log, has_log
 from kvserver.node.start.force_new_cluster import FORCED, archive_advice
 from kvserver.node.start.wal_pairing import Pairing
 from kvserver.peer import Network
-from kvserver.storage import IncompleteDataError, Lock, OsFileSystem
+from kvserver.storage import Lock, OsFileSystem
 from kvserver.system.background_tasks import start_background_task
 from kvserver.system.runtime import Clock, Rng
 
@@ -237,11 +237,11 @@ async def _find_majority(config: Config, home: ClusterDir) -> str:
     return ""
 
 
-async def wait_until_replaceable(config: Config, loss: IncompleteDataError) -> None:
+async def wait_until_replaceable(config: Config, loss: DataDirError) -> None:
     """Wait until the other members have a majority without this one, and therefore every acknowledged write.
 
     Raises:
-        IncompleteDataError: ``loss``, if this member cannot rejoin them or there are none.
+        DataDirError: ``loss``, if this member cannot rejoin them or there are none.
     """
     home = ClusterDir(config.data_path)
     if config.force_new_cluster:

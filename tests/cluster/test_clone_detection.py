@@ -125,17 +125,18 @@ async def test_archived_data_of_a_fenced_member_can_be_moved_back_and_started_wi
                 assert server.service.member_id == member_id
 
 
-@pytest.mark.parametrize("is_missing", [True, False], ids=["missing", "cut short"])
-async def test_member_with_an_incomplete_log_rejoins_as_a_new_member(tmp_path: Path, is_missing: bool) -> None:
+@pytest.mark.parametrize("size", [None, 600, 0], ids=["missing", "cut short", "empty"])
+async def test_member_with_an_incomplete_log_rejoins_as_a_new_member(tmp_path: Path, size: int | None) -> None:
     with Machines(tmp_path, start=False) as machines:
         async with starting(*(machine.config() for machine in machines)) as ((victim, *_), started):
             await started
             config = machines["m1"].config()
             await victim.stop()
             segment = max(config.wal_path.glob("*.wal"))
-            os.truncate(segment, 600)
-            if is_missing:
+            if size is None:
                 segment.unlink()
+            else:
+                os.truncate(segment, size)
             async with Server(config) as healed:
                 assert healed.service.cluster_id == victim.service.cluster_id
                 assert healed.service.member_id != victim.service.member_id

@@ -31,6 +31,7 @@ from kvserver.node.start.recovery import Recovery
 from kvserver.node.start.wal_pairing import Pairing
 from kvserver.raft import Entry, HardState
 from kvserver.storage import (
+    CorruptionError,
     FileSystem,
     IncompleteDataError,
     Lock,
@@ -145,7 +146,7 @@ def has_empty_log(fs: FileSystem, wal_path: Path) -> bool:
         with closing(Wal.open(fs, str(wal_path))) as wal:
             is_from_start = wal.first_segment == 1
             return is_from_start and all(record.type == log_records.HARD_STATE for record in wal.replay(read_only=True))
-    except IncompleteDataError:
+    except (CorruptionError, IncompleteDataError):
         return False
 
 
