@@ -1646,8 +1646,13 @@
         - "this member's data is incomplete, and it waits for a majority of the others"
         - "this member's data is incomplete, so it rejoins as a new member"
       fix: |
-        A file is missing or was cut short, so acknowledged writes may be lost on this member. Start the other members,
+        A file is missing or damaged, so acknowledged writes may be lost on this member. Start the other members,
         or see [Incomplete data directories](server.md#incomplete-data-directories).
+    - messages:
+        - "the log ends before the snapshot …: later writes are lost"
+      fix: |
+        This is expected if you copied older files over the data directory. Otherwise the end of the log was lost. To
+        keep fencing tokens increasing, [restore a backup](../how-to/back-up-and-restore.md#restore-a-backup).
   self_explanatory:
     - "…: nothing to salvage without an intact snapshot"
     - "…: invalid WAL segment name"

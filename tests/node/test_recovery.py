@@ -129,6 +129,27 @@ def test_snapshot_reveals_a_missing_segment_of_a_release_without_tail_markers(co
     assert f"{segment.name} is missing" in refusal(config, expected)
 
 
+def test_snapshot_reveals_a_missing_segment_that_was_written_during_a_rollback(config: Config) -> None:
+    expected = serve(config, HISTORIES["ends with a snapshot"])
+    segment = max(config.wal_path.glob("*.wal"))
+    (marker,) = config.wal_path.glob("0-tail-*")
+    marker.rename(marker.with_name(f"0-tail-{1:016x}-8192"))
+    segment.unlink()
+    assert f"{segment.name} is missing" in refusal(config, expected)
+
+
+def test_older_copy_over_the_directory_starts_with_a_warning(
+    config: Config, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    older = serve(config, "w")
+    copy = shutil.copytree(config.data_path, tmp_path / "copy")
+    serve(config, "ws")
+    shutil.copytree(copy, config.data_path, dirs_exist_ok=True)
+    (snapshot,) = config.data_path.rglob("*.snap")
+    assert serve(config) == older
+    assert f"{snapshot.name}: later writes are lost" in caplog.text
+
+
 def test_marker_that_lags_after_a_rollback_is_brought_up_to_date(config: Config) -> None:
     expected = serve(config, HISTORIES["released segments"])
     (marker,) = config.wal_path.glob("0-tail-*")

@@ -8,6 +8,7 @@ entries after the snapshot.
 
 from __future__ import annotations
 
+import logging
 from collections import deque
 from collections.abc import Iterator
 
@@ -20,7 +21,9 @@ from kvserver.raft import Entry, HardState
 from kvserver.storage import FileSystem, IncompleteDataError, Position, Record, SnapshotInfo, Snapshotter, Wal
 from kvserver.storage.fs import join
 from kvserver.storage.wal import segment_path
-from kvserver.storage.wal_tail import NO_TAIL, read_tail
+from kvserver.storage.wal_tail import read_tail
+
+log = logging.getLogger(__name__)
 
 
 class Recovery:
@@ -57,8 +60,8 @@ class Recovery:
         last_index, last_term = (self.snapshot.index, self.snapshot.term) if self.snapshot else (0, 0)
         if last is not None and last.index > last_index:
             last_index, last_term = last.index, last.term
-        if fs.is_dir(snap_path) and read_tail(fs, wal.directory) == NO_TAIL:
-            self._check_end(last_index, identity.member_id)
+        if fs.is_dir(snap_path):
+            self._check_end(last_index, identity.member_id, read_tail(fs, wal.directory).sequence)
         # A torn final batch may have lost the hard state of its entries, or the entries of its hard state. None of it
         # was acknowledged, so reconcile the hard state with the entries that remain.
         self.hard_state = HardState(
@@ -107,17 +110,25 @@ class Recovery:
             raise IncompleteDataError(join(self._snapshotter.directory, recorded.name), f"is missing or damaged: {gap}")
         raise IncompleteDataError(previous_segment, f"is missing: {gap}")
 
-    def _check_end(self, last_index: int, member_id: int) -> None:
-        """Check a log without a tail marker. A sole voter receives no snapshots, so none can be ahead of its log."""
+    def _check_end(self, last_index: int, member_id: int, marked_segment: int) -> None:
+        """Check that no snapshot is ahead of the log of a sole voter, which receives none.
+
+        If the tail marker vouches for the log, only warn: an older copy may have been restored over the directory.
+        """
         ahead = self._snapshotter.newest_valid(lambda info: info.index > last_index)
         if ahead is None:
             return
         voters = StateHeader.decode(next(self._snapshotter.open(ahead), b""), ahead.name).conf_state.voters
-        if voters == (member_id,):
+        if voters != (member_id,):
+            return
+        if marked_segment < self._wal.position.segment:
             raise IncompleteDataError(
                 segment_path(self._wal.directory, self._wal.position.segment + 1),
                 f"is missing, or the segment before it was cut short: the log ends before the snapshot {ahead.name}",
             )
+        log.warning(
+            "the log ends before the snapshot %s: later writes are lost, and their revisions will be reused", ahead.name
+        )
 
 
 def _foreign(wal_path: str, error: log_records.RecordError) -> DataDirError:
