@@ -789,6 +789,11 @@
       fix: |
         Set [`on_commit`](../how-to/use-with-django.md#transactions) in the backend's `OPTIONS`.
     - messages:
+        - "TASKS[…]: jobs cannot wait for a commit while autocommit is off"
+      fix: |
+        The job was enqueued immediately, and a rollback does not drop it. Use `atomic()` with autocommit on. If you
+        enqueue only after your own `commit()`, `"on_commit": False` turns the warning off.
+    - messages:
         - … (job …) could not be enqueued after the commit
       fix: |
         The transaction is committed, but its job is probably lost. Fix the cause in the traceback. If `get_result`

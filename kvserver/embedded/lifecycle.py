@@ -73,8 +73,7 @@ class EmbeddedServer:
         )
         async with Server(config, fs=self._guard, standalone=True, credential=self._address.credential) as server:
             # The paths are relative, because the absolute ones may lead to another store after a move.
-            open(os.path.basename(self._files.created), "ab").close()  # noqa: ASYNC230, nothing is served yet
-            _ignore_in_git()
+            _mark_created(Path(os.path.basename(self._files.created)))
             engine = server.engine
             deadlines = LeaseDeadlines(engine.machine.lessor, engine.raft.term, os.path.basename(self._files.deadlines))
             await deadlines.restore(may_have_users=os.environ.get(ALONE_VARIABLE) != "1")
@@ -131,6 +130,13 @@ class EmbeddedServer:
                     self._is_unused = True
                     log.info("no users are left; shutting down")
                     return
+
+
+def _mark_created(marker: Path) -> None:
+    """Finish a new store. An existing one may be tracked in git, which must then see its new log segments."""
+    if not marker.exists():
+        _ignore_in_git()
+        marker.touch()
 
 
 def _ignore_in_git() -> None:

@@ -279,3 +279,12 @@ def test_git_ignores_a_new_store_but_no_other_files(data_dir: Path, is_shared: b
     subprocess.run(["git", "init", "-q"], cwd=data_dir.parent, check=True)
     untracked = subprocess.check_output(["git", "ls-files", "-o", "--exclude-standard"], cwd=data_dir, text=True)
     assert untracked.split() == (["prices.csv"] if is_shared else [])
+
+
+def test_existing_store_is_not_hidden_from_git(data_dir: Path) -> None:
+    assert kvctl(data_dir, "put", "key", "value")[0] == 0
+    end_servers(data_dir)
+    for folder in ("member", "embedded"):
+        (data_dir / folder / ".gitignore").unlink()
+    assert kvctl(data_dir, "get", "key")[0] == 0
+    assert not list(data_dir.rglob(".gitignore"))

@@ -6,14 +6,12 @@ in a queue. A job names the Django task to call. Its id starts with the queue's 
 
 from __future__ import annotations
 
-import os
 import re
 import secrets
 import threading
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import cache
 from traceback import format_exc
 from typing import Any
 from weakref import WeakValueDictionary
@@ -33,7 +31,7 @@ from recipes.integrations.django.tasks_api import (
     normalize_json,
     signals,
 )
-from recipes.integrations.django.transactions import after_commit, open_transactions
+from recipes.integrations.django.transactions import after_commit, transactions_to_await
 from recipes.jobs.queue.retry_filter import RetryFilter
 from recipes.service.internals import runtime_of
 from recipes.service.tasks.task_arguments import SignatureMismatchError
@@ -65,8 +63,8 @@ _QUEUE_NAME = re.compile(r"[\w.-]{1,38}")
 _RESULT_ID = re.compile(rf"({_QUEUE_NAME.pattern})\.[0-9a-f]{{24}}")
 """Django promises ids of less than 64 characters."""
 
-_producers: dict[tuple[int, str], _Queues] = {}
-"""By process and settings. Django creates a backend for each thread, and they share a connection."""
+_producers: dict[str, _Queues] = {}
+"""By settings. Django creates a backend for each thread, and they share a service, also after a fork."""
 
 
 class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
@@ -85,7 +83,7 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
-        key = os.getpid(), repr((type(self), alias, sorted(self.queues), self.options))
+        key = repr((type(self), alias, sorted(self.queues), self.options))
         try:
             if unknown := self.options.keys() - DEFAULT_OPTIONS.keys():
                 raise ValueError(f"unknown option {min(unknown)!r}: expected {', '.join(DEFAULT_OPTIONS)}")
@@ -132,19 +130,13 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
                 self._queues.held.pop(job_id, None)
             signals.task_enqueued.send(type(self), task_result=result)
 
-        if transactions := self._transactions_to_await():
+        if transactions := transactions_to_await(self.alias, on_commit=self.options.get("on_commit")):
             self._queues.held[job_id] = record
             after_commit(transactions, send_held)
         else:
             queue.enqueue(**call)
             signals.task_enqueued.send(type(self), task_result=result)
         return result
-
-    def _transactions_to_await(self) -> list[Any]:
-        on_commit = self.options.get("on_commit")
-        if on_commit is None and open_transactions():
-            _warn_about_transaction(self.alias)
-        return open_transactions() if on_commit else []
 
     def get_result(self, result_id: str) -> Any:
         """Return a ``TaskResult``. Raise ``TaskResultDoesNotExist`` if it is unknown, cancelled or expired."""
@@ -155,15 +147,6 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
         if record is None:
             raise TaskResultDoesNotExist(result_id)
         return self._queues.result(parts[1], result_id, record)
-
-
-@cache
-def _warn_about_transaction(alias: str) -> None:
-    logger.warning(
-        "TASKS[%r]: a job was enqueued inside a transaction, and may run before the commit; "
-        'add "on_commit": True to OPTIONS to hold such jobs back, or False to keep this behaviour',
-        alias,
-    )
 
 
 def worker_service(backend: TaskBackend, queues: Iterable[str], concurrency: int) -> Service:

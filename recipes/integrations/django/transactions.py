@@ -3,15 +3,49 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any
 
+from recipes._base.loggers import get_logger
 
-def open_transactions() -> list[Any]:
-    """Return this thread's connections that are in ``atomic()``, and will commit at its end."""
+logger = get_logger("recipes.django")
+
+
+def transactions_to_await(alias: str, *, on_commit: bool | None) -> list[Any]:
+    """Return the connections whose commit a job of this thread waits for. Warn once if it may run too early."""
     from django.db import connections
 
-    # Without autocommit, Django may never run a commit hook.
-    return [one for one in connections.all(initialized_only=True) if one.in_atomic_block and one.commit_on_exit]
+    if on_commit is False:
+        return []
+    awaited = []
+    for connection in connections.all(initialized_only=True):
+        if connection.in_atomic_block and connection.commit_on_exit:
+            awaited.append(connection)
+        elif connection.connection is not None and not connection.autocommit:
+            _warn_about_autocommit(alias, connection.alias)  # Django may never run a commit hook
+    if awaited and on_commit is None:
+        _warn_about_transaction(alias)
+        return []
+    return awaited
+
+
+@cache
+def _warn_about_transaction(alias: str) -> None:
+    logger.warning(
+        "TASKS[%r]: a job was enqueued inside a transaction, and may run before the commit; "
+        'add "on_commit": True to OPTIONS to hold such jobs back, or False to keep this behaviour',
+        alias,
+    )
+
+
+@cache
+def _warn_about_autocommit(alias: str, database: str) -> None:
+    logger.warning(
+        "TASKS[%r]: jobs cannot wait for a commit while autocommit is off on DATABASES[%r]; "
+        'use atomic() with autocommit on, or enqueue after commit() and set "on_commit": False',
+        alias,
+        database,
+    )
 
 
 def after_commit(connections: Sequence[Any], action: Callable[[], None]) -> None:

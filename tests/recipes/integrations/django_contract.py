@@ -27,7 +27,7 @@ from django.test import override_settings
 
 from recipes.ctl.cli import main
 from recipes.integrations.django import backend as backend_module
-from recipes.integrations.django import tasks_api
+from recipes.integrations.django import tasks_api, transactions
 from recipes.integrations.django.tasks_api import InvalidTask, TaskResultDoesNotExist, backends, base, signals
 from recipes.inventory import growth
 from recipes.inventory.key_classifier import role_of
@@ -420,7 +420,7 @@ def test_failed_enqueue_after_the_commit_is_logged_and_skips_no_other(caplog: py
 
 @pytest.mark.parametrize(("options", "warnings"), [({}, 1), ({"on_commit": False}, 0)])
 def test_unset_on_commit_warns_once(options: dict[str, Any], warnings: int, caplog: pytest.LogCaptureFixture) -> None:
-    backend_module._warn_about_transaction.cache_clear()
+    transactions._warn_about_transaction.cache_clear()
     with configured(**options):
         echo.enqueue()
         assert "on_commit" not in caplog.text
@@ -429,6 +429,22 @@ def test_unset_on_commit_warns_once(options: dict[str, Any], warnings: int, capl
             echo.enqueue()
             assert len(queued_ids()) == 3
     assert caplog.text.count('"on_commit": True') == warnings
+
+
+@pytest.mark.parametrize(("on_commit", "warnings"), [(True, 1), (None, 1), (False, 0)])
+def test_manual_transaction_warns_once(on_commit: bool | None, warnings: int, caplog: pytest.LogCaptureFixture) -> None:
+    transactions._warn_about_autocommit.cache_clear()
+    with configured(on_commit=on_commit):
+        transaction.set_autocommit(False)
+        try:
+            echo.enqueue()
+            with transaction.atomic():
+                echo.enqueue()
+        finally:
+            transaction.rollback()
+            transaction.set_autocommit(True)
+        assert len(queued_ids()) == 2
+    assert caplog.text.count("autocommit is off") == warnings
 
 
 @pytest.mark.parametrize("task", [wait, decorated], ids=["plain", "decorated"])
