@@ -45,6 +45,9 @@ PAGE_MESSAGES_FIRST = 16
 PAGE_MESSAGES_PROBE = 4
 """The same for a shard of a consumer group: a member reads many of them concurrently."""
 
+PAGE_GROWTH_MAX = 16
+"""How many times longer a page may be than the last, so that handlers have work while the next one is read."""
+
 PAGE_BYTES = 4 * 1024 * 1024
 """Target page size, estimated from the messages of the previous page."""
 
@@ -331,7 +334,8 @@ class Subscriber(Reader):
         self._known = True
         messages = messages_in(self._client, page)
         if size := sum([len(message.value) for message in messages]):
-            self._page_messages = min(PAGE_MESSAGES, max(1, self._page_bytes * len(messages) // size))
+            fitting = max(1, self._page_bytes * len(messages) // size)
+            self._page_messages = min(PAGE_MESSAGES, PAGE_GROWTH_MAX * limit, fitting)
         if page.more:  # the limit may have split the last batch
             last = messages[-1].offset
             messages = [message for message in messages if message.offset < last]

@@ -15,6 +15,9 @@ from tests.bench.coordination.meter import Meter
 
 FILLING_PUBLISHERS = 200
 
+GROUP_RUNS = 4
+"""A group is measured for this many times as long as other loads, because it begins by filling its buffers."""
+
 
 async def _connect(kind: type[Broker], meter: Meter, backlog: int = 0) -> Broker:
     """Return a client of a new topic, or of the one that :func:`fill` has given this many messages."""
@@ -76,7 +79,7 @@ async def drain(kind: type[Broker], meter: Meter, backlog: int) -> None:
         if next(handled):
             meter.tick()
         else:
-            meter.expect(backlog - 1, is_time_limited=True)
+            meter.expect(backlog - 1, runs_max=GROUP_RUNS)
 
     broker = await _connect(kind, meter, backlog)
     await broker.consume(meter.name, handler)

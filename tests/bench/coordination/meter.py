@@ -46,12 +46,11 @@ class Meter:
         self._next_phase: Callable[[], None] = self._warm_up
         self._next_phase_at = 0.0
 
-    def expect(self, count: int, *, is_time_limited: bool = False) -> None:
-        """Measure from now until this many operations are done, without a warm-up."""
+    def expect(self, count: int, *, runs_max: float = math.inf) -> None:
+        """Measure from now until this many operations are done, or for the duration of ``runs_max`` runs."""
         self._begin()
         self._count_max = count
-        if not is_time_limited:
-            self._next_phase_at = math.inf
+        self._next_phase_at = time.monotonic() + runs_max * self._seconds
 
     def tick(self, count: int = 1) -> None:
         """Count finished operations. The first one begins the warm-up."""
