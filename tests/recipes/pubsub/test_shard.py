@@ -68,7 +68,8 @@ async def test_gap_is_reported_only_if_messages_were_lost(
     await topic.trim(keep=0)
     async with topic.consume("billing", shards=2) as member:
         await eventually(lambda: verdicts)
-        assert (member.last_gap is not None) == bool(lost)
+        assert verdicts[0] == bool(lost)
+        await eventually(lambda: (member.last_gap is not None) == bool(lost))
 
 
 async def test_lost_messages_are_one_problem(kv: Client, endpoint: str, namespace: str) -> None:
