@@ -1,7 +1,7 @@
 """Service discovery, through checks that fail or hang, deploys, and partitions that heal unevenly.
 
 - Convergence: each view lists exactly the healthy instances, and an unhealthy one has a problem.
-- Availability: a partition from the store removes no healthy instance from a view, not even when it ends.
+- Availability: a view keeps the healthy instances whose leases expire while it is cut off itself.
 - Promptness: without faults, a stopped instance leaves every view immediately.
 - No false alarm: a healthy instance has no problems.
 """
@@ -15,7 +15,7 @@ from dataclasses import replace
 from random import Random
 from typing import Any, Literal
 
-from tests.campaigns.engine_model.fleet import SERVICE, Worker, new_service
+from tests.campaigns.engine_model.fleet import SERVICE, TTL, Worker, new_service
 from tests.campaigns.engine_model.permissions import Permissions, Revoke
 from tests.campaigns.engine_model.script import Deploy, Drain, Kill, Outage, Record, Script, Step, random_script, record
 from tests.campaigns.engine_model.simulation import POLL_SECONDS, Simulation
@@ -158,12 +158,16 @@ class Discovery(Simulation):
         fleet = self.fleet
         before = await self._listings()
         was_calm = fleet.is_complete and fleet.calm_at < self.world.now
-        for position, worker in enumerate(fleet.running):
-            fleet.cut(worker, step.seconds + position * step.stagger, resets=step.resets)
+        outages = {worker: step.seconds + position * step.stagger for position, worker in enumerate(fleet.running)}
+        for worker, seconds in outages.items():
+            fleet.cut(worker, seconds, resets=step.resets)
         faults = len(fleet.faults)
         while was_calm and len(fleet.faults) == faults and self.world.now < fleet.calm_at:
             for caller, listing in (await self._listings()).items():
-                healthy = {_address(one) for one in before if one.is_serving and one.slot not in self._symptoms}
+                # To a caller that is back before a lease expires, an instance that is still cut off looks dead.
+                own = outages.get(caller, 0)
+                covered = [one for one, seconds in outages.items() if own > TTL or seconds <= own]
+                healthy = {_address(one) for one in covered if one.is_serving and one.slot not in self._symptoms}
                 if dropped := healthy.intersection(before.get(caller, ())).difference(listing):
                     self.report("availability/dropped", f"{caller.name} drops {sorted(dropped)} after a partition")
             await asyncio.sleep(POLL_SECONDS)
