@@ -47,8 +47,8 @@ from recipes.errors import (
 
 if TYPE_CHECKING:
     from kvserver.wire.client import ClientStream, GrpcConnection
-from recipes.client.transport.channel import Channel
-from recipes.client.transport.endpoints import Endpoint
+    from recipes.client.transport.channel import Channel
+    from recipes.client.transport.endpoints import Endpoint
 
 logger = get_logger("recipes.client.watch")
 
