@@ -43,7 +43,7 @@ WRITE_INTERVAL_SECONDS = 5.0
 """The shortest time between two changes of a record, so that flapping problems do not load the cluster."""
 
 DENIED_RETRY_SECONDS = 60.0
-"""How often a process with a problem checks whether it may write its record by now."""
+"""The longest backoff of a process that has a problem, but may not write its record."""
 
 STORED_PROBLEMS_MAX = 20
 """A record has only the oldest problems of a process."""
@@ -83,6 +83,7 @@ class ProblemRecord:
         await asyncio.wait({self._task})
 
     async def _maintain(self) -> None:
+        denied = Retry(logger, self._key, max_backoff=DENIED_RETRY_SECONDS)
         level = logging.INFO  # not a warning: the problem was one, and roles of earlier releases may lack the prefix
         while True:
             await self._wait_for_change([])
@@ -94,7 +95,7 @@ class ProblemRecord:
                 grant = grant_command(self._client, self._service)
                 logger.log(level, "service %s: kvctl cannot show its problems; run: %s", self._service, grant)
                 level = logging.DEBUG
-                await asyncio.sleep(DENIED_RETRY_SECONDS)
+                await denied.backoff()
             await asyncio.sleep(WRITE_INTERVAL_SECONDS)
 
     async def _publish_until_healthy(self) -> None:

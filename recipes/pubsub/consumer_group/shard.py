@@ -50,7 +50,7 @@ REVIVED_MAX = 100
 """Revived messages read per request."""
 
 DENIED_RETRY_SECONDS = 30.0
-"""How often a member that may not read revived messages checks whether it may by now."""
+"""The longest backoff of a member that may not read revived messages."""
 
 TIMER_SECONDS = 0.001
 """The resolution of an event loop's timers, which may fire this much too early."""
@@ -428,6 +428,7 @@ class Shard:
         """Watch for revived dead letters and deliver them."""
         letters = self._settings.letters
         first, end = letters.revived_in(self._span)
+        denied = Retry(logger, self._key, max_backoff=DENIED_RETRY_SECONDS)
         retry = Retry(logger, self._key, extra=self.fields)
         while True:
             try:
@@ -454,4 +455,4 @@ class Shard:
                     f"let its role read and write {self._settings.keys.dead_letters(self._settings.group)[2]}",
                 )
                 self._backlog.revive((), are_all=True)
-                await asyncio.sleep(DENIED_RETRY_SECONDS)
+                await denied.backoff()
