@@ -213,7 +213,7 @@ class Binding(Generic[Model]):
         return self._with_generated(self._validate(plain), lambda: plain)
 
     def _with_generated(self, model: Model, parse: Callable[[], Json]) -> Model:
-        return self.generated.restore(model, parse(), self._validate) if self._survey.met_factory else model
+        return self.generated.restore(model, parse(), self._validate) if self._traits.met_factory else model
 
     def _validate(self, plain: Json) -> Model:
         if self._format is None:
@@ -331,7 +331,7 @@ class Binding(Generic[Model]):
         In a pydantic-settings model this can be any field. In other models it applies to secrets and to scalars from a
         default factory. Their constant defaults are written so that programs without the model can see them.
         """
-        classes = self._survey.classes
+        classes = self._traits.classes
         if any(is_settings(kind) and not getattr(kind, "__pydantic_custom_init__", True) for kind in classes):
             raise ValueError(
                 "pydantic-settings 2.6.0 ignores the environment when it validates a document, so secrets from the "
@@ -389,7 +389,7 @@ class Binding(Generic[Model]):
         return self.schema()
 
     @cached_property
-    def _survey(self) -> LenientSchemaGenerator:
+    def _traits(self) -> LenientSchemaGenerator:
         """A generator that has visited every part of the model."""
         generator = LenientSchemaGenerator()
         generator.generate(self._adapter.core_schema)
@@ -398,7 +398,7 @@ class Binding(Generic[Model]):
     @property
     def _reads_environment(self) -> bool:
         """Whether the model is or contains a pydantic-settings class."""
-        return self._survey.met_settings
+        return self._traits.met_settings
 
     def schema(self) -> dict[str, Json]:
         """Return the model's JSON schema."""
@@ -409,10 +409,10 @@ class Binding(Generic[Model]):
     def shared_schema(self, default: Model | None = None) -> dict[str, Json]:
         """Return the schema to store for editors. No field is required if the environment can supply values."""
         omitted = ("default", "examples", *(["required"] if self._reads_environment else []))
-        classes = self._survey.classes
+        classes = self._traits.classes
         shared = without_values(SharedSchemaGenerator(classes).generate(self._adapter.core_schema), omitted)
         shared[PRESETS_MARK] = [] if default is None else [describe_default(default, classes)]
-        if not self._survey.met_parser and any(f"{rule!r}:" in repr(shared) for rule in ("format", FORMAT_MARK)):
+        if not self._traits.met_parser and any(f"{rule!r}:" in repr(shared) for rule in ("format", FORMAT_MARK)):
             shared[STANDARD_FORMATS_MARK] = True
         return shared
 
