@@ -91,15 +91,16 @@ class ClaimTxn:
         if self.is_flat:
             branch = txn.success
             for batch in self._batches():
-                link = self._if_free(branch.add().request_txn, batch[0])
+                key, claim, _ = self._keys(batch[0])
+                link = _if_free(branch.add().request_txn, key, claim, batch[0].create_revision)
                 self._compose_batch(link.success.add().request_txn, batch)
                 branch = link.failure
             return
         for chain, record in zip(self.chains, self._records(), strict=True):
             branch = txn.success
             for place in chain:
-                link = self._if_free(branch.add().request_txn, place)
                 key, claim, tries = self._keys(place)
+                link = _if_free(branch.add().request_txn, key, claim, place.create_revision)
                 link.success.add().request_range.key = key
                 link.success.add(request_put={"key": claim, "value": self.name, "lease": self.lease})
                 # A value comparison is false for a missing key, so only a missing or blank record is overwritten. A
@@ -111,12 +112,6 @@ class ClaimTxn:
                     count.success.add(request_put={"key": tries, "ignore_value": True})
                 count.failure.add(request_put={"key": tries, "value": record, "prev_kv": True})
                 branch = link.failure
-
-    def _if_free(self, txn: TxnRequest, place: ItemPosition) -> TxnRequest:
-        key, claim, _ = self._keys(place)
-        txn.compare.add(key=claim, target=_CREATE, create_revision=0)
-        txn.compare.add(key=key, target=_CREATE, create_revision=place.create_revision)
-        return txn
 
     def _batches(self) -> Iterator[Sequence[ItemPosition]]:
         return zip(*self.chains, strict=False)  # an incomplete batch is not tried
@@ -194,6 +189,12 @@ class ClaimTxn:
                     won.append(Won(place, item.value, number >= self.slots, record, is_record_newer))
                     break
         return won
+
+
+def _if_free(txn: TxnRequest, key: bytes, claim: bytes, create_revision: int) -> TxnRequest:
+    txn.compare.add(key=claim, target=_CREATE, create_revision=0)
+    txn.compare.add(key=key, target=_CREATE, create_revision=create_revision)
+    return txn
 
 
 def releasing(store: QueueStore, place: ItemPosition, name: bytes) -> Txn:
