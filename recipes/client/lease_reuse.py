@@ -67,14 +67,17 @@ class SpareLeases:
     def revoke(self, idle_seconds: float = 0.0) -> None:
         """Revoke, in the background, the leases that have been idle for ``idle_seconds``."""
         with self._lock:
-            limit = now() - idle_seconds
-            for ttl, spares in list(self._by_ttl.items()):
-                while spares and spares[0].idle_since <= limit:
-                    keeper = spares.popleft().keeper
-                    self._hub.remove(keeper)
-                    self._hub.revoke_soon(keeper.lease_id, ttl)
-                if not spares:
-                    del self._by_ttl[ttl]
+            self._revoke_idle_since(now() - idle_seconds)
+
+    def _revoke_idle_since(self, limit: float) -> None:
+        # In its own frame: on Python 3.13, an interrupt at a loop's backward jump bypasses an enclosing with block.
+        for ttl, spares in list(self._by_ttl.items()):
+            while spares and spares[0].idle_since <= limit:
+                keeper = spares.popleft().keeper
+                self._hub.remove(keeper)
+                self._hub.revoke_soon(keeper.lease_id, ttl)
+            if not spares:
+                del self._by_ttl[ttl]
 
     def close(self) -> None:
         """Revoke all spare leases and stop accepting new ones."""
