@@ -54,7 +54,8 @@ class TaskStats:
     Attributes:
         queued: Calls that are due and wait for a worker.
         delayed: Calls and retries that are not due yet.
-        running: Calls that workers run or have prefetched.
+        running: Calls that workers run or have prefetched. Also failed calls that stay claimed until their retry
+            because the store refused to requeue them, although their status is ``"delayed"``.
         dead: Dead letters.
     """
 
