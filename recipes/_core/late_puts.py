@@ -7,7 +7,7 @@ it has those keys watched for a while. Nothing waits for that, and it ends with 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Set
+from collections.abc import Awaitable, Callable, Set
 from contextlib import closing
 
 from kvserver.proto.rpc_pb2 import Compare, RangeRequest, TxnRequest
@@ -65,22 +65,26 @@ class _KeyWatch:
     async def run(self) -> None:
         self._lease.add_listener(self._lease_changed)
         try:
-            await first_of(self._follow(), asyncio.sleep(LATE_SECONDS))
+            await first_of(self._retry(self._watch), asyncio.sleep(LATE_SECONDS))
+            await self._retry(self._delete_if_orphaned)  # an outage may have hidden a put from the watch
         except RuntimeError:
             if not is_client_closed(self._client):  # otherwise the key expires with the lease
                 raise
         finally:
             self._lease.remove_listener(self._lease_changed)
 
-    async def _follow(self) -> None:
+    async def _retry(self, step: Callable[[], Awaitable[object]]) -> None:
+        """Run a step until it succeeds or the lease is lost."""
         attempts = Attempts(self._lease, self._key)
         while self._lease.state is not SessionState.LOST:
             try:
-                await self._watch()
+                await step()
             except CompactedError:
                 continue
             except ClientError as error:
                 await attempts.after(error)
+            else:
+                return
 
     async def _watch(self) -> None:
         """Check the key now and after each put, until the lease is lost."""

@@ -8,6 +8,7 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, LeaseNotFoundError, OutcomeUnknownError, Put, Session, Txn, Version
+from recipes._base.lifecycle import first_of
 from recipes._core import late_puts
 from recipes._core.session_source import SharedSession
 from recipes.client import tracked_lease_id
@@ -238,3 +239,21 @@ async def test_put_that_arrives_during_an_outage_is_deleted_afterwards(kv: Clien
         proxy.restore()
         await until_deleted(kv)
         await shared.close()
+
+
+async def test_key_is_deleted_after_an_outage_that_outlasts_the_watch(kv: Client, shared, monkeypatch):
+    is_reachable, has_timed_out = asyncio.Event(), asyncio.Event()
+
+    async def observed(*steps):
+        await first_of(*steps)
+        has_timed_out.set()
+
+    monkeypatch.setattr(late_puts, "LATE_SECONDS", 0)
+    monkeypatch.setattr(late_puts, "first_of", observed)
+    record_checks(monkeypatch, after=is_reachable)
+    deliver = await close_with_unanswered_put(kv, shared, monkeypatch)
+    await deliver()
+    await has_timed_out.wait()
+    is_reachable.set()
+    await eventually(lambda: len(core_of(kv).unfinished) == 0)
+    assert await kv.get(KEY) is None
