@@ -1160,6 +1160,11 @@
       fix: |
         Use [a prefix](pubsub.md#topic-prefixes). If the name has braces, check for a missing `f` before the string.
     - messages:
+        - "…: text that is valid JSON"
+      fix: |
+        Annotate the parameter as `str` to receive [the payload](pubsub.md#payloads) unchanged. For a value that is
+        optional or has several types, publish a model with such a field.
+    - messages:
         - "…: … and … can have the same JSON"
       fix: |
         Give each model of the union [a discriminator field](pubsub.md#payloads), and deploy the publishers first.

@@ -350,19 +350,25 @@ class Attempt(Generic[T]):
         is_fault = isinstance(failure, Exception) and not isinstance(failure, AttemptStoppedError)
         try:
             with past_deadline(self._signal.reason is StopReason.DRAIN):
-                if is_fault and await self._is_recovered(cast(Exception, failure)):
+                if is_fault and await self._recover_or_report(name, cast(Exception, failure)):
                     return
                 await self._settle(failure)
         except Exception as error:
             self._report(name, error)
             without_frames(error)
-        if is_fault:
-            self._report(name, cast(Exception, failure))
-        elif failure is not None:
+        if failure is not None and not is_fault:
             self.trace.failed(asyncio.CancelledError())
 
-    async def _is_recovered(self, error: Exception) -> bool:
-        return self._handler.on_error is not None and await self._handler.on_error(self.item, error)
+    async def _recover_or_report(self, name: str, error: Exception) -> bool:
+        """Return whether ``on_error`` has settled the item. If not, log the failure now: settling may take long."""
+        is_recovered = False
+        try:
+            if self._handler.on_error is not None:
+                is_recovered = await self._handler.on_error(self.item, error)
+        finally:
+            if not is_recovered:
+                self._report(name, error)
+        return is_recovered
 
     def _report(self, name: str, error: Exception) -> None:
         self.trace.failed(error)

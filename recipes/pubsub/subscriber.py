@@ -265,7 +265,7 @@ class Subscriber(Reader):
 
     async def _receive(self) -> None:
         """Read one page, or one revision from the watch. That may yield nothing."""
-        if self._inbox is None:
+        if self._inbox is None or self._mode == "now":
             try:
                 await self._begin()
                 self._retry.reset()
@@ -296,8 +296,7 @@ class Subscriber(Reader):
     async def _begin(self) -> None:
         """Read a page of stored messages, or start watching once all are read."""
         if self._mode == "now":
-            self._read_offset = await self._watch(0).started()
-            self.offset = self._read_offset
+            await self._watch_from_now()
             return
         if self._last is not None:
             newest = await self._client.range(
@@ -310,6 +309,17 @@ class Subscriber(Reader):
         if await self._read_page() and not self._closed:
             self._mode = "watch"
             self._watch(self._read_offset + 1)
+
+    async def _watch_from_now(self) -> None:
+        """Start at the store's current revision. After a timeout or a cancellation, the same watch is awaited."""
+        inbox = self._inbox or self._watch(0)
+        try:
+            self._read_offset = await inbox.started()
+        except ClientError:
+            self._stop_watching()
+            raise
+        self.offset = self._read_offset
+        self._mode = "watch"
 
     def _watch(self, start_revision: int) -> Inbox[Message]:
         self._stop_watching()

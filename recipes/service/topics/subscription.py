@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
+_UNQUOTED_TYPES = ("null", "boolean", "integer", "number")
+
 
 class MessageParser:
     """Turns each message into the argument of a ``@subscribe`` function.
@@ -67,6 +69,13 @@ class MessageParser:
             schema = adapter.json_schema()
         except pydantic.PydanticInvalidForJsonSchema:  # the application's own validator decides
             return
+        options = schema.get("anyOf", ())
+        if {"type": "string"} in options and any(one.get("type") in _UNQUOTED_TYPES for one in options):
+            logger.warning(
+                "%s: text that is valid JSON, such as null or 7, may not arrive as text; annotate the message as str, "
+                "or publish a model",
+                self._signature.label,
+            )
         if members := ambiguous_members(schema):
             logger.warning(
                 "%s: %s and %s can have the same JSON, so one may arrive as the other; use models with a discriminator "

@@ -569,3 +569,16 @@ async def test_topic_shard_ranges_cover_every_message_id_once() -> None:
         assert spans[0][0] == b"topics/t/"
         assert spans[-1][1] == b"topics/t0"
         assert all(one[1] == other[0] for one, other in pairwise(spans))
+
+
+async def test_last_failure_is_logged_before_the_dead_letter(kv: Client, caplog: pytest.LogCaptureFixture) -> None:
+    topic = Topic(kv, "orders")
+    await topic.publish("a")
+    group = topic.consume("billing", shards=1, max_tries=1)
+
+    async def decline(message: object) -> None:
+        group.stop()
+        raise ValueError("declined")
+
+    await group.run(decline)
+    assert caplog.text.index("failed on attempt 1\n") < caplog.text.index("is dead-lettered")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import FrozenInstanceError
 
@@ -91,3 +92,29 @@ async def test_dropped_subscriber_releases_its_watch_and_its_messages(kv: Client
     await eventually(lambda: watch_hub(kv).unread_bytes)
     del subscriber
     await eventually(lambda: running_watches(kv) == watch_hub(kv).unread_bytes == 0)
+
+
+async def test_entering_a_started_subscriber_keeps_its_unread_messages(kv: Client) -> None:
+    topic = Topic(kv, "orders")
+    subscriber = await topic.subscribe().__aenter__()
+    await topic.publish("a")
+    async with subscriber:
+        await topic.publish("b")
+        assert await texts(subscriber, 1) == ["a"]
+
+
+async def test_subscriber_whose_first_read_was_cancelled_does_not_replay_after_a_compaction(kv: Client) -> None:
+    topic = Topic(kv, "orders")
+    await topic.publish("old")
+    subscriber = topic.subscribe()
+    read = asyncio.create_task(subscriber.next())
+    asyncio.get_running_loop().call_soon(read.cancel)
+    await asyncio.wait([read])
+    [watch] = watch_hub(kv)._subscriptions
+    await eventually(lambda: watch.created)
+    watch.pause()
+    await topic.publish("new")
+    await topic.publish("newer")
+    await compact(kv)
+    assert await texts(subscriber, 2) == ["new", "newer"]
+    subscriber.close()

@@ -102,6 +102,14 @@ def test_union_that_changes_a_class_warns_at_its_declaration(annotation, value, 
     assert "discriminator" in caplog.text
 
 
+@pytest.mark.parametrize(("annotation", "text"), [(str | None, "null"), (int | str, "7"), (str | bool, "true")])
+def test_union_that_changes_text_warns_at_its_declaration(annotation, text, caplog):
+    assert receive(str, text) == receive(Placed | str, text) == text
+    assert not caplog.text
+    assert receive(annotation, text) != text
+    assert "annotate the message as str" in caplog.text
+
+
 def test_invalid_text_names_the_expected_values():
     with pytest.raises(InvalidPayloadError, match="should be 'reload'"):
         receive(Command, "restart")
