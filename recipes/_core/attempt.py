@@ -184,7 +184,11 @@ class Attempt(Generic[T]):
             self._end(None)
 
     def _run_on_loop(self, work: Coroutine[Any, Any, None]) -> None:
-        self._task = self._runner.loop.create_task(work, name="recipes-job", context=self._context)
+        loop = self._runner.loop
+        if _starts_tasks_eagerly(loop):  # that would enter the context a second time, which breaks the whole loop
+            self._task = asyncio.Task(work, loop=loop, name="recipes-job", context=self._context)
+        else:
+            self._task = loop.create_task(work, name="recipes-job", context=self._context)
         self._task.add_done_callback(self._task_ended)
 
     def _leave_task(self) -> None:
@@ -394,3 +398,11 @@ class Attempt(Generic[T]):
 
     def __repr__(self) -> str:
         return repr(self.item)
+
+
+def _starts_tasks_eagerly(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether the loop has one of asyncio's eager task factories. They are closures of the same code."""
+    if (factory := loop.get_task_factory()) is None:
+        return False
+    eager = getattr(asyncio, "eager_task_factory", None)  # since Python 3.12
+    return eager is not None and getattr(factory, "__code__", None) is eager.__code__

@@ -582,3 +582,30 @@ async def test_last_failure_is_logged_before_the_dead_letter(kv: Client, caplog:
 
     await group.run(decline)
     assert caplog.text.index("failed on attempt 1\n") < caplog.text.index("is dead-lettered")
+
+
+@pytest.mark.parametrize("is_eager", [False, True])
+async def test_handler_bypasses_only_an_eager_task_factory(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, is_eager: bool
+) -> None:
+    topic = Topic(kv, "orders")
+    await topic.publish("a")
+    group = topic.consume("billing", shards=1)
+    task_types = []
+
+    class FactoryTask(asyncio.Task):
+        pass
+
+    async def handle(message: object) -> None:
+        task_types.append(type(asyncio.current_task()))
+        group.stop()
+
+    loop = asyncio.get_running_loop()
+    loop.set_task_factory(lambda loop, work, **options: FactoryTask(work, loop=loop, **options))
+    if is_eager:  # Python 3.11 has none, and a failure with the real one would freeze the test
+        monkeypatch.setattr(asyncio, "eager_task_factory", loop.get_task_factory(), raising=False)
+    try:
+        await group.run(handle)
+    finally:
+        loop.set_task_factory(None)
+    assert task_types == [asyncio.Task if is_eager else FactoryTask]
