@@ -1109,6 +1109,7 @@
         - the call has ended
         - the client was closed
         - the watch was closed before it had started
+        - the subscription was closed before it had started
         - registration of … stopped because its client was closed
         - the worker stopped before the response arrived
         - … stopped because its client was closed
@@ -1128,6 +1129,7 @@
         - fork hook … failed
         - … was opened before the fork
         - the watch was opened before the fork
+        - the subscription was opened before the fork
       fix: |
         Open locks, watches and registrations [in the worker](../how-to/use-with-gunicorn.md#forking-and-preloading).
     - messages:
