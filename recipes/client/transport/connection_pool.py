@@ -30,7 +30,14 @@ from recipes.client import lease_clock
 from recipes.client.event_loops.forking import disown, keep
 from recipes.client.transport.embedded import EmbeddedDialer
 from recipes.client.transport.endpoints import Endpoint
-from recipes.client.transport.settings import ChannelConfig, EmbeddedEndpoint, SocketFile
+from recipes.client.transport.settings import (
+    PING_SECONDS,
+    PING_TIMEOUT_SECONDS,
+    PING_TIMEOUT_SECONDS_WITH_OTHERS,
+    ChannelConfig,
+    EmbeddedEndpoint,
+    SocketFile,
+)
 from recipes.client.transport.tls import explain_handshake_error, offer_http2
 from recipes.errors import UnavailableError
 
@@ -55,13 +62,6 @@ SPARE_SECONDS = 30.0
 
 CLOSE_SECONDS_MAX = 2.0
 """How long a graceful close may take before the connection is aborted."""
-
-PING_SECONDS = 10.0
-PING_TIMEOUT_SECONDS = 10.0
-PING_TIMEOUT_SECONDS_WITH_OTHERS = 5.0
-"""Keep-alive pings for a server that is silent while calls are open; etcd allows one every 5 s. A ping that times out
-drops the connection. The timeout is shorter if there are other endpoints to fail over to.
-"""
 
 
 class _LimitedConnection(GrpcConnection):

@@ -31,7 +31,7 @@ from recipes.client.event_loops.background import close_at_exit, lease_loop
 from recipes.client.event_loops.cross_thread import run_on_loop
 from recipes.client.lease_clock import LeaseClock, SessionState, now
 from recipes.client.retry import Retry, StreamBackoff
-from recipes.client.transport.connection_pool import PING_SECONDS, PING_TIMEOUT_SECONDS
+from recipes.client.transport.settings import PING_SECONDS, PING_TIMEOUT_SECONDS
 from recipes.errors import ClientError, LeaseNotFoundError
 
 if TYPE_CHECKING:

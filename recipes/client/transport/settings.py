@@ -10,6 +10,13 @@ from recipes._base.environment import EMBEDDED, split_endpoints
 from recipes.client.transport.endpoints import Endpoint, parse_endpoints
 from recipes.client.transport.tls import Tls, offer_http2, reloading_context
 
+PING_SECONDS = 10.0
+PING_TIMEOUT_SECONDS = 10.0
+PING_TIMEOUT_SECONDS_WITH_OTHERS = 5.0
+"""Keep-alive pings for a server that is silent while calls are open; etcd allows one every 5 s. A ping that times out
+drops the connection. The timeout is shorter if there are other endpoints to fail over to.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class SocketFile(Endpoint):
