@@ -421,7 +421,7 @@ SCRIPTS: dict[str, list[Step]] = {
         Step("get absent --endpoints=http://{endpoint}", environ={"ETCDCTL_ENDPOINTS": ""}),
         Step(f"get absent --endpoints={NOBODY},{{endpoint}}", environ={"ETCDCTL_ENDPOINTS": ""}),
         Step("get a --endpoints", environ={"ETCDCTL_ENDPOINTS": ""}, more=("",)),
-        Step("get a --command-timeout=150ms --insecure-transport=false"),
+        Step("get a --command-timeout=150ms --insecure-transport=false", errors_only=True),  # we add the remedy
         Step("get a --cacert", more=("",)),
         Step("get a --cacert=/not/there"),
         Step("get a --cert=/not/there"),
