@@ -61,9 +61,19 @@ def promised(program: Path) -> str:
     return textwrap.dedent(text.partition("It prints::\n")[2]).strip("\n") + "\n"
 
 
+def valid_outputs(program: Path) -> list[str]:
+    """Return what an example may print. Round robin starts at a random instance, so there are two orders."""
+    text = promised(program)
+    if program.stem != "discovery":
+        return [text]
+    picks, _, rest = text.partition("\n")
+    swapped = picks.replace(".1:", ".X:").replace(".2:", ".1:").replace(".X:", ".2:")
+    return [text, f"{swapped}\n{rest}"]
+
+
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_first_release_examples_print_their_documented_output(name: str, kv_node: EmbeddedNode) -> None:
-    assert run(name, kv_node) == promised(checkout(FIRST, "examples") / f"examples/{name}.py")
+    assert run(name, kv_node) in valid_outputs(checkout(FIRST, "examples") / f"examples/{name}.py")
 
 
 @pytest.mark.parametrize(
@@ -77,7 +87,7 @@ def test_first_release_examples_print_their_documented_output(name: str, kv_node
 def test_examples_of_later_releases_print_their_documented_output(
     release: str, name: str, kv_node: EmbeddedNode
 ) -> None:
-    assert run(name, kv_node, release) == promised(checkout(release, "examples") / f"examples/{name}.py")
+    assert run(name, kv_node, release) in valid_outputs(checkout(release, "examples") / f"examples/{name}.py")
 
 
 def test_queue_example_of_an_old_release_still_sends_its_items_and_reports_one_failed_attempt(
