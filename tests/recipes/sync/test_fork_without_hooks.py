@@ -65,8 +65,8 @@ def keep_busy():
 
 background_loop().call_soon_threadsafe(keep_busy)  # so it always asks for the interpreter's lock
 for work in (nothing, threads, contend, follow, in_asyncio):
-    for thread in threading.enumerate():
-        if thread is not threading.current_thread() and not thread.daemon:
+    while lookups := [one for one in threading.enumerate() if one is not threading.main_thread() and not one.daemon]:
+        for thread in filter(threading.Thread.is_alive, lookups):  # one that is still starting cannot be joined
             thread.join()
     child = ctypes.PyDLL(None).fork()
     if not child:
