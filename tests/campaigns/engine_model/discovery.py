@@ -164,6 +164,8 @@ class Discovery(Simulation):
         faults = len(fleet.faults)
         while was_calm and len(fleet.faults) == faults and self.world.now < fleet.calm_at:
             for caller, listing in (await self._listings()).items():
+                if not step.resets and caller.slot in self._symptoms:
+                    continue  # only overdue renewals reveal a short stall, and a failing check gives up the lease
                 # To a caller that is back before a lease expires, an instance that is still cut off looks dead.
                 own = outages.get(caller, 0)
                 covered = [one for one, seconds in outages.items() if own > TTL or seconds <= own]
