@@ -115,6 +115,7 @@ class Channel:
         "_redial_seconds_max",
         "_resuming",
         "_rng",
+        "_round_failed_at",
         "_rounds_failed",
         "_several",
         "_sweeper",
@@ -151,6 +152,7 @@ class Channel:
         self._connecting: asyncio.Task[GrpcConnection] | None = None
         self._authenticating: asyncio.Task[None] | None = None
         self._rounds_failed = 0
+        self._round_failed_at = 0.0
         self._last_failure = ""
         self._yields_to: list[Callable[[], bool]] = []
         self._pool = Pool(self.config, self._rng, self._prepare)
@@ -540,6 +542,7 @@ class Channel:
                 connection = await self._pool.connect()
             except UnavailableError as error:
                 self._rounds_failed += 1
+                self._round_failed_at = now()
                 self._last_failure = error.message
                 raise
             self._rounds_failed = 0
@@ -562,7 +565,8 @@ class Channel:
         self._yields_to.append(is_redialing)
 
     async def _wait_before_redial(self) -> None:
-        await asyncio.sleep(backoff_seconds(self._rounds_failed, self._rng, self._redial_seconds_max))
+        due = self._round_failed_at + backoff_seconds(self._rounds_failed, self._rng, self._redial_seconds_max)
+        await asyncio.sleep(max(0.0, due - now()))  # a client that was idle since the outage has already waited
         deadline = now() + YIELD_SECONDS_MAX
         polls = StreamBackoff(self._rng, RETRY_SECONDS_MAX)
         while any(is_redialing() for is_redialing in self._yields_to) and now() < deadline:

@@ -212,3 +212,16 @@ async def test_watch_leaves_a_frozen_member_once_a_read_or_a_renewal_has(kv, end
             await client.get("k")
         async with asyncio.timeout(60):
             assert (await anext(watcher)).text == "during the freeze"
+
+
+async def test_redial_backoff_counts_from_the_last_failure(endpoint, monkeypatch):
+    async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, timeout=30) as client:
+        calls = core_of(client).channel
+        proxy.cut()
+        with pytest.raises(UnavailableError):
+            await calls._connect()
+        proxy.restore()
+        clock = channel.now
+        monkeypatch.setattr(channel, "backoff_seconds", lambda *_: 600)
+        monkeypatch.setattr(channel, "now", lambda: clock() + 600)
+        assert await client.get("absent") is None
