@@ -25,6 +25,12 @@ _DEVELOPERS_EXTRAS = ("dev", "pyright", "bench", "docs", "frameworks", "servers"
 
 _LINKER = "x86_64-w64-mingw32-ld"
 
+_WINE = ("setarch", "--addr-no-randomize", "wine")
+"""Debian's Wine has no preloader, so a randomly placed heap can cover the page at 0x7ffe0000 that Windows reserves.
+
+That process then fails to start, and its parent gets WinError 1359. Child processes inherit the setting.
+"""
+
 
 class SetupError(Exception):
     """A Python cannot be made; the text says what is missing, or what failed."""
@@ -97,10 +103,10 @@ def windows() -> Interpreter:
 
     def make() -> None:
         _fetch(home / "base", WINDOWS_VERSION, "--platform=win-64")
-        _run("wine", "winecfg", "-v", "win10", environment=environment)
+        _run(*_WINE, "winecfg", "-v", "win10", environment=environment)
         _add_random_library(home / "prefix" / "drive_c" / "windows" / "system32")
         _run(
-            "wine",
+            *_WINE,
             home / "base" / "python.exe",
             "-m",
             "venv",
@@ -113,7 +119,7 @@ def windows() -> Interpreter:
     environment["WINEDLLOVERRIDES"] += ";mountmgr.sys="  # each stat() would ask it, and take four times as long
     packages = home / "venv" / "Lib" / "site-packages"
     _install(f"--target={packages}", "--python-platform=windows", f"--python-version={WINDOWS_VERSION}")
-    return Interpreter(("wine", str(home / "venv" / "Scripts" / "python.exe")), environment)
+    return Interpreter((*_WINE, str(home / "venv" / "Scripts" / "python.exe")), environment)
 
 
 def _add_random_library(system: Path) -> None:
