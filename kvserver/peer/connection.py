@@ -140,18 +140,25 @@ class Connection:
 
     # -- reading --------------------------------------------------------------------------------------------------
 
-    def _readable(self) -> None:
+    def _receive(self) -> bytes | None:
+        """Return the next bytes: empty at the end of the stream, None if there are none yet or the socket failed."""
         try:
             data = self._sock.recv(_READ_BYTES)
         except (BlockingIOError, InterruptedError):
-            return
+            return None
         except OSError as error:
             self.close(str(error))
+            return None
+        self.bytes_received += len(data)
+        return data
+
+    def _readable(self) -> None:
+        data = self._receive()
+        if data is None:
             return
         if not data:
             self.close("closed by the other member")
             return
-        self.bytes_received += len(data)
         try:
             frames = self._reader.feed(data)
             if len(data) >= _BULK_READ_BYTES:
@@ -167,17 +174,7 @@ class Connection:
     def _read_backlog(self) -> Iterator[tuple[int, bytes]]:
         """Yield the frames that are already in the socket, since heartbeats and renewals may be behind large ones."""
         until = self.bytes_received + _BACKLOG_BYTES_MAX
-        while self.bytes_received < until:
-            try:
-                data = self._sock.recv(_READ_BYTES)
-            except (BlockingIOError, InterruptedError):
-                return
-            except OSError as error:
-                self.close(str(error))
-                return
-            if not data:
-                return
-            self.bytes_received += len(data)
+        while self.bytes_received < until and (data := self._receive()):
             yield from self._reader.feed(data)
 
     # -- closing --------------------------------------------------------------------------------------------------
