@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from datetime import timedelta
 from functools import lru_cache, partial
+from itertools import pairwise
 from types import CodeType
 from typing import Any
 
@@ -25,6 +26,7 @@ from recipes.client.session import Session
 
 _TAKE_COROUTINES = ("from_thread", "run_coroutine_threadsafe", "wait_for")
 _CONSUME_RESULT = ("POP_", "TO_BOOL", "UNARY_NOT", "RETURN_VALUE")
+_PADDING = ("EXTENDED_ARG", "PUSH_NULL")
 
 
 class BlockingView:
@@ -90,14 +92,19 @@ def _call(
     if running_loop() is loop:
         return work
     caller = sys._getframe(1)
+    site = (caller.f_code, caller.f_lasti)
     if getattr(method, "func", None) is _wait:
         is_timed = bool(args or kwargs)  # 0.6.0 had no such call
-        needs_coroutine = not is_timed and _passes_wait_on(caller.f_code, caller.f_lasti)
+        needs_coroutine = not is_timed and _passes_wait_on(*site)
     else:
-        needs_coroutine = _expects_coroutine(caller.f_code, caller.f_lasti)
+        needs_coroutine = _expects_coroutine(*site) or _is_stored_for_runner(*site)
     if running_loop() is not None or needs_coroutine:
         return run_on_loop(work, loop)
     return run_blocking(work, loop)
+
+
+def _instructions_after(code: CodeType, offset: int) -> list[dis.Instruction]:
+    return [one for one in dis.get_instructions(code) if one.offset > offset and one.opname not in _PADDING]
 
 
 @lru_cache(maxsize=1024)
@@ -107,7 +114,7 @@ def _passes_wait_on(code: CodeType, offset: int) -> bool:
     A blocking wait without a timeout has no useful result, so such code wants the coroutine, as up to 0.6.0, and
     probably adds a timeout to it. If the call blocked, that leader would hang for its whole term.
     """
-    following = next(one for one in dis.get_instructions(code) if one.offset > offset and one.opname != "EXTENDED_ARG")
+    following = _instructions_after(code, offset)[0]
     is_callback = "wait" not in code.co_names  # as in executor.submit(event.wait)
     return not is_callback and not following.opname.startswith(_CONSUME_RESULT)
 
@@ -134,3 +141,21 @@ def _expects_coroutine(code: CodeType, offset: int) -> bool:
         elif instruction.opname.startswith("CALL"):
             calls.append((start, (end_line, end_column)))
     return any(start in runners and start < here < end for start, end in calls)
+
+
+@lru_cache(maxsize=1024)
+def _is_stored_for_runner(code: CodeType, offset: int) -> bool:
+    """Return whether the call's result is stored in a variable whose next use is as a runner's first argument."""
+    instructions = _instructions_after(code, offset)
+    if not instructions[0].opname.startswith(("STORE_FAST", "STORE_DEREF")):
+        return False
+    variable = _operands(instructions[0])[0]
+    for previous, instruction in pairwise(instructions):
+        if variable in _operands(instruction):
+            return previous.argval in _TAKE_COROUTINES
+    return False
+
+
+def _operands(instruction: dis.Instruction) -> tuple[object, ...]:
+    """Return an instruction's operands. Since Python 3.13, one may name two variables."""
+    return instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)

@@ -59,3 +59,19 @@ def test_call_in_the_arguments_of_a_coroutine_runner_returns_a_coroutine(job):
     for call in calls:
         assert inspect.iscoroutine(call)
         assert asyncio.run_coroutine_threadsafe(call, background_loop()).result() is True
+
+
+def test_call_that_is_stored_for_a_coroutine_runner_returns_a_coroutine(job):
+    loop = background_loop()
+    call = job.ack()
+    acknowledged = asyncio.run_coroutine_threadsafe(call, loop).result()
+    assert acknowledged is True
+    call = job.ack()
+    limited = asyncio.wait_for(call, None)
+    assert asyncio.run_coroutine_threadsafe(limited, loop).result() is True
+
+
+def test_stored_result_that_is_only_an_argument_of_another_coroutine_is_a_value(job):
+    result = job.ack()
+    echoed = asyncio.run_coroutine_threadsafe(asyncio.sleep(0, result), background_loop()).result()
+    assert echoed is True
