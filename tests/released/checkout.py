@@ -34,8 +34,8 @@ FOURTH = "5775b6d"
 FIFTH = "45238b2"
 """The commit of 0.5.0."""
 
-SIXTH = "2e60efb"
-"""The commit of 0.6.0."""
+SIXTH = "cbe93b8"
+"""The commit of 0.6.0, which reports its version as 0.7.0.dev0."""
 
 RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
 

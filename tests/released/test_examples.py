@@ -13,7 +13,7 @@ import pytest
 
 from recipes.testing import EmbeddedNode
 from recipes.testing.plugin import kv_node
-from tests.released.checkout import FIRST, FOURTH, ROOT, SECOND, THIRD, checkout
+from tests.released.checkout import FIRST, FOURTH, ROOT, SECOND, SIXTH, THIRD, checkout
 
 __all__ = ["kv_node"]
 
@@ -81,6 +81,7 @@ def test_first_release_examples_print_their_documented_output(name: str, kv_node
     [
         *((SECOND, name) for name in ("multilock", "pubsub", "queue", "ratelimiter")),
         (THIRD, "cron"),
+        *((SIXTH, name) for name in ("consumergroup", "discovery", "election", "hotconfig", "lock", "pubsub")),
         *(pytest.param(FOURTH, name, marks=pytest.mark.slow) for name in (*PROGRAMS, "queue", "ratelimiter")),
     ],
 )
@@ -101,8 +102,9 @@ def test_released_worker_pool_example_prints_the_correct_prime_count(kv_node: Em
 
 
 @pytest.mark.slow
-def test_released_shop_of_five_service_processes_prints_its_documented_output() -> None:
-    examples = checkout(FOURTH, "examples")
+@pytest.mark.parametrize("release", [FOURTH, SIXTH], ids=["0.4.0", "0.6.0"])
+def test_released_shop_of_five_service_processes_prints_its_documented_output(release: str) -> None:
+    examples = checkout(release, "examples")
     done = subprocess.run(
         [sys.executable, "-m", "examples.shop"],
         cwd=examples,  # its child processes import from there too

@@ -1,4 +1,4 @@
-"""Services of 0.4.0 and of this release share tasks, cron jobs, a subscription and a leader during a rolling deploy."""
+"""Old and current services share tasks, cron jobs, a subscription and a leader during a rolling deploy."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from recipes.sync import Client
-from tests.released.checkout import FOURTH, ROOT, checkout
+from tests.released.checkout import FOURTH, ROOT, SIXTH, checkout
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 from tests.support.waiting import SECONDS_MAX, until
@@ -90,8 +90,9 @@ class Note(NamedTuple):
 class Deploy:
     """The processes of both releases, and the journal that they write."""
 
-    def __init__(self, kv: Client, directory: Path, environ: dict[str, str], stack: ExitStack) -> None:
+    def __init__(self, kv: Client, old: Path, directory: Path, environ: dict[str, str], stack: ExitStack) -> None:
         self._kv = kv
+        self._old = old
         self._directory = directory
         self._environ = environ
         self._stack = stack
@@ -99,7 +100,7 @@ class Deploy:
 
     def start(self, name: str) -> None:
         release, style = name.split("-")
-        packages, interval = (checkout(FOURTH), 1) if release == "old" else (ROOT, 2)
+        packages, interval = (self._old, 1) if release == "old" else (ROOT, 2)
         command = [sys.executable, "-P", "-c", PROGRAM, name, style, str(interval)]
         with (self._directory / name).open("wb") as log:
             process = subprocess.Popen(command, env={**self._environ, "PYTHONPATH": str(packages)}, stderr=log)
@@ -134,13 +135,13 @@ class Deploy:
         until(lambda: len(self._kv.range("leaders/shop/boss/", prefix=True)) == len(self._running))
 
 
-def grant_roles_of_0_4_0(kv: Client, environ: dict[str, str]) -> None:
+def grant_roles_of(release: str, kv: Client, environ: dict[str, str]) -> None:
     for name in ("root", "shop"):
         kv.auth.add_user(name, "secret")
         kv.auth.add_role(name)
         kv.auth.grant_role(name, name)
     kvctl = Path(sys.executable).with_name("kvctl")
-    released = {**environ, "PYTHONPATH": str(checkout(FOURTH))}
+    released = {**environ, "PYTHONPATH": str(checkout(release))}
     for recipe, name in GRANTS:
         subprocess.run([kvctl, "role", "grant-recipe", "shop", recipe, name], env=released, check=True)
     kv.auth.grant_permission("shop", "readwrite", "journal", prefix=True)
@@ -156,19 +157,23 @@ def endpoint(request: pytest.FixtureRequest) -> Iterator[str]:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("endpoint", "has_auth"), [("kvserver", True), ("etcd", False)], indirect=["endpoint"])
-def test_rolling_deploy_from_0_4_0_loses_no_work_and_repeats_no_cron_run(
-    endpoint: str, has_auth: bool, tmp_path: Path
+@pytest.mark.parametrize(
+    ("release", "endpoint", "has_auth"),
+    [(FOURTH, "kvserver", True), (FOURTH, "etcd", False), (SIXTH, "kvserver", True)],
+    indirect=["endpoint"],
+)
+def test_rolling_deploy_loses_no_work_and_repeats_no_cron_run(
+    release: str, endpoint: str, has_auth: bool, tmp_path: Path
 ) -> None:
     environ = {**os.environ, "ETCDCTL_ENDPOINTS": endpoint, "ETCDCTL_COMMAND_TIMEOUT": "60s"}
     login = {}
     if has_auth:
         with Client(endpoint, timeout=SECONDS_MAX) as admin:
-            grant_roles_of_0_4_0(admin, environ)
+            grant_roles_of(release, admin, environ)
         environ["ETCDCTL_USER"] = "shop:secret"
         login = {"user": "root", "password": "secret"}
     with Client(endpoint, timeout=SECONDS_MAX, **login) as kv, ExitStack() as stack:
-        deploy = Deploy(kv, tmp_path, environ, stack)
+        deploy = Deploy(kv, checkout(release), tmp_path, environ, stack)
         deploy.start("old-async")
         deploy.wait_until_all_work(leader="old-async")
         deploy.start("new-blocking")
@@ -199,6 +204,6 @@ def test_rolling_deploy_from_0_4_0_loses_no_work_and_repeats_no_cron_run(
         log = deploy.log(name)
         assert "Traceback" not in log
         warnings = [log.count(text) for text in NEW_KEY_WARNINGS]
-        assert max(warnings) == (1 if has_auth else 0), log
+        assert max(warnings) == (1 if has_auth and release == FOURTH else 0), log
         unexpected = [line for line in log.splitlines() if not any(text in line for text in NEW_KEY_WARNINGS)]
         assert "denied" not in "\n".join(unexpected)

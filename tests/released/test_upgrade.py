@@ -46,6 +46,12 @@ def wait_for_writes(acknowledged: list[int]) -> None:
     until(lambda: len(acknowledged) > enough, "no writes")
 
 
+def assert_every_member_has(cluster: ClusterProcesses, acknowledged: list[int]) -> None:
+    for member in cluster.members.values():
+        with Client(member.endpoint, timeout=SECONDS_MAX) as kv:
+            assert {int(item.text) for item in kv.range("n/", prefix=True)} >= set(acknowledged)
+
+
 def test_upgrade_from_0_1_0_keeps_writes_and_allows_rollback_until_complete() -> None:
     old = server(FIRST)
     with ClusterProcesses(old) as cluster:
@@ -61,10 +67,7 @@ def test_upgrade_from_0_1_0_keeps_writes_and_allows_rollback_until_complete() ->
             run_with(third, OURS)
             until(lambda: {cluster_version(one) for one in cluster.members.values()} == {"3.7.0"}, "version stays")
             wait_for_writes(acknowledged)
-        for member in cluster.members.values():
-            with Client(member.endpoint) as kv:
-                found = {int(item.text) for item in kv.range("n/", prefix=True, serializable=False)}
-                assert found >= set(acknowledged)
+        assert_every_member_has(cluster, acknowledged)
         # From now on the older release is refused, and its log says so.
         third.stop()
         third.program = old
@@ -85,9 +88,7 @@ def test_a_rolling_upgrade_loses_no_write_and_can_be_rolled_back_until_it_is_com
             for member in cluster.members.values():
                 until(lambda member=member: UPGRADED in member.log_path.read_text(), member.log_tail)
             wait_for_writes(acknowledged)
-        for member in cluster.members.values():
-            with Client(member.endpoint, timeout=SECONDS_MAX) as kv:
-                assert {int(item.text) for item in kv.range("n/", prefix=True)} >= set(acknowledged)
+        assert_every_member_has(cluster, acknowledged)
         third.stop()
         third.program = old
         third.start(wait=False)
@@ -111,6 +112,18 @@ def test_every_member_renews_and_reads_during_a_rolling_upgrade_and_back(release
                 with Client(member.endpoint, timeout=SECONDS_MAX) as kv:
                     assert kv.keep_lease_alive(lease) == 600
                     assert len(kv.range("n/", prefix=True)) == step + 1
+
+
+def test_rolling_upgrade_from_0_6_0_and_a_complete_rollback_lose_no_write() -> None:
+    old = server(SIXTH)
+    with ClusterProcesses(old, args=["--snapshot-count=15"]) as cluster:
+        with writing(cluster.endpoints) as acknowledged:
+            wait_for_writes(acknowledged)
+            for program in (OURS, old, OURS):
+                for member in cluster.members.values():
+                    run_with(member, program)
+                    wait_for_writes(acknowledged)
+        assert_every_member_has(cluster, acknowledged)
 
 
 def put_until_full(kv: Client, prefix: str) -> int:
