@@ -14,7 +14,6 @@ from kvserver.proto.rpc_pb2 import Compare, RangeRequest, TxnRequest
 from recipes._base.lifecycle import first_of, start_detached
 from recipes._core.leased_key import WakeSink
 from recipes.client.client import Client
-from recipes.client.internals import core_of, is_client_closed, watch_hub
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import Attempts, Session
 from recipes.client.tracked_lease_id import LATE_SECONDS
@@ -40,7 +39,7 @@ def delete_if_put_late(
         is_in_use: Returns whether the key has a new owner on the same lease, who then deletes it.
     """
     watch = _KeyWatch(client, lease, key, value_hashes, is_in_use)
-    core_of(client).unfinished.adopt(start_detached(watch.run(), name=f"recipes-late-put {key!r}"), idle=True)
+    client._core.unfinished.adopt(start_detached(watch.run(), name=f"recipes-late-put {key!r}"), idle=True)
 
 
 class _KeyWatch:
@@ -68,7 +67,7 @@ class _KeyWatch:
             await first_of(self._retry(self._watch), asyncio.sleep(LATE_SECONDS))
             await self._retry(self._delete_if_orphaned)  # an outage may have hidden a put from the watch
         except RuntimeError:
-            if not is_client_closed(self._client):  # otherwise the key expires with the lease
+            if not self._client._core.channel.closed:  # otherwise the key expires with the lease
                 raise
         finally:
             self._lease.remove_listener(self._lease_changed)
@@ -91,7 +90,7 @@ class _KeyWatch:
         self._watch_error = None
         revision = await self._delete_if_orphaned()
         spec = WatchSpec(self._key, deletes=False)
-        with closing(watch_hub(self._client).add(spec, WakeSink(self._wake), revision + 1)):
+        with closing(self._client._core.watches.add(spec, WakeSink(self._wake), revision + 1)):
             while True:
                 await self._woken.wait()
                 self._woken.clear()

@@ -13,7 +13,6 @@ from recipes._base.lifecycle import start_detached
 from recipes.client.client import Client
 from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.client.idempotent_writes import fence
-from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import Attempts, Session
@@ -106,7 +105,7 @@ class LeasedKey:
             self._timer = start_later(seconds, partial(self._watch, revision))
 
     def _watch(self, revision: int) -> None:
-        watches = watch_hub(self._client)
+        watches = self._client._core.watches
         if not watches.closed and not self.deleted:
             watches.saw_listing(revision, None)
             spec = WatchSpec(self._full_key, puts=False)

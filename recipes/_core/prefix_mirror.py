@@ -30,7 +30,6 @@ from recipes._core.file_cache import Snapshot, State
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
-from recipes.client.internals import core_of, watch_hub
 from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import now
 from recipes.client.pagination import list_range
@@ -150,7 +149,7 @@ class Mirror(WatchSink):
             self.on_interrupted()
             self._unreported = frozenset(self._unreported)
             if self._resumes:
-                core_of(self._client).resume_in_child(self._resume)
+                self._client._core.resume_in_child(self._resume)
 
     def _resume(self) -> None:
         if not self._closed and self._relisting is None:
@@ -160,7 +159,7 @@ class Mirror(WatchSink):
         """Resume watching if this is a forked child that has not done so yet. Called before reads."""
         notice_fork()
         if self._stale_since is not None:
-            core_of(self._client).wake()
+            self._client._core.wake()
 
     @property
     def published_revision(self) -> int:
@@ -188,7 +187,7 @@ class Mirror(WatchSink):
 
         A stall that breaks no connection shows only in the renewals of the client's leases, if it has any.
         """
-        hubs = core_of(self._client).keepalive_hubs()
+        hubs = self._client._core.keepalive_hubs()
         return change.revision <= self._missed_through or any(hub.was_stalled() for hub in hubs)
 
     def check_started(self) -> None:
@@ -301,7 +300,7 @@ class Mirror(WatchSink):
         self._was_current_at_fork = False
         if self._subscription is not None:
             self._subscription.close()
-        watches = watch_hub(self._client)
+        watches = self._client._core.watches
         watches.saw_listing(revision, max(state.values(), key=_written, default=None))
         spec = WatchSpec(self._key, self._end, progress=True)
         self._subscription = watches.add(spec, self, start_revision=revision + 1)
@@ -414,7 +413,7 @@ class Mirror(WatchSink):
     def end_level(self) -> int:
         """The log level for a stopped mirror: DEBUG if the client was closed, or if a problem already says it."""
         is_reported = self._denied is not None and self._denied.is_active
-        return logging.DEBUG if is_reported or watch_hub(self._client).closed else logging.ERROR
+        return logging.DEBUG if is_reported or self._client._core.watches.closed else logging.ERROR
 
     async def _relist(self, delay: float) -> None:
         await asyncio.sleep(delay)

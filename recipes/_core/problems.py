@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 
 from recipes._base.instruments import report_problem_kind
 from recipes._base.problem import Problem, Report
-from recipes.client.internals import HasProblems, problems_of
+from recipes.client.client import Client
 from recipes.client.lease_clock import now
 
 FLAPPING_WARNINGS = 3
@@ -32,9 +32,9 @@ class ProblemReporter:
     """
 
     def __init__(
-        self, client: HasProblems, logger: logging.Logger, kind: str, subject: str, *, inherited: bool = False
+        self, client: Client, logger: logging.Logger, kind: str, subject: str, *, inherited: bool = False
     ) -> None:
-        self._problems = problems_of(client)
+        self._problems = client._problems
         self._logger = logger
         self._kind = kind
         self._subject = subject

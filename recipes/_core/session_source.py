@@ -25,7 +25,6 @@ from recipes._core.late_puts import delete_if_put_late
 from recipes._core.session_share import SessionShare, write_leased
 from recipes.client.cancellation import closing
 from recipes.client.client import Client
-from recipes.client.internals import is_client_closed
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.session import Attempts, Session
 from recipes.errors import ClientError, LeaseNotFoundError
@@ -156,7 +155,7 @@ class SharedSession(PrivateSession):
         except ClientError as error:
             await self._replace(lease, error)
         except RuntimeError:
-            if not is_client_closed(self.client):  # otherwise the keys expire with the lease
+            if not self.client._core.channel.closed:  # otherwise the keys expire with the lease
                 raise
         finally:
             self._shares.discard(share)

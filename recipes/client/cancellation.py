@@ -23,7 +23,6 @@ from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from recipes.client.client import Client
-from recipes.client.internals import core_of, default_timeout
 
 T = TypeVar("T")
 
@@ -104,13 +103,13 @@ async def closing(client: Client, work: Coroutine[Any, Any, T], *, seconds: floa
     """
     caller = asyncio.current_task()
     is_cancelled = caller is not None and caller.cancelling() > 0
-    if is_cancelled and caller in core_of(client).unfinished:
+    if is_cancelled and caller in client._core.unfinished:
         work.close()  # the client or the loop is shutting down: start nothing new
         return None
     del caller  # a cancelled task keeps this frame, and the cycle would keep its callers' frames
     task = _start(work, "recipes-closing")
     if seconds is None:
-        seconds = default_timeout(client)
+        seconds = client._core.config.timeout_seconds
     try:
         await asyncio.wait({task}, timeout=CLEANUP_SECONDS if is_past_deadline() else seconds)
     except asyncio.CancelledError:
@@ -118,15 +117,15 @@ async def closing(client: Client, work: Coroutine[Any, Any, T], *, seconds: floa
         raise
     if task.done():
         return task.result()
-    core_of(client).unfinished.adopt(task)
+    client._core.unfinished.adopt(task)
     return None
 
 
 async def wait_for_cleanup(client: Client) -> bool:
     """Wait up to the client's timeout for the cleanup that continues in the background; return whether it ended."""
     try:
-        async with asyncio.timeout(default_timeout(client)):
-            await core_of(client).unfinished.wait()
+        async with asyncio.timeout(client._core.config.timeout_seconds):
+            await client._core.unfinished.wait()
     except TimeoutError:
         return False
     return True
@@ -137,7 +136,7 @@ async def _leave(client: Client, task: asyncio.Task[Any]) -> None:
     try:
         await asyncio.wait({task}, timeout=CLEANUP_SECONDS)
     finally:
-        core_of(client).unfinished.adopt(task)  # reports a failure too
+        client._core.unfinished.adopt(task)  # reports a failure too
 
 
 def _start(work: Coroutine[Any, Any, T], kind: str) -> asyncio.Task[T]:

@@ -22,7 +22,6 @@ from recipes._base.arguments import in_seconds
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.event_loops.background_cleanup import CUT_OFF
-from recipes.client.internals import default_timeout
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry, is_outage
@@ -122,7 +121,7 @@ async def commit_once(
         OutcomeUnknownError: the txn may or may not have been applied.
         ClientError: the cluster rejected the txn or was unreachable; it was not applied.
     """
-    deadline = now() + (default_timeout(client) if timeout is None else in_seconds(timeout))
+    deadline = now() + (client._core.config.timeout_seconds if timeout is None else in_seconds(timeout))
     retry: Retry | None = None
     doubt: ClientError | None = None
     unverified = False

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 
 from recipes.client.client import Client
-from recipes.client.internals import core_of
 from recipes.client.lease_clock import LeaseClock, SessionState, now
 from recipes.client.session import CLOSED, Session, new_lease_id
 from recipes.client.types import unnamed_leases
@@ -34,7 +33,7 @@ class OwnSession:
     def take_spare(self) -> bool:
         """Open the session with a spare lease, and return whether there was one. The lease may have expired since."""
         session = self.session
-        spare = core_of(session.client).spare_leases().take(session.ttl)
+        spare = session.client._core.spare_leases().take(session.ttl)
         if spare is None:
             return False
         keeper, self._granted_at, _ = spare
@@ -60,7 +59,7 @@ class OwnSession:
             return False
         # Later callers get an ID that no server knows, so they cannot touch the next holder's lease.
         session._lease_id = new_lease_id()
-        spares = core_of(session.client).spare_leases()
+        spares = session.client._core.spare_leases()
         # Check again: another thread may have read the lease ID in between.
         if keeper.lease_id not in unnamed_leases or not spares.keep(session.ttl, keeper, self._granted_at):
             session._lease_id = keeper.lease_id

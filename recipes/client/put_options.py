@@ -26,7 +26,6 @@ from kvserver.proto import rpc_pb2
 from recipes._base.arguments import duration, in_seconds
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.loop_bypass import to_loop
-from recipes.client.internals import core_of, default_timeout
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry
@@ -108,7 +107,7 @@ async def put_with_options(
             raise ValueError("pass either ttl or lease: a key has one lease, and ttl chooses it")
         ttl = rounded_ttl(duration("ttl", ttl, most=KEEP_SECONDS_MAX))
     await to_loop()
-    seconds = default_timeout(client) if timeout is None else in_seconds(timeout)
+    seconds = client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
     call = _PutCall(client, put, ttl, seconds)
     return await (call.create() if if_absent else call.overwrite())
 
@@ -136,7 +135,7 @@ class _PutCall:
 
     async def create(self) -> PutResult | None:
         """Put the key unless it exists."""
-        creates = _creates_of(core_of(self._client))
+        creates = _creates_of(self._client._core)
         turn = creates.turns.setdefault(self._client.namespace + to_bytes(self._put.key), asyncio.Lock())
         try:
             async with asyncio.timeout(self._timeout):

@@ -20,7 +20,6 @@ from kvserver.errors import TROUBLESHOOTING
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.forking import register_after_fork
-from recipes.client.internals import core_of, default_timeout
 from recipes.client.lease_clock import now
 from recipes.client.transport.endpoints import Endpoint
 from recipes.client.transport.http_date import DateReading, NoDateError, read_date
@@ -69,14 +68,14 @@ async def servers_now(client: Client, seconds: float | None = None) -> float:
     clock = clock_of(client)
     if clock.needs_sample():
         sampling = start_detached(clock.time(), name="recipes-clock")
-        core_of(client).unfinished.adopt(sampling, idle=True)
-        await asyncio.wait({sampling}, timeout=default_timeout(client) if seconds is None else seconds)
+        client._core.unfinished.adopt(sampling, idle=True)
+        await asyncio.wait({sampling}, timeout=client._core.config.timeout_seconds if seconds is None else seconds)
     return clock.estimate()
 
 
 def clock_of(client: Client) -> ServersClock:
     """Return a client's cluster clock, which its namespaced views share."""
-    core = core_of(client)
+    core = client._core
     clock = _clocks.get(core)
     if clock is None:
         clock = ServersClock(core.config)

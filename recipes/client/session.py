@@ -32,7 +32,6 @@ from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.idempotent_writes import shielded
-from recipes.client.internals import core_of, default_timeout
 from recipes.client.lease_clock import LeaseClock, SessionState, now
 from recipes.client.retry import Retry, is_transient
 from recipes.client.transport.keepalive import KeepaliveHub, LeaseKeeper, revoke_quietly
@@ -259,7 +258,7 @@ class Session(Openable):
         self._loop = asyncio.get_running_loop()
         self.lost.belongs_here()
         self._lease_id = new_lease_id()
-        seconds = default_timeout(self.client) if timeout is None else duration("timeout", timeout)
+        seconds = self.client._core.config.timeout_seconds if timeout is None else duration("timeout", timeout)
         try:
             await opening(self.client, self._open(seconds), lambda _: self.close())
         except asyncio.CancelledError:
@@ -329,12 +328,12 @@ class Session(Openable):
         ended = clock.lose(CLOSED)
         self._changed(SessionState.LOST)
         if ended:
-            await closing(self.client, revoke_quietly(core_of(self.client).channel, self._lease_id, self.ttl))
+            await closing(self.client, revoke_quietly(self.client._core.channel, self._lease_id, self.ttl))
         else:
             hub.revoke_soon(self._lease_id, self.ttl)  # lost before; the server may not have noticed yet
 
     def _hub(self) -> KeepaliveHub:
-        return core_of(self.client).keepalives(own_thread=not self._tied)
+        return self.client._core.keepalives(own_thread=not self._tied)
 
     def _notify(self, state: SessionState) -> None:
         """Called by the keeper on its loop."""
@@ -419,4 +418,4 @@ class Attempts(Retry):
     @property
     def timeout(self) -> float:
         """The timeout for the next attempt, in seconds."""
-        return attempt_seconds(min(default_timeout(self._session.client), self.remaining))
+        return attempt_seconds(min(self._session.client._core.config.timeout_seconds, self.remaining))

@@ -21,7 +21,6 @@ from weakref import WeakKeyDictionary
 
 from kvserver.errors import Code, LeaseExistsError
 from recipes.client.event_loops.loop_bypass import on_calling_thread, to_loop
-from recipes.client.internals import HasCore, core_of
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.types import LeaseLike
@@ -43,8 +42,11 @@ CACHED_LEASES = 1024
 """Size of each client's lease cache. A miss costs one request."""
 
 
-class LeaseClient(HasCore, Protocol):
+class LeaseClient(Protocol):
     """The part of a client that is needed here. The client itself builds on this module."""
+
+    @property
+    def _core(self) -> Core: ...
 
     @property
     def namespace(self) -> bytes: ...
@@ -81,10 +83,10 @@ class SharedLease:
         self._client = client
         self._seconds = math.ceil(seconds)
         self._slot_seconds = math.ceil(seconds / SLOTS)
-        self._scope = repr((client.namespace, core_of(client).config.user, scope, self._seconds))
+        self._scope = repr((client.namespace, client._core.config.user, scope, self._seconds))
 
     def _cached(self) -> _CachedLease:
-        cache = _caches.setdefault(core_of(self._client), {})
+        cache = _caches.setdefault(self._client._core, {})
         cached = cache.get(self._scope)
         if cached is None or cached.loop is not asyncio.get_running_loop():  # a forked child has another loop
             if len(cache) >= CACHED_LEASES:
@@ -103,7 +105,7 @@ class SharedLease:
             timeout: Deadline of each request in seconds.
         """
         if on_calling_thread():
-            known = _caches.get(core_of(self._client), {}).get(self._scope)
+            known = _caches.get(self._client._core, {}).get(self._scope)
             if known is not None and now() < known.until and (lease_id := known.id):
                 return lease_id
             await to_loop()

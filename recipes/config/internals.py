@@ -8,16 +8,10 @@ from typing import Any
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.config.binding import Model
-from recipes.config.document import DocumentFormat
 from recipes.config.history import ConfigVersion
 from recipes.config.hot_config import HotConfig
 from recipes.config.reader import ConfigReader
 from recipes.config.status import ReaderStatus
-
-
-def document_format(store: ConfigReader) -> DocumentFormat | None:
-    """Return the format of the store's document, or None if each field has a key of its own."""
-    return store._format
 
 
 def parse_document(store: ConfigReader, document: str) -> Json:

@@ -22,7 +22,6 @@ from recipes._base.loggers import get_logger
 from recipes._core.session_source import SharedSession
 from recipes.client.cancellation import closing, past_deadline
 from recipes.client.event_loops.loop_shutdown import start_later
-from recipes.client.internals import is_client_closed
 from recipes.client.retry import Retry, is_transient
 from recipes.client.session import Session
 from recipes.client.txn import Delete, Get, Operation, Put, Txn, Version
@@ -100,7 +99,7 @@ class ReaderRecord:
                 # Not a warning: read-only roles are legitimate. The next change tries again.
                 logger.info("configuration %s: `kvctl config status` cannot list this process: %s", self._name, error)
             except RuntimeError:
-                if is_client_closed(self._client):  # the process is exiting
+                if self._client._core.channel.closed:  # the process is exiting
                     return
                 raise
             retry.reset()

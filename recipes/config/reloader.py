@@ -38,7 +38,6 @@ from recipes.client.event_loops.background import call_user_code
 from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.client.idempotent_writes import shielded
-from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, ModRevision
@@ -176,7 +175,7 @@ class Reloader(Openable, Generic[Model]):
         self._burst_since = None
         self._catching_up = None
         if is_open:
-            core_of(self._client).resume_in_child(self._resume)
+            self._client._core.resume_in_child(self._resume)
 
     def _resume(self) -> None:
         self._start_tasks()

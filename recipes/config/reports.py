@@ -20,7 +20,6 @@ import orjson
 from recipes._base.lifecycle import Condition
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
-from recipes.client.internals import is_client_closed
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, Get, ModRevision, Put
@@ -170,7 +169,7 @@ class Reports:
         except ClientError as error:
             logger.info("configuration %s: cannot store the schema or rejection report: %s", self._key, error)
         except RuntimeError:
-            if not is_client_closed(self._client):  # a closed channel means the process is exiting
+            if not self._client._core.channel.closed:  # a closed channel means the process is exiting
                 raise
 
     async def _store_last_good(self, raw: Raw, version: int, unchanged: Compare) -> None:

@@ -26,7 +26,6 @@ from recipes._core.file_cache import FileCache, Snapshot
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import register_after_fork
-from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.discovery.instance_set import InstanceSet, without
 from recipes.discovery.load_balancing import RoundRobin, Strategy, pick_with
@@ -132,7 +131,7 @@ class Discovery(Openable):
         self._lock = _thread.RLock()
         self._known = InstanceSet(self._known.by_id, object())
         if self._grace.records:
-            core_of(self._client).resume_in_child(self._grace.restart_timers)
+            self._client._core.resume_in_child(self._grace.restart_timers)
 
     # reading
 

@@ -38,7 +38,6 @@ from recipes._base.loggers import get_logger
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import Origin, keep, register_after_fork
-from recipes.client.internals import is_client_closed, watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.retry import Retry
@@ -252,7 +251,7 @@ class Registration(Openable):
             except (ClientError, OSError) as error:
                 await retry.backoff(error)
             except Exception:  # a closed client or a bug: waiters must not block forever
-                if is_client_closed(self._client):
+                if self._client._core.channel.closed:
                     logger.warning(
                         "registration of %s stopped because its client was closed: close it first", self._instance
                     )
@@ -289,7 +288,7 @@ class Registration(Openable):
         self.registrations += 1
         if self._subscription is None or self._subscription.closed:
             spec = WatchSpec(self._client.namespace + self._key)
-            self._subscription = watch_hub(self._client).add(spec, _Sink(self), start_revision=revision + 1)
+            self._subscription = self._client._core.watches.add(spec, _Sink(self), start_revision=revision + 1)
         self._stored = instance
         self._condition.notify_all()
 

@@ -8,7 +8,6 @@ from typing import TypeVar
 from kvserver.errors import Code
 from kvserver.proto.conventions import EVERY_KEY
 from recipes.client.client import Client
-from recipes.client.internals import core_of
 from recipes.client.key_ranges import resolve
 from recipes.client.transport.permission_errors import allowed_ranges
 from recipes.client.types import KeyValue
@@ -42,7 +41,7 @@ async def read_permitted(
     try:
         return list(await read(whole))
     except ClientError as error:
-        user = core_of(client).config.user
+        user = client._core.config.user
         if error.code != Code.PERMISSION_DENIED or not user:
             raise
         granted = [one for role in await client.auth.roles_of(user) for one in await client.auth.permissions(role)]

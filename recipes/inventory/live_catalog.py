@@ -21,7 +21,6 @@ from dataclasses import dataclass
 from kvserver.proto import kv_pb2, rpc_pb2
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
-from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.retry import Retry
 from recipes.client.transport.watch import WatchSink, WatchSpec
@@ -134,7 +133,7 @@ class LiveCatalog(WatchSink):
         await asyncio.gather(*map(self._read_history, self.catalog.all(RecipeKind.QUEUE)))
         self._error = None
         with ExitStack() as stack:
-            watches = watch_hub(self._client)
+            watches = self._client._core.watches
             for span, revision in zip(self._ranges, revisions, strict=True):
                 watches.saw_listing(revision, None)
                 stack.callback(watches.add(WatchSpec(*span, progress=True), self, start_revision=revision + 1).close)

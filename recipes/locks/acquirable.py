@@ -19,7 +19,6 @@ from recipes._core.owner import context_mark, current_caller, is_running
 from recipes._core.telemetry import LockWait
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, register_after_fork
-from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_text
 from recipes.client.session import Session, check_ttl
 from recipes.client.types import KeyValue
@@ -284,7 +283,7 @@ class Acquirable(Generic[H]):
             self._holdings.remove(mine)
             mine.held._dismiss()
             ending = start_detached(mine.acquisition.leave(), name="recipes-closing a lost one")
-            core_of(self._client).unfinished.adopt(ending)
+            self._client._core.unfinished.adopt(ending)
             mine = None
         if mine is not None:
             raise RuntimeError(f"{in_use}: the caller already holds it and would deadlock{self._IN_USE_HINT}")

@@ -15,7 +15,6 @@ from recipes._base.loggers import get_logger
 from recipes.client.cancellation import CLEANUP_SECONDS, closing, is_past_deadline, past_deadline
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
-from recipes.client.internals import default_timeout
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.own_session import OwnSession
 from recipes.client.session import ATTEMPT_SECONDS_MIN, Session
@@ -68,7 +67,7 @@ class Acquisition:
             spare: Whether to try a spare lease first, and start over if it is unusable.
         """
         # The caller enforces its own timeout. Without one, an unreachable cluster must not block this forever.
-        contact = default_timeout(self._client) if timeout is None else timeout + CLEANUP_SECONDS
+        contact = self._client._core.config.timeout_seconds if timeout is None else timeout + CLEANUP_SECONDS
         self._until = now() + contact
         if self._own is None:
             return await self._take(contenders)
@@ -129,7 +128,7 @@ class Acquisition:
         """
         for place in self.places:
             place.stop_following()
-        until = now() + default_timeout(self._client)
+        until = now() + self._client._core.config.timeout_seconds
         try:
             has_left = not is_past_deadline() and await self._try_leave(until)
             if has_left and (self._own is None or self._own.pass_on()):

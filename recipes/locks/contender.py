@@ -42,7 +42,6 @@ from recipes._core.session_share import lease_of
 from recipes._core.wait_until import POLL_SECONDS
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
-from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.lease_clock import SessionState
 from recipes.client.retry import is_outage
@@ -456,7 +455,7 @@ class Contender(LeasedKey):
             poll = asyncio.get_running_loop().call_later(POLL_SECONDS * random.uniform(0.5, 1), self._poll_is_due)
         start = revision if poll is None else revision + 1
         for spec in specs:
-            watches.callback(watch_hub(self._client).add(spec, WakeSink(self._woken), start).close)
+            watches.callback(self._client._core.watches.add(spec, WakeSink(self._woken), start).close)
         try:
             await self._sleep()
         finally:

@@ -27,7 +27,6 @@ from kvserver.proto.conventions import prefix_end
 from recipes._core.leased_key import Wake
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import after_fork_in_child
-from recipes.client.internals import watch_hub
 from recipes.client.transport.watch import Subscription, WatchHub, WatchSink, WatchSpec
 from recipes.errors import ClientError
 
@@ -183,14 +182,14 @@ after_fork_in_child(_countdowns.clear)
 
 def is_crowded(client: Client, prefix: bytes) -> bool:
     """Return whether a client has so many waiters in a queue that every new one counts deletions."""
-    countdown = _countdowns.get((watch_hub(client), client.namespace + prefix))
+    countdown = _countdowns.get((client._core.watches, client.namespace + prefix))
     return countdown is not None and countdown.waiting >= CROWD and not countdown.has_data
 
 
 @contextmanager
 def waiting_in(client: Client, prefix: bytes, poll_seconds: float) -> Iterator[Countdown]:
     """Register as one of a client's waiters in a queue for the duration of the block."""
-    where = (watch_hub(client), client.namespace + prefix)
+    where = (client._core.watches, client.namespace + prefix)
     countdown = _countdowns.get(where)
     if countdown is None:
         countdown = Countdown(*where, poll_seconds)

@@ -22,7 +22,6 @@ from recipes._base.arguments import check_client, check_timeout, whole_number
 from recipes._base.callables import call_inline
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import after_fork_in_child
-from recipes.client.internals import core_of, default_timeout
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.lease_clock import now
 from recipes.client.retry import conflict_backoff_seconds
@@ -146,8 +145,8 @@ class Counter:
             The new value.
         """
         timeout = check_timeout(timeout)
-        deadline = now() + (default_timeout(self._client) if timeout is None else timeout)
-        where = (core_of(self._client), self._client.namespace + self._key)
+        deadline = now() + (self._client._core.config.timeout_seconds if timeout is None else timeout)
+        where = (self._client._core, self._client.namespace + self._key)
         fresh = _Turns()
         turns = _turns.setdefault(where, fresh)
         try:

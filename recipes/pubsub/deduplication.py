@@ -16,7 +16,6 @@ from weakref import WeakKeyDictionary
 from recipes.client.client import Client
 from recipes.client.core import Core
 from recipes.client.idempotent_writes import seconds_until
-from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.client.txn import Get
 from recipes.errors import DeadlineExceededError
@@ -30,12 +29,12 @@ _recent: WeakKeyDictionary[Core, tuple[int, float]] = WeakKeyDictionary()
 
 def note_revision(client: Client, revision: int) -> None:
     """Remember a revision that the store has just reached."""
-    _recent[core_of(client)] = revision, now()
+    _recent[client._core] = revision, now()
 
 
 async def recent_revision(client: Client, key: str, timeout: float | timedelta | None) -> int:
     """Return a revision that the store reached a short time ago; reads ``key`` if none is known."""
-    revision, seen_at = _recent.get(core_of(client), (0, 0.0))
+    revision, seen_at = _recent.get(client._core, (0, 0.0))
     if not revision or now() - seen_at > RECENT_SECONDS:
         revision = (await client.range(key, count_only=True, timeout=timeout)).revision
         note_revision(client, revision)

@@ -26,7 +26,6 @@ from recipes.client.client import Client
 from recipes.client.core import Core
 from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.event_loops.loop_shutdown import start_later
-from recipes.client.internals import core_of, is_client_closed
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, CompactedError, is_transient
 from recipes.pubsub.consumer_group.lost_messages import group_progress, unhandled_among
@@ -78,7 +77,7 @@ class HandledLimit:
         """Count published messages and the bytes of their values."""
         self._largest_bytes = max(self._largest_bytes, size // messages + MESSAGE_OVERHEAD_BYTES)
         self._unchecked_bytes += size + messages * MESSAGE_OVERHEAD_BYTES
-        self._bytes_max = self._bytes_max or _limits.get(core_of(self._client), 0)
+        self._bytes_max = self._bytes_max or _limits.get(self._client._core, 0)
 
     @property
     def is_due(self) -> bool:
@@ -98,7 +97,7 @@ class HandledLimit:
         """Trim handled messages beyond the limit, or all of them on a full store. Return how many were deleted."""
         if not self._bytes_max:
             self._bytes_max = min(HANDLED_BYTES_MAX, int(await store_quota(self._client) * HANDLED_QUOTA_SHARE))
-            _limits[core_of(self._client)] = self._bytes_max
+            _limits[self._client._core] = self._bytes_max
         may_exceed = state.messages * self._largest_bytes > self._bytes_max
         if not (is_full or may_exceed):
             return 0
@@ -146,7 +145,7 @@ class HandledLimit:
 
         def start() -> None:
             is_running = self._backlog_check is not None and not self._backlog_check.done()
-            if not is_running and not is_client_closed(self._client):
+            if not is_running and not self._client._core.channel.closed:
                 check = self._trim_backlog(seconds)
                 self._backlog_check = start_detached(check, name=f"recipes-trim {self._keys.name}")
 

@@ -21,7 +21,6 @@ from recipes._core.redelivery import is_store_full
 from recipes.client.client import Client
 from recipes.client.core import Core
 from recipes.client.event_loops.loop_bypass import to_loop
-from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.client.txn import Put, Txn, Version
 from recipes.errors import ClientError
@@ -99,7 +98,7 @@ class Retention:
 
     async def bucket(self, timeout: float | timedelta | None, *, verify: bool = False) -> int:
         """Return the lease for new messages, or 0 if they do not expire; see :meth:`TimeBuckets.lease`."""
-        if self._handled is not None and core_of(self._client) not in _has_read_limits:
+        if self._handled is not None and self._client._core not in _has_read_limits:
             await self._read_limits(timeout)
         has_adopted_age = self._buckets is not None and not self._is_declared
         if has_adopted_age and now() >= self._adopted_at + ADOPTED_SECONDS:
@@ -126,7 +125,7 @@ class Retention:
         else:
             note_revision(self._client, state.revision)
             self._adopt(state)
-        _has_read_limits.add(core_of(self._client))
+        _has_read_limits.add(self._client._core)
 
     def bucket_puts(self, lease_id: int, messages: int) -> list[Put]:
         """Return the writes that note a publish in its bucket: the bucket's key, and for a batch its counter."""
@@ -248,7 +247,7 @@ class Retention:
     def _note_first_publish(self) -> bool:
         """Return whether this is the client's first publish to the topic with these limits."""
         self._is_new = False
-        recorded = _recorded.setdefault(core_of(self._client), {})
+        recorded = _recorded.setdefault(self._client._core, {})
         topic = self._client.namespace, self._keys.name
         if recorded.get(topic) == self._policy:
             return False

@@ -23,7 +23,6 @@ from kvserver.errors import Code
 from kvserver.proto import kv_pb2
 from recipes._base.lifecycle import Condition
 from recipes.client.client import Client
-from recipes.client.internals import watch_hub
 from recipes.client.transport.watch import WatchHub, WatchSink, WatchSpec
 from recipes.client.watcher import EVENT_BYTES, QUEUE_BYTES_MAX, QUEUE_EVENTS_MAX, UNREAD_BYTES_MAX
 from recipes.errors import ClientError, ForkedError, RecipeError
@@ -60,7 +59,7 @@ class Inbox(Generic[T]):
     def __init__(self, client: Client, span: Span, start_revision: int, decode: Decode[T]) -> None:
         self.unread_bytes = 0
         self.loop: asyncio.AbstractEventLoop | None = asyncio.get_running_loop()
-        self._hub = watch_hub(client)
+        self._hub = client._core.watches
         self._unread: deque[_Revision[T]] = deque()
         self._started_at: int | None = None
         self._error: RecipeError | None = None

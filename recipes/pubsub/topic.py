@@ -41,7 +41,6 @@ from recipes._core.redelivery import is_store_full
 from recipes._core.telemetry import Sending
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import commit_once, seconds_until
-from recipes.client.internals import core_of, default_timeout
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.txn import CreateRevision, Delete, Put
@@ -200,7 +199,7 @@ class Topic:
         return await write()
 
     async def _publish(self, batch: _Batch, variants: str, timeout: float | timedelta | None) -> int:
-        seconds = default_timeout(self._client) if timeout is None else in_seconds(timeout)
+        seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
         while True:
             lease_id = await self._retention.bucket(timeout)
             since = await recent_revision(self._client, batch.marker, timeout)
@@ -223,7 +222,7 @@ class Topic:
         failed = None
         if not variants:
             try:
-                response = await core_of(client).rpc.kv.txn(self._first_attempt(batch, lease_id), timeout=seconds)
+                response = await client._core.rpc.kv.txn(self._first_attempt(batch, lease_id), timeout=seconds)
                 if response.succeeded:
                     return response.header.revision
             except ClientError as error:

@@ -19,7 +19,6 @@ from recipes.client.client import Client
 from recipes.client.event_loops.background import background_loop, is_process_exiting, on_background_thread
 from recipes.client.event_loops.cross_thread import run_blocking, run_on_loop
 from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
-from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.discovery.discovery import Discovery
 from recipes.discovery.outlier_ejection import Ejection
@@ -159,7 +158,7 @@ class Resolver:
             error = rejection
             if host not in self._opened:
                 logger.warning("service %s: cannot read its instances: %s", view.service, error)
-        self._core = core_of(self._client)
+        self._core = self._client._core
         upstream = Upstream(view, is_listed=host in self._names, error=error)
         self._opened[host] = upstream
         unknown = [name for name, each in self._opened.items() if not each.is_service]

@@ -1,4 +1,4 @@
-"""The internal API of a service: what ``kvctl`` and the test harness need, and applications do not."""
+"""The internal API of a service: what ``kvctl`` needs, and applications do not."""
 
 from __future__ import annotations
 
@@ -6,12 +6,6 @@ from typing import Any
 
 from recipes.service.base import BaseService
 from recipes.service.recipe_use import RecipeUse
-from recipes.service.runtime import Runtime
-
-
-def runtime_of(service: BaseService[Any]) -> Runtime:
-    """Return the service's declarations, connection and running state."""
-    return service._runtime
 
 
 def recipe_uses(service: BaseService[Any]) -> list[RecipeUse]:

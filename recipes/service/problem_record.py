@@ -28,7 +28,6 @@ from recipes._core.session_source import PrivateSession
 from recipes.client.cancellation import past_deadline
 from recipes.client.client import Client
 from recipes.client.event_loops.cross_thread import post_unless_closed
-from recipes.client.internals import problems_of
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry
 from recipes.errors import ClientError, LeaseNotFoundError
@@ -69,7 +68,7 @@ class ProblemRecord:
         self._service = service
         self._ttl = ttl
         self._key = problem_key(service, unique_owner())
-        self._problems = problems_of(client)
+        self._problems = client._problems
         self._changed = asyncio.Event()
         self._closed = asyncio.Event()
         self._problems.listen(partial(post_unless_closed, asyncio.get_running_loop(), self._changed.set))

@@ -24,7 +24,6 @@ from recipes._base.lifecycle import first_of, result_of, start_detached
 from recipes._core.host import Host
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, register_after_fork
-from recipes.client.internals import problems_of
 from recipes.client.lease_clock import now
 from recipes.config.hot_config import HotConfig
 from recipes.config.reader_record import ReaderRecord
@@ -197,7 +196,7 @@ class Runtime:
             draining=run.is_draining,
             failing=failing,
         )
-        return with_problems(health, tuple(report.problem for report in problems_of(self.client).current(now())))
+        return with_problems(health, tuple(report.problem for report in self.client._problems.current(now())))
 
     def running_loop(self, action: str) -> asyncio.AbstractEventLoop:
         """Return the event loop, or raise ``RuntimeError`` if the service is not open."""

@@ -13,7 +13,6 @@ from typing import overload
 from kvserver.proto import rpc_pb2
 from recipes._base.wrapper import inner_of
 from recipes.client.client import Client
-from recipes.client.internals import core_of
 from recipes.client.session import Session
 from recipes.client.session_internals import pause_keepalive, resume_keepalive
 from recipes.errors import LeaseNotFoundError
@@ -83,7 +82,7 @@ def drop_connection(client: Client | BlockingClient, *, sessions: bool = True) -
     if isinstance(client, BlockingClient):
         bridge.call(drop_connection, bridge.inner_client(client), sessions=sessions)
         return
-    core = core_of(client)
+    core = client._core
     core.channel.drop()
     if sessions:
         for hub in core.keepalive_hubs():

@@ -25,7 +25,6 @@ from recipes._base.environment import PREFIXES
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.service.base import BaseService
-from recipes.service.internals import runtime_of
 from recipes.sync.client.client import Client as BlockingClient
 from recipes.sync.service import Service as BlockingService
 from recipes.testing.cluster import EmbeddedCluster
@@ -92,7 +91,7 @@ def kv_service(kv_env: EmbeddedNode, request: pytest.FixtureRequest) -> Iterator
     with ExitStack() as cleanup:
 
         def attach(service: BaseService[Any], *, workers: bool = False) -> ServiceHarness:
-            namespace = to_text(runtime_of(service).client.namespace)
+            namespace = to_text(service._runtime.client.namespace)
             if request.node.stash.get(_NAMESPACE, namespace) != namespace:
                 advice = "use svc.client to read and write its keys"
                 warnings.warn(

@@ -32,7 +32,6 @@ from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
-from recipes.service.internals import runtime_of
 from recipes.service.tasks.task import Task
 
 T = TypeVar("T")
@@ -54,7 +53,7 @@ class ServiceHarness:
 
     def __init__(self, service: BaseService[Any], endpoint: str, workers: bool, cleanup: ExitStack) -> None:
         self._service = service
-        self._runtime = runtime_of(service)
+        self._runtime = service._runtime
         if self._runtime.loop is not None:
             raise RuntimeError(f"{service!r} is already running: start it after kv_service(svc), not at import")
 

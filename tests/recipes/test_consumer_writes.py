@@ -31,7 +31,6 @@ from recipes import (
 )
 from recipes._core.redelivery import is_store_full
 from recipes.jobs.queue.cancel import cancel_job
-from recipes.jobs.queue.internals import store_of
 from recipes.jobs.queue.status import read_status
 from recipes.pubsub.consumer_group import backlog, group_subscriber, offsets
 from tests.recipes.pubsub import groups
@@ -165,7 +164,7 @@ async def test_waiting_and_running_jobs_can_be_cancelled_on_a_full_store(kv: Cli
     await fill()
     async with queue.consumer() as jobs:
         await jobs.claim(timeout=SECONDS)
-        assert [await cancel_job(store_of(queue), job_id) for job_id in ids] == ["interrupted", "removed"]
+        assert [await cancel_job(queue._store, job_id) for job_id in ids] == ["interrupted", "removed"]
         assert await has_counts(queue)
 
 
@@ -185,7 +184,7 @@ async def test_job_failure_on_a_full_store_is_recorded_with_its_error_but_withou
             with pytest.raises(ConnectionError):
                 async with await anext(source):
                     raise ConnectionError(ERROR)
-        for failure in (await read_status(store_of(queue), job_id), *await group.dead_letters()):
+        for failure in (await read_status(queue._store, job_id), *await group.dead_letters()):
             assert (ERROR in failure.error, failure.traceback) == (True, "")
         assert len(await group.dead_letters()) == 1
 

@@ -1,4 +1,4 @@
-"""A package of ``recipes`` uses another through named functions (its ``internals.py``), never private attributes.
+"""A package of ``recipes`` uses another through its public names, its ``internals.py`` and the attributes below.
 
 The check has no type information. It reports ``other._name`` if no class in the same package defines ``_name``.
 """
@@ -16,6 +16,16 @@ import recipes
 
 ROOT = Path(recipes.__file__).parent
 
+CLIENT_ATTRIBUTES = {"_core", "_problems"}
+"""Every package may read these."""
+
+READERS = {
+    "_format": {"ctl"},  # of a configuration store
+    "_runtime": {"ctl", "integrations", "testing"},  # of a service
+    "_store": {"integrations", "service"},  # of a queue
+}
+"""The other packages that may read an attribute. Its underscore only hides it from applications."""
+
 FOREIGN = {"_callbacks", "_exit", "_replace", "_transport"}
 """Attributes of the standard library and of httpx whose names a class of ours happens to use too."""
 
@@ -26,6 +36,11 @@ def is_own(access: ast.Attribute) -> bool:
 
 def is_private(name: str) -> bool:
     return name.startswith("_") and not name.endswith("__")
+
+
+def is_shared_read(access: ast.Attribute, package: str) -> bool:
+    is_shared = access.attr in CLIENT_ATTRIBUTES or package in READERS.get(access.attr, ())
+    return is_shared and isinstance(access.ctx, ast.Load)
 
 
 def class_members(definition: ast.ClassDef) -> Iterator[str]:
@@ -49,7 +64,7 @@ def violations(sources: Mapping[str, str]) -> list[str]:
                 for name in class_members(node):
                     owners[name].add(package)
             elif isinstance(node, ast.Attribute) and is_private(node.attr):
-                if not is_own(node) and node.attr not in FOREIGN:
+                if not is_own(node) and node.attr not in FOREIGN and not is_shared_read(node, package):
                     accesses.append((path, node))
                 elif is_own(node) and isinstance(node.ctx, ast.Store):
                     owners[node.attr].add(package)
@@ -63,7 +78,7 @@ def violations(sources: Mapping[str, str]) -> list[str]:
     return found
 
 
-def test_no_package_accesses_private_attributes_of_another() -> None:
+def test_no_package_accesses_unlisted_private_attributes_of_another() -> None:
     sources = {path.relative_to(ROOT).as_posix(): path.read_text("utf-8") for path in ROOT.rglob("*.py")}
     assert "client/internals.py" in sources
     assert violations(sources) == []
@@ -74,7 +89,11 @@ def test_no_package_accesses_private_attributes_of_another() -> None:
     [
         ("ctl/show.py", "queue._store", True),
         ("ctl/show.py", "queue._hook()", True),
-        ("routing/resolver.py", "self._core = client._core", True),
+        ("routing/resolver.py", "self._core = client._core", False),
+        ("routing/resolver.py", "client._core = None", True),
+        ("service/task.py", "queue._store", False),
+        ("service/task.py", "queue._store = None", True),
+        ("service/task.py", "queue._store._hook()", True),
         ("jobs/work.py", "queue._store", False),
         ("ctl/show.py", "sys._getframe()", False),
     ],

@@ -19,7 +19,7 @@ from recipes.config.document import HIDDEN, DocumentFormat, Path, flatten, forma
 from recipes.config.editing import assignments, describe_changes, is_dropped, parse_value
 from recipes.config.field_names import field_at, path_of
 from recipes.config.history import Action, ConfigVersion
-from recipes.config.internals import document_format, readers_of, usable_schema
+from recipes.config.internals import readers_of, usable_schema
 from recipes.config.keys import schema_key
 from recipes.config.presets import unknown_defaults
 from recipes.config.reader import BOM
@@ -65,7 +65,7 @@ def get(invocation: Invocation) -> None:
             except (KeyError, ValueError):
                 raise LookupError(f"{key} does not set {field[0]}: programs use its default, if it has one") from None
             text = shown if isinstance(shown, str) else json.dumps(shown, ensure_ascii=False)
-        lost_comments = not field and document_format(store) in ("yaml", "toml") and _COMMENT.search(current.document)
+        lost_comments = not field and store._format in ("yaml", "toml") and _COMMENT.search(current.document)
         if is_redacted and (HIDDEN in text or lost_comments):
             invocation.eprint("warning: secrets are redacted, so do not publish this output; see --show-secrets")
         return current.version, text, shown
@@ -105,7 +105,7 @@ def set_fields(invocation: Invocation) -> None:
         if not schema:
             store.caveats.append("no application has stored a schema, so the fields were not validated")
         for path, value in named.items():
-            if is_dropped(value, document_format(store)):
+            if is_dropped(value, store._format):
                 store.caveats.append(
                     f"this format cannot store {json.dumps(value)}, so {'.'.join(path)} now has its default"
                 )
@@ -139,7 +139,7 @@ def unset_fields(invocation: Invocation) -> None:
 
 
 def _warn_of_comments(store: CommandStore, before: ConfigVersion | None) -> None:
-    if before is not None and document_format(store) in ("yaml", "toml") and _COMMENT.search(before.document):
+    if before is not None and store._format in ("yaml", "toml") and _COMMENT.search(before.document):
         store.caveats.append(f"comments are not preserved; version {before.version} still has them")
 
 
@@ -163,7 +163,7 @@ def status(invocation: Invocation) -> None:
 
 
 def _plain(store: ConfigStore, document: str) -> Json:
-    return read_document(document.removeprefix(BOM), document_format(store) or "json")
+    return read_document(document.removeprefix(BOM), store._format or "json")
 
 
 def _difference(store: ConfigStore, old: ConfigVersion | None, document: str) -> list[str]:
@@ -174,7 +174,7 @@ def _difference(store: ConfigStore, old: ConfigVersion | None, document: str) ->
         _plain(store, old.document)  # its rendering would be a notice, which is valid YAML
         before = _plain(store, store.show(old))
         after = _plain(store, store.show(replace(old, document=document), old))
-        if document_format(store) is None:  # a tree stores 8 and "8" alike
+        if store._format is None:  # a tree stores 8 and "8" alike
             before = nest(flatten(before))
             after = nest(flatten(after))
     except ValueError:

@@ -18,7 +18,7 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.sidecar.serve import load_service
 from recipes.errors import ClientError
 from recipes.inventory.service_grants import Grant, grants_for, is_unbounded
-from recipes.service.internals import recipe_uses, runtime_of
+from recipes.service.internals import recipe_uses
 from recipes.service.recipe_use import RecipeUse
 
 _NAME_FLAGS = {
@@ -41,7 +41,7 @@ def run(invocation: Invocation) -> None:
     flagged = _flagged_uses(invocation)
     service = load_service(module, attribute)
     uses = [*recipe_uses(service), *flagged]
-    grants = grants_for(uses, runtime_of(service).client.namespace)
+    grants = grants_for(uses, service._runtime.client.namespace)
     is_dry_run = invocation.flags.on("dry-run")
     if not is_dry_run:
         connected(invocation, lambda client: _grant(client, role, grants))

@@ -19,7 +19,6 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.errors import RecipeError
 from recipes.service.base import BaseService
 from recipes.service.handlers.workload import Workload
-from recipes.service.internals import runtime_of
 from recipes.service.service import Service
 from recipes.service.shutdown import coordinator
 
@@ -30,7 +29,7 @@ def run(invocation: Invocation) -> None:
     if not module or not name or module.startswith("."):
         raise bad_args("serve takes a module and the Service in it: kvctl serve shop.orders:svc")
     service = load_service(module, name)
-    runtime = runtime_of(service)
+    runtime = service._runtime
     if not runtime.declarations:
         raise bad_args(f"{module}:{name} has no handlers; list the modules that declare them in include=[...]")
     if runtime.loop is not None:
@@ -76,7 +75,7 @@ def load_service(module: str, name: str) -> Any:
         service = _import_service(module, name)
         # Only now: the module may choose the settings, or prepare the environment and set Django up itself.
         _set_up_django()
-        runtime_of(service).import_included()
+        service._runtime.import_included()
     return service
 
 

@@ -33,7 +33,6 @@ from recipes.integrations.django.tasks_api import (
 )
 from recipes.integrations.django.transactions import after_commit, transactions_to_await
 from recipes.jobs.queue.retry_filter import RetryFilter
-from recipes.service.internals import runtime_of
 from recipes.service.tasks.task_arguments import SignatureMismatchError
 from recipes.sync import Job, Service, Task
 from recipes.sync.bridge import run
@@ -208,7 +207,7 @@ class _Queues:
             return self._tasks[queue]
 
     def results(self, queue: str) -> ResultStore:
-        return ResultStore(runtime_of(self.service).client, f"{self.service.name}.{queue}", self._keep_seconds)
+        return ResultStore(self.service._runtime.client, f"{self.service.name}.{queue}", self._keep_seconds)
 
     def _attempt(self, queue: str, job: Job, record: Record) -> None:
         """Run one attempt on a worker's thread. The service defers, retries or dead-letters the job if this raises."""

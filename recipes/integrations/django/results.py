@@ -19,7 +19,6 @@ from recipes.client.retry import Retry
 from recipes.client.shared_lease import SharedLease
 from recipes.client.txn import Compare, Put
 from recipes.errors import ClientError, JobFailedError, is_outage
-from recipes.jobs.queue.internals import store_of
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.keys import task_results_prefix
 from recipes.jobs.queue.queue import Queue
@@ -103,7 +102,7 @@ class ResultStore:
 
     async def current(self, job_id: str) -> Record | None:
         """Return the state of a call, or None if it is unknown, was cancelled, or its record has expired."""
-        job = await find_job(store_of(Queue(self._client, self._queue)), job_id)
+        job = await find_job(Queue(self._client, self._queue)._store, job_id)
         record = await self._read(job_id)  # second, because a worker writes it before it settles the job
         if job is None:
             return record if record is not None and record.finished_at is not None else None

@@ -14,7 +14,6 @@ from datetime import datetime, timedelta
 from kvserver.errors import Code
 from kvserver.proto.times_pb2 import Bracket, LocateRequest, LocateResponse, Sighting
 from recipes.client.client import Client, client_for
-from recipes.client.internals import core_of
 from recipes.errors import ClientError, DeadlineExceededError, UnavailableError
 from recipes.inventory.undelete.lost_keys import replay
 
@@ -84,7 +83,7 @@ async def sighting_of_any(client: Client, prefix: bytes, moment: float) -> Sight
     except LookupError as error:
         reasons = [str(error)]
     for endpoint in [each for each in client.endpoints if each != client.connected_to]:
-        config = replace(core_of(client).config, endpoints=(endpoint,))
+        config = replace(client._core.config, endpoints=(endpoint,))
         async with client_for(config) as other:
             try:
                 return await sighting_at(client, prefix, moment, await locate(other, moment))

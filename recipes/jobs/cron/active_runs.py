@@ -33,7 +33,6 @@ from recipes._core.owner import current_caller
 from recipes._core.redelivery import is_store_full
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
-from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry, is_transient
 from recipes.client.session import Attempts
@@ -328,7 +327,7 @@ class ActiveRuns:
                 logger.warning(
                     "job %r at %s was left unfinished and will be retried", self._job, run.time, extra=self._fields
                 )
-                core_of(self._client).unfinished.adopt(start_detached(run.claim.release(), name="recipes-closing"))
+                self._client._core.unfinished.adopt(start_detached(run.claim.release(), name="recipes-closing"))
 
     def forget(self, name: str) -> None:
         """Reset in a forked child: the runs belong to the parent."""

@@ -28,7 +28,6 @@ from recipes._base.loggers import get_logger
 from recipes._core.host import Host
 from recipes._core.session_source import SessionSource
 from recipes.client.client import Client
-from recipes.client.internals import is_client_closed
 from recipes.client.retry import Retry, is_transient
 from recipes.client.session import Attempts, Session
 from recipes.client.txn import Delete
@@ -106,7 +105,7 @@ class WorkerList:
         except ClientError as error:  # roles granted by 0.3.0 and earlier lack this prefix
             logger.info("%s: this process is not listed as a worker: %s", self._what, error, extra=self._fields)
         except RuntimeError:
-            if not is_client_closed(self._client):
+            if not self._client._core.channel.closed:
                 raise
 
     async def _hold_entry(self) -> None:

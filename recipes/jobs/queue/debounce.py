@@ -27,7 +27,6 @@ from hashlib import blake2b
 from recipes._base.loggers import get_logger
 from recipes._core.metadata import encode_metadata
 from recipes._core.telemetry import Sending, destination_of
-from recipes.client.internals import default_timeout
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry, is_outage
 from recipes.client.session import Attempts
@@ -98,7 +97,7 @@ class _DebouncedPut:
         self._store = store
         self._capacity = None if store.max_items is None else Capacity(store, store.max_items)
         self._client = self._store.client
-        self._timeout = default_timeout(self._client)
+        self._timeout = self._client._core.config.timeout_seconds
         self._key_part = f"{ID_PREFIX}{blake2b(to_bytes(key), digest_size=HASH_BYTES).hexdigest()}-"
         self._value = value
         self._priority = priority

@@ -28,7 +28,6 @@ from kvserver.proto.rpc_pb2 import Compare, TxnRequest
 from recipes._base.serialization import to_value
 from recipes.client.event_loops.loop_bypass import WAIT_SECONDS, on_calling_thread, to_loop
 from recipes.client.idempotent_writes import seconds_until
-from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.txn import Operation, Put
@@ -96,7 +95,7 @@ class GroupCommit:
     async def send(self, waiting: Callable[[], Sequence[PendingPut]], deadline: float) -> Outcome:
         """Commit the puts that are still ``waiting`` when the txn is composed."""
         store = self._store
-        core = core_of(store.client)
+        core = store.client._core
         channel = core.channel
         position, expiry, connection = self._last
         is_recent = self._contended_until <= now() < expiry and connection is channel.open_connection

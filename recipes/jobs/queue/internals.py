@@ -4,16 +4,9 @@ from __future__ import annotations
 
 from recipes._core.attempt import Handler
 from recipes._core.host import Host
-from recipes.jobs.queue.consumer import Consumer
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
-from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.queue.worker_loop import RunOptions
-
-
-def store_of(queue: Queue | Consumer) -> QueueStore:
-    """Return the queue's client, key layout and settings."""
-    return queue._store
 
 
 async def run_on_host(queue: Queue, host: Host, handler: Handler[Job], options: RunOptions) -> None:

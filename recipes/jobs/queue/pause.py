@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
 from recipes._base.arguments import author
-from recipes.client.internals import core_of
 from recipes.client.txn import CreateRevision, Get, Put
 from recipes.client.types import KeyValue
 from recipes.jobs.queue.keys import CLAIMS, HONOURS_PAUSE, IDLE_CONSUMERS, PARKED
@@ -53,7 +52,7 @@ async def pause_queue(store: QueueStore, by: str = "", timeout: float | timedelt
     ``by`` defaults to the client's user, or else to the user of this process.
     """
     key = store.pause_key
-    record = json.dumps({"since": int(time.time()), "by": by or core_of(store.client).config.user or author()})
+    record = json.dumps({"since": int(time.time()), "by": by or store.client._core.config.user or author()})
     result = await store.client.txn(
         when=[CreateRevision(key) == 0], then=[Put(key, record)], otherwise=[Get(key)], timeout=timeout
     )

@@ -15,7 +15,6 @@ from recipes._core.dispatcher import Lane
 from recipes.client.client import Client
 from recipes.client.event_loops.background import lease_loop
 from recipes.client.event_loops.cross_thread import post_unless_closed
-from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.client.transport.keepalive import KeepaliveHub
 from recipes.jobs.queue.claim_txn import ClaimTxn
@@ -52,7 +51,7 @@ class PrefetchWatchdog:
         """Watch a claim in flight, and then its items. While the loop runs, only the response is late."""
         if self._hold_seconds and self._lane.claim is claim:
             self._loop_ran_at = now()
-            hub = core_of(self._client).keepalives(own_thread=True)
+            hub = self._client._core.keepalives(own_thread=True)
             if self._timer is None:
                 lease_loop().call_soon_threadsafe(self._check, hub, None, 0.0, context=Context())
             self._loop.call_later(self._hold_seconds / 2, self.expect, claim, context=Context())

@@ -23,7 +23,6 @@ from recipes._core.prefetch_policy import check_prefetch
 from recipes._core.redelivery import is_too_large
 from recipes._core.telemetry import Sending, destination_of
 from recipes.client.client import Client
-from recipes.client.internals import default_timeout
 from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import CreateRevision, Delete, Get, Operation, Put, Txn
 from recipes.client.types import DeleteResult
@@ -219,7 +218,7 @@ class Queue:
     def _enqueue(self, id: str | None, headers: Mapping[str, str] | None, timeout: float | timedelta | None) -> Enqueue:
         if id is not None and len(to_bytes(plain_name("item", id))) > ID_BYTES_MAX:
             raise ValueError(f"id={id[:40]!r}...: must be at most {ID_BYTES_MAX} bytes")
-        seconds = default_timeout(self._client) if timeout is None else in_seconds(timeout)
+        seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
         return Enqueue(self._store, self._capacity, id, headers, seconds)
 
     async def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:

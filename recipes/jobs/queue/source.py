@@ -21,7 +21,6 @@ from recipes._core.leased_key import WakeSink
 from recipes._core.prefix_mirror import Mirror
 from recipes._core.stop_signal import StopReason
 from recipes.client.event_loops.cross_thread import post_unless_closed
-from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.session import Session
 from recipes.client.transport.watch import Subscription, WatchSpec
@@ -165,7 +164,7 @@ class Source:
             client = self._store.client
             spec = WatchSpec(client.namespace + to_bytes(self._store.pause_key), deletes=False)
             since = self.claimer.candidates.revision + 1
-            self._pauses = watch_hub(client).add(spec, WakeSink(lambda _: self._on_pause()), since)
+            self._pauses = client._core.watches.add(spec, WakeSink(lambda _: self._on_pause()), since)
 
     def stop_cancelled(self, _: object = None) -> None:
         """Stop the attempts whose jobs have a notice (:mod:`recipes.jobs.queue.cancel`), from now on."""

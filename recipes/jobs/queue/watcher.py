@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from kvserver.proto import kv_pb2
-from recipes.client.internals import watch_hub
 from recipes.client.key_ranges import to_bytes
 from recipes.client.session import Session
 from recipes.client.transport.watch import Subscription, WatchSink, WatchSpec
@@ -72,7 +71,7 @@ class QueueWatcher(WatchSink):
         """Start watching at ``revision``, unless the watch is already running."""
         if self._subscription is None or self._subscription.closed:
             spec = WatchSpec(self._base + CLAIMS.encode(), self._base + segment_end(READY).encode(), progress=True)
-            self._subscription = watch_hub(self._client).add(spec, self, start_revision=revision)
+            self._subscription = self._client._core.watches.add(spec, self, start_revision=revision)
 
     def on_resumed(self) -> None:
         self._changed.set()  # the server may omit deletions that were compacted meanwhile (etcd #18089)

@@ -26,7 +26,6 @@ from kvserver.proto.conventions import prefix_end
 from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
 from recipes._core.redelivery import is_too_large
-from recipes.client.internals import default_timeout
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry
 from recipes.client.server_clock import clock_of
@@ -289,7 +288,7 @@ class Enqueuer:
         capacity = self._store.capacity
         if capacity is None or not count:
             return [], []
-        usage = await capacity.read(default_timeout(self._client))
+        usage = await capacity.read(self._client._core.config.timeout_seconds)
         admission = capacity.admission(usage, count)
         if admission is None:
             raise capacity.full(usage)

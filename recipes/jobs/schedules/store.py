@@ -13,7 +13,6 @@ from recipes._base.loggers import get_logger
 from recipes._core.live_scan import live_scan
 from recipes._core.metadata import encode_metadata
 from recipes.client.client import Client
-from recipes.client.internals import default_timeout
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry, is_outage
 from recipes.client.server_clock import clock_of
@@ -173,7 +172,7 @@ class ScheduleStore:
 
         The lost request is fenced first. Otherwise it could arrive late, and bring back a schedule that was deleted.
         """
-        seconds = default_timeout(self.client)
+        seconds = self.client._core.config.timeout_seconds
         retry = Retry(logger, f"schedules of task {self.queue!r}", on=is_outage, seconds=seconds)
         doubt: OutcomeUnknownError | None = None
         is_fenced = True

@@ -41,7 +41,6 @@ from recipes.client.txn import Delete, Operation, Put
 from recipes.client.types import KeyValue
 from recipes.errors import AcquireTimeoutError, ClientError, SessionLostError
 from recipes.jobs.queue.consumer import Consumer, ErrorBackoff, release_jobs
-from recipes.jobs.queue.internals import store_of
 from recipes.jobs.queue.job import Job, QueueItem
 from recipes.jobs.queue.keys import hook_base
 from recipes.jobs.queue.queue import RETRY_DELAY_SECONDS, Queue
@@ -211,7 +210,7 @@ class Work:
             TimeoutError: the job did not finish in time; it may be pending or running.
         """
         awaited = AwaitedResult(
-            store_of(self.queue), lambda worker: store_of(self._inbox(worker)), job_id, self._result_key(job_id)
+            self.queue._store, lambda worker: self._inbox(worker)._store, job_id, self._result_key(job_id)
         )
         what = f"job {job_id} is not done"
         item = await wait_until(
@@ -221,7 +220,7 @@ class Work:
 
     async def cancel(self, job_id: str, *, timeout: float | timedelta | None = None) -> bool:
         """Remove a pending job from the queue or an inbox, like ``Queue.cancel``. Return whether it was found."""
-        worker = await inbox_with(store_of(self.queue), plain_name("job", job_id), timeout=in_seconds(timeout))
+        worker = await inbox_with(self.queue._store, plain_name("job", job_id), timeout=in_seconds(timeout))
         if worker is not None and await self._inbox(worker).cancel(job_id, timeout=timeout):
             return True
         return await self.queue.cancel(job_id, timeout=timeout)
@@ -245,7 +244,7 @@ class Work:
             InUseError: workers are running; nothing was deleted.
         """
         # Not all of "work/<name>/": a lock or other data of the application may have that name.
-        store = store_of(self.queue)
+        store = self.queue._store
         workers = f"{POOLS}{self.name}{WORKERS}"
         progress = f"{POOLS}{self.name}{PROGRESS}"
         prefixes = (store.base, inboxes_range(self.name)[0], workers, progress, self._result_key(""))
@@ -314,8 +313,8 @@ class Work:
         async def loop() -> None:
             worker = await work._join(unique_owner() if name is None else name, data, ttl)
             if hook is not None:
-                store_of(worker._inbox).hook_call = hook.call
-                store_of(worker._shared).hook_call = hook.call
+                worker._inbox._store.hook_call = hook.call
+                worker._shared._store.hook_call = hook.call
             try:
                 consumers = [worker._inbox, worker._shared]
                 jobs = WorkerLoop(consumers, checked, host.dispatcher, concurrency, prefetch, worker._announce)
@@ -354,7 +353,7 @@ class Work:
             keep=self._keep,
             max_items=self._max_items,
         )
-        store_of(queue).result_key = self._result_key
+        queue._store.result_key = self._result_key
         return queue
 
     def _result_key(self, job_id: str) -> str:

@@ -15,7 +15,6 @@ from recipes._core.leased_key import LeasedKey
 from recipes._core.session_share import lease_of
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
-from recipes.client.internals import default_timeout, is_client_closed
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.retry import is_transient
@@ -52,7 +51,7 @@ class _MemberKey(LeasedKey):
         self.stop_following()
         lease = lease_of(self._session)
         attempts = Attempts(lease, self.key)
-        while lease.state is not SessionState.LOST and not is_client_closed(self._client):
+        while lease.state is not SessionState.LOST and not self._client._core.channel.closed:
             try:
                 await self._client.delete(self.key, timeout=attempts.timeout)
             except ClientError as error:
@@ -99,7 +98,7 @@ class Membership:
         self._deleted.clear()
         self._candidate = Candidate(self._client, self._base + LEADER, session, self._member)
         self._candidate.on_deleted(self._deleted.set)
-        await self._candidate.enter(default_timeout(self._client))
+        await self._candidate.enter(self._client._core.config.timeout_seconds)
         self._key = _MemberKey(self._client, self._base + MEMBERS, self._member, session)
         self._key.on_deleted(self._deleted.set)
         await self._key.write(self._count.declaration, [self._candidate.guard(), same_count])

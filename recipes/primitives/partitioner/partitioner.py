@@ -40,7 +40,6 @@ from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import Origin
 from recipes.client.idempotent_writes import shielded
-from recipes.client.internals import is_client_closed
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.retry import BACKOFF_SECONDS_MAX, Retry
@@ -359,7 +358,7 @@ class Partitioner(Openable):
 
     def _fail(self, error: BaseException) -> None:
         if not self._closing:
-            defect = None if isinstance(error, RecipeError) or is_client_closed(self._client) else error
+            defect = None if isinstance(error, RecipeError) or self._client._core.channel.closed else error
             logger.error("group %r: this member stopped after an error: %s", self.name, error, exc_info=defect)
         self._condition.end(error if isinstance(error, Exception) else RuntimeError(repr(error)))
 

@@ -16,7 +16,6 @@ from recipes._core.store_quota import store_quota
 from recipes.client.client import Client
 from recipes.client.event_loops.loop_bypass import to_loop
 from recipes.client.idempotent_writes import seconds_until
-from recipes.client.internals import core_of
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry
@@ -119,7 +118,7 @@ class Limit:
                 in time.
         """
         digest = self._digest(key)
-        config = core_of(self._client).config
+        config = self._client._core.config
         known = self._known
         if known.config is not config:
             known = _Known(config)

@@ -23,7 +23,6 @@ from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.idempotent_writes import shielded
-from recipes.client.internals import is_client_closed
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.retry import Retry
 from recipes.client.session import Session, check_ttl
@@ -281,7 +280,7 @@ class RateLimiter(Openable):
                 await retry.backoff(error)  # the current share applies meanwhile
                 continue
             except RuntimeError:
-                if not is_client_closed(self._client):
+                if not self._client._core.channel.closed:
                     raise
                 logger.warning("%r stopped because its client was closed: close the limiter first", self)
                 return

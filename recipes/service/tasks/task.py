@@ -27,7 +27,7 @@ from recipes.jobs.queue.cancel import CancelResult, cancel_job
 from recipes.jobs.queue.capacity import split_into_batches
 from recipes.jobs.queue.debounce import check_debounce_key, is_debounced, put_debounced, take_turn
 from recipes.jobs.queue.due_time import check_due_time, seconds_until_due
-from recipes.jobs.queue.internals import fail_job, store_of
+from recipes.jobs.queue.internals import fail_job
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.listing import BATCH_JOBS, check_state, read_page
 from recipes.jobs.queue.queue import Queue
@@ -83,7 +83,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         self.function = function
         self._arguments = TaskArguments(signature)
         self._queue = queue
-        self._schedules = lambda: schedules or ScheduleStore(store_of(queue()).client, name)
+        self._schedules = lambda: schedules or ScheduleStore(queue()._store.client, name)
         self._invoke = invoke
         self._submit_here = submit  # in a blocking service, the request starts on the calling thread
         self._submit = lambda request: submit(partial(_on_loop, request))
@@ -155,14 +155,14 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         return await put()
 
     def _store(self) -> QueueStore:
-        return store_of(self._queue())
+        return self._queue()._store
 
     async def _put(self, item: bytes) -> str:
         queue = self._queue()
         options = await self._put_options(queue)
         if "debounce" in options:
             await to_loop()
-            return await put_debounced(store_of(queue), options.pop("debounce"), item, **options)
+            return await put_debounced(queue._store, options.pop("debounce"), item, **options)
         return await queue.put(item, **options)
 
     async def _put_batches(self, batches: list[list[bytes]]) -> list[str]:
@@ -183,7 +183,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         options = dict(self._options)
         if "at" in options:
             await to_loop()
-            options["delay"] = await seconds_until_due(store_of(queue), options.pop("at"))
+            options["delay"] = await seconds_until_due(queue._store, options.pop("at"))
         return options
 
     @overload

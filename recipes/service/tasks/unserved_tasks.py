@@ -12,7 +12,6 @@ from collections.abc import Collection
 
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
-from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError
 from recipes.jobs.queue.keys import QUEUES, segment_end
@@ -50,7 +49,7 @@ class WorkerCheck:
 
     async def run(self, store: QueueStore) -> None:
         """Warn if the queue has queued jobs and no worker."""
-        if core_of(store.client).config.user:
+        if store.client._core.config.user:
             return
         try:
             async with asyncio.timeout(CHECK_SECONDS_MAX):
@@ -73,7 +72,7 @@ class WorkerCheck:
 
 async def report_stranded(client: Client, service: str, tasks: Collection[str]) -> None:
     """Warn about the jobs and schedules of tasks that are named after the service, but are not among its ``tasks``."""
-    if core_of(client).config.user:
+    if client._core.config.user:
         return
     try:
         names = {name for root in (QUEUES, STORED_SCHEDULES) for name in await _names(client, root, f"{service}.")}

@@ -14,7 +14,6 @@ import pytest_asyncio
 
 from kvserver.proto.rpc_pb2 import WatchCreateRequest
 from recipes import Cache, Client, ClientError, Cron, Job, Lock, Queue, Session
-from recipes.client.internals import core_of
 from recipes.client.lease_clock import now
 from recipes.client.transport import channel
 from recipes.ctl.core import transport
@@ -189,7 +188,7 @@ async def test_call_that_renews_its_token_too_close_to_its_deadline_times_out(
 ) -> None:
     await root.auth.enable()
     await app.put("k", "v")
-    app_channel = core_of(app).channel
+    app_channel = app._core.channel
     app_channel._set_token(b"forgotten.1")  # as after a restore, which also closes the connection
     await app_channel._connection.close()
     with monkeypatch.context() as patch, pytest.raises(DeadlineExceededError, match="the auth token had expired"):

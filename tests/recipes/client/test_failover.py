@@ -12,7 +12,6 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, OutcomeUnknownError, Session, UnavailableError
-from recipes.client.internals import core_of
 from recipes.client.transport import channel, connection_pool
 from recipes.client.transport.connection_pool import AVOID_SECONDS_MAX, FAILURE_RESET_SECONDS, Pool, Server
 from recipes.client.transport.endpoints import parse_endpoints
@@ -202,7 +201,7 @@ async def test_watch_leaves_a_frozen_member_once_a_read_or_a_renewal_has(kv, end
         watcher = await stack.enter_async_context(client.watch("k"))
         if witness == "renewal":
             await stack.enter_async_context(Session(client, ttl=9))
-            (hub,) = core_of(client).keepalive_hubs()
+            (hub,) = client._core.keepalive_hubs()
             await eventually(lambda: str(hub._channel.connected_to) == frozen.endpoint)
         stack.callback(frozen.cut)
         other.restore()
@@ -216,7 +215,7 @@ async def test_watch_leaves_a_frozen_member_once_a_read_or_a_renewal_has(kv, end
 
 async def test_redial_backoff_counts_from_the_last_failure(endpoint, monkeypatch):
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, timeout=30) as client:
-        calls = core_of(client).channel
+        calls = client._core.channel
         proxy.cut()
         with pytest.raises(UnavailableError):
             await calls._connect()

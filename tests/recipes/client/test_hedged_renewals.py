@@ -9,7 +9,6 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, SessionState
-from recipes.client.internals import core_of
 from recipes.client.lease_clock import LeaseClock
 from recipes.client.transport import keepalive
 from recipes.errors import UnavailableError
@@ -28,7 +27,7 @@ class Holder:
     def __init__(self, kv: Client, members: list[FaultProxy], leases: list[int]) -> None:
         self.time = 0
         self.members = members
-        self.hub = core_of(kv).keepalives(own_thread=False)
+        self.hub = kv._core.keepalives(own_thread=False)
         self.keepers = [keepalive.LeaseKeeper(lease, LeaseClock(TTL, 0), lambda state: None) for lease in leases]
 
     @property

@@ -7,7 +7,6 @@ import pytest
 from kvserver.wire.client import GrpcConnection
 from recipes import Client, Session, SessionState, UnavailableError
 from recipes.client import lease_clock
-from recipes.client.internals import core_of
 from recipes.client.transport import channel
 from recipes.client.transport.channel import Channel
 from recipes.client.transport.connection_pool import Pool
@@ -100,7 +99,7 @@ async def test_other_requests_redial_after_the_renewals_or_after_a_limit(
     async with Session(kv, ttl=600) as session:
         hub = session._hub()
         await eventually(lambda: hub._stream is not None)
-        requests = core_of(kv).channel
+        requests = kv._core.channel
         refusals = {requests._pool: 1, hub._channel._pool: 1_000_000}
         connected: list[Pool] = []
         connect = Pool.connect

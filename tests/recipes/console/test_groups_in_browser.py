@@ -6,7 +6,6 @@ import os
 import pytest
 
 from recipes._core.problems import ProblemReporter
-from recipes.service.internals import runtime_of
 from recipes.sync import Service, Topic
 from tests.recipes.console.browser import PHONE
 from tests.recipes.console.test_browser import HOSTILE, _shared_browser, browser, console, url  # noqa: F401
@@ -51,7 +50,7 @@ def test_console_retries_dead_letters_and_flags_a_group_without_members(browser,
 
 
 def test_console_shows_the_problem_of_a_web_process_until_it_ends(browser, url, svc, namespace):  # noqa: F811
-    reporter = ProblemReporter(runtime_of(svc).client, logging.getLogger("recipes.example"), "example", HOSTILE)
+    reporter = ProblemReporter(svc._runtime.client, logging.getLogger("recipes.example"), "example", HOSTILE)
     with svc:
         browser.open(f"{url}/?in={namespace}", width=PHONE)
         with browser.comes("has a problem in", f":{os.getpid()}", HOSTILE):

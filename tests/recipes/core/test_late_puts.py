@@ -12,7 +12,6 @@ from recipes._base.lifecycle import first_of
 from recipes._core import late_puts
 from recipes._core.session_source import SharedSession
 from recipes.client import tracked_lease_id
-from recipes.client.internals import core_of
 from recipes.client.transport.channel import Channel
 from recipes.testing import FaultProxy
 from tests.recipes.unreliable import Deliver, lose_response
@@ -208,26 +207,26 @@ async def test_answered_and_rejected_puts_are_not_watched(kv: Client, shared):
     with pytest.raises(LeaseNotFoundError):
         await kv.txn(then=[Put("first", "", lease=share), Put("second", "", lease=1)])
     await share.close()
-    assert len(core_of(kv).unfinished) == 0
+    assert len(kv._core.unfinished) == 0
 
 
 async def test_old_unanswered_put_is_not_watched(kv: Client, shared, monkeypatch):
     monkeypatch.setattr(tracked_lease_id, "LATE_SECONDS", 0)
     await close_with_unanswered_put(kv, shared, monkeypatch)
-    assert len(core_of(kv).unfinished) == 0
+    assert len(kv._core.unfinished) == 0
 
 
 async def test_watch_ends_with_the_lease(kv: Client, shared, monkeypatch):
     await close_with_unanswered_put(kv, shared, monkeypatch)
-    assert len(core_of(kv).unfinished) == 1
+    assert len(kv._core.unfinished) == 1
     await shared.close()
-    await eventually(lambda: len(core_of(kv).unfinished) == 0)
+    await eventually(lambda: len(kv._core.unfinished) == 0)
 
 
 async def test_watch_ends_when_the_put_can_no_longer_arrive(kv: Client, shared, monkeypatch):
     monkeypatch.setattr(late_puts, "LATE_SECONDS", 0.05)
     await close_with_unanswered_put(kv, shared, monkeypatch)
-    await eventually(lambda: len(core_of(kv).unfinished) == 0)
+    await eventually(lambda: len(kv._core.unfinished) == 0)
 
 
 async def test_put_that_arrives_during_an_outage_is_deleted_afterwards(kv: Client, endpoint, namespace, monkeypatch):
@@ -255,5 +254,5 @@ async def test_key_is_deleted_after_an_outage_that_outlasts_the_watch(kv: Client
     await deliver()
     await has_timed_out.wait()
     is_reachable.set()
-    await eventually(lambda: len(core_of(kv).unfinished) == 0)
+    await eventually(lambda: len(kv._core.unfinished) == 0)
     assert await kv.get(KEY) is None

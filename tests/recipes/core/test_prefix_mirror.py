@@ -10,7 +10,6 @@ from recipes import Client
 from recipes._core import prefix_mirror
 from recipes._core.file_cache import State
 from recipes._core.prefix_mirror import Mirror
-from recipes.client.internals import core_of
 
 pytestmark = pytest.mark.asyncio
 
@@ -49,7 +48,7 @@ async def test_resumed_mirror_of_a_busy_prefix_finds_a_key_that_its_watch_missed
     await mirror.start()
     async with kv.watch("other"), asyncio.timeout(SECONDS):  # the mirror's watch runs too: same stream, older
         mirror.state.clear()
-        core_of(kv).channel.drop()
+        kv._core.channel.drop()
         await mirror.checked.wait()
         assert kv.namespace + b"mirrored/missed" in mirror.state
         while mirror.state[kv.namespace + b"mirrored/busy"].version < 2:  # written during the second listing

@@ -13,7 +13,6 @@ import pytest
 from recipes import Client, Cron, Job, Put, Queue, Topic, Work
 from recipes._core.crash_isolation import Suspicion, process_isolation
 from recipes.jobs.queue.cancel import cancel_job
-from recipes.jobs.queue.internals import store_of
 from recipes.testing import expire_session
 from tests.recipes.leases import revoke_all
 from tests.support.waiting import eventually
@@ -177,7 +176,7 @@ async def test_waiting_suspect_can_be_paused_and_cancelled_and_keeps_its_attempt
     async with running(queue, handlers, concurrency=8):
         await handlers.are("a")
         await holds_claims(queue, 1)
-        assert await cancel_job(store_of(queue), cancelled)
+        assert await cancel_job(queue._store, cancelled)
         await queue.pause()
         handlers.running["a"].set()
         await holds_claims(queue, 0)

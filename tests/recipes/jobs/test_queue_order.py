@@ -9,7 +9,6 @@ import pytest
 
 from recipes import Client, Job, Put, Queue, Session
 from recipes.jobs.queue import delayed_items, idle_consumers
-from recipes.jobs.queue.internals import store_of
 from tests.recipes.jobs.test_queue import Clock, clock, in_line
 from tests.recipes.jobs.test_queue_load import Meter, fill, meter, working
 from tests.support.waiting import eventually
@@ -119,7 +118,7 @@ async def test_idle_queue_worker_bypasses_and_evicts_stalled_waiters(
 async def test_delayed_and_undelayed_items_are_delivered_in_the_order_in_which_they_became_ready(
     kv: Client, item_id: str | None
 ) -> None:
-    queue, store = Queue(kv, "mail"), store_of(Queue(kv, "mail"))
+    queue, store = Queue(kv, "mail"), Queue(kv, "mail")._store
     now_ms = await store.due_ms(0)
     await kv.put(store.delayed_key(now_ms - 60_000, 100, "early"), "due before")
     await queue.put("undelayed", id=item_id)

@@ -9,7 +9,6 @@ import time
 import pytest
 
 from recipes import Client, Message, Topic
-from recipes.client.internals import watch_hub
 from recipes.jobs.queue.keys import hook_base
 from recipes.pubsub.consumer_group import backlog, loss_report, stall_report
 from recipes.pubsub.consumer_group.layout import read_layout
@@ -127,7 +126,7 @@ async def test_stalled_member_buffers_a_bounded_number_of_bytes(
         topic = Topic(kv, "orders")
         offsets = [await topic.publish(bytes(50_000), key="hot") for _ in range(100)]
         held = sum(len(one.value) for one in gc.get_objects() if type(one) is Message and one.offset in offsets)
-        held += watch_hub(svc.client).unread_bytes
+        held += svc.client._core.watches.unread_bytes
         resume.set()
         await eventually(lambda: len(handled) == len(offsets))
     assert held < 1_000_000

@@ -9,7 +9,6 @@ from dataclasses import FrozenInstanceError
 import pytest
 
 from recipes import Client, Resync, Topic
-from recipes.client.internals import watch_hub
 from recipes.pubsub import shared_watch
 from recipes.testing import compact, drop_connection
 from tests.recipes.pubsub.test_topic import SECONDS, texts
@@ -19,7 +18,7 @@ pytestmark = pytest.mark.asyncio
 
 
 def running_watches(client: Client) -> int:
-    return sum(not one.paused for one in watch_hub(client)._subscriptions)
+    return sum(not one.paused for one in client._core.watches._subscriptions)
 
 
 async def test_subscribers_with_different_starts_share_one_watch_and_one_immutable_message(kv: Client) -> None:
@@ -64,9 +63,9 @@ async def test_slow_subscriber_has_a_bounded_buffer_and_misses_nothing(
             for text in "abcdef":
                 await topic.publish(text)
                 assert await texts(fast, 1) == [text]
-        assert 0 < watch_hub(kv).unread_bytes < 3 * shared_watch.EVENT_BYTES
+        assert 0 < kv._core.watches.unread_bytes < 3 * shared_watch.EVENT_BYTES
         assert await texts(slow, 6) == list("abcdef")
-        assert (running_watches(kv), watch_hub(kv).unread_bytes) == (1, 0)
+        assert (running_watches(kv), kv._core.watches.unread_bytes) == (1, 0)
 
 
 async def test_only_the_slow_subscriber_gets_a_gap(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -89,9 +88,9 @@ async def test_dropped_subscriber_releases_its_watch_and_its_messages(kv: Client
     topic = Topic(kv, "orders")
     subscriber = await topic.subscribe().__aenter__()
     await topic.publish("unread")
-    await eventually(lambda: watch_hub(kv).unread_bytes)
+    await eventually(lambda: kv._core.watches.unread_bytes)
     del subscriber
-    await eventually(lambda: running_watches(kv) == watch_hub(kv).unread_bytes == 0)
+    await eventually(lambda: running_watches(kv) == kv._core.watches.unread_bytes == 0)
 
 
 async def test_entering_a_started_subscriber_keeps_its_unread_messages(kv: Client) -> None:
@@ -110,7 +109,7 @@ async def test_subscriber_whose_first_read_was_cancelled_does_not_replay_after_a
     read = asyncio.create_task(subscriber.next())
     asyncio.get_running_loop().call_soon(read.cancel)
     await asyncio.wait([read])
-    [watch] = watch_hub(kv)._subscriptions
+    [watch] = kv._core.watches._subscriptions
     await eventually(lambda: watch.created)
     watch.pause()
     await topic.publish("new")

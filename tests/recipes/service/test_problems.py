@@ -12,10 +12,8 @@ import recipes.sync
 from recipes import Client, Service
 from recipes._core import problems
 from recipes._core.problems import ProblemReporter
-from recipes.client.internals import core_of
 from recipes.inventory.problems import read_problems
 from recipes.service import problem_record
-from recipes.service.internals import runtime_of
 from tests.recipes.inventory.guarded_cluster import cluster  # noqa: F401
 from tests.recipes.inventory.test_commands import kvctl
 from tests.support.waiting import eventually
@@ -24,7 +22,7 @@ logger = logging.getLogger("recipes.example")
 
 
 def reporter_of(svc, subject="the pump") -> ProblemReporter:
-    return ProblemReporter(runtime_of(svc).client, logger, "pump_stopped", subject)
+    return ProblemReporter(svc._runtime.client, logger, "pump_stopped", subject)
 
 
 async def stored(kv, *causes: str) -> None:
@@ -80,7 +78,7 @@ def test_forked_child_keeps_only_inherited_problems():
     loop = ProblemReporter(client, logger, "example", "a loop")
     for reporter in (view, loop):
         reporter.report("it is broken", "repair it")
-    core_of(client).after_fork()
+    client._core.after_fork()
     assert (view.is_active, loop.is_active) == (True, False)
 
 

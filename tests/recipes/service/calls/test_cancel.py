@@ -8,7 +8,6 @@ import pytest
 
 from recipes import CancelResult, Job, Put, Queue, SessionLostError, TaskStats
 from recipes.jobs.queue import cancel
-from recipes.jobs.queue.internals import store_of
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -80,8 +79,8 @@ async def test_cancelled_prefetched_job_never_starts(kv):
     async def handler(job: Job):
         started.append(job.text)
         if job.text == "first":
-            assert await cancel.cancel_job(store_of(queue), prefetched) is CancelResult.INTERRUPTED
-            await cancel.cancel_job(store_of(queue), job.id)  # its notice arrives after the other one
+            assert await cancel.cancel_job(queue._store, prefetched) is CancelResult.INTERRUPTED
+            await cancel.cancel_job(queue._store, job.id)  # its notice arrives after the other one
             await asyncio.sleep(SECONDS_MAX)
 
     worker = asyncio.create_task(queue.run(handler, prefetch=1))
@@ -99,7 +98,7 @@ async def test_task_cancel_interrupts_a_job_that_is_claimed_concurrently(kv, tas
             claimed.append(await jobs.claim())
 
         after_first_read(monkeypatch, claim)
-        assert await cancel.cancel_job(store_of(Queue(kv, "index")), job_id) is CancelResult.INTERRUPTED
+        assert await cancel.cancel_job(Queue(kv, "index")._store, job_id) is CancelResult.INTERRUPTED
         with pytest.raises(SessionLostError):
             await claimed[0].ack(then=[Put("effect", "")])
     assert await kv.get("effect") is None
@@ -116,7 +115,7 @@ async def test_task_cancel_reports_the_outcome_of_a_job_settled_concurrently(kv,
     async with Queue(kv, "index").consumer() as jobs:
         job = await jobs.claim()
         after_first_read(monkeypatch, lambda: settle(job))
-        assert await cancel.cancel_job(store_of(Queue(kv, "index")), job_id) == result
+        assert await cancel.cancel_job(Queue(kv, "index")._store, job_id) == result
     assert await task.stats() == TaskStats(0, 0, 0, dead=int(result == "dead"))
 
 
@@ -147,7 +146,7 @@ async def test_job_cancel_reports_removed_when_its_delayed_txn_commits_after_a_c
     async with queue.consumer() as jobs:
         lost = lose_response(monkeypatch, b"receipts/cancel-", claim)
         monkeypatch.setattr(cancel, "find_job", find_job)
-        assert await cancel.cancel_job(store_of(queue), job_id) is CancelResult.REMOVED
+        assert await cancel.cancel_job(queue._store, job_id) is CancelResult.REMOVED
 
 
 async def test_ack_of_a_cancelled_job_raises_even_if_its_response_is_lost(kv, task, monkeypatch):

@@ -9,7 +9,6 @@ import pytest
 from recipes import Queue, QueueFullError, TaskStats
 from recipes.jobs.queue import debounce
 from recipes.jobs.queue.debounce import take_turn
-from recipes.jobs.queue.internals import store_of
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually
 
@@ -92,13 +91,13 @@ async def test_debounced_job_waits_for_its_running_predecessor_and_replaces_its_
         older = await jobs.claim()
         newer_id = await debounced.enqueue(2)
         newer = await jobs.claim()
-        assert await take_turn(store_of(queue), older)  # or a steady stream would keep every job from running
-        assert not await take_turn(store_of(queue), newer)
+        assert await take_turn(queue._store, older)  # or a steady stream would keep every job from running
+        assert not await take_turn(queue._store, newer)
         assert (await task.status(newer_id)).attempt == 0
 
         await older.nack(delay=3600)
         assert await debounced.enqueue(3) == newer_id
-        assert await take_turn(store_of(queue), await jobs.claim())
+        assert await take_turn(queue._store, await jobs.claim())
         assert await waiting(kv) == [3]
 
 
@@ -129,7 +128,7 @@ async def test_debounced_enqueue_replaces_a_job_awaiting_retry_but_not_a_dead_le
         await job.reject()
 
         assert await debounced.enqueue(3) != first
-        assert await take_turn(store_of(queue), await jobs.claim())
+        assert await take_turn(queue._store, await jobs.claim())
     assert [letter.json() for letter in await queue.dead_letters()] == [{"version": 2}]
 
 
@@ -147,7 +146,7 @@ async def test_debounced_call_that_races_with_a_claim_gets_its_own_job(kv, task,
 
     async with queue.consumer() as jobs:
         monkeypatch.setattr(debounce, "find_job", find_job)
-        assert await debounce.put_debounced(store_of(queue), "7", b'{"version": 2}') != first
+        assert await debounce.put_debounced(queue._store, "7", b'{"version": 2}') != first
         await claimed[0].ack()
     assert await waiting(kv) == [2]
 
@@ -163,7 +162,7 @@ async def test_debounced_put_with_a_lost_response_neither_duplicates_nor_overwri
     lost = lose_response(
         monkeypatch, b'"version":2', lambda deliver: deliver() if arrives == "in time" else asyncio.sleep(0)
     )
-    await debounce.put_debounced(store_of(Queue(kv, "index")), "7", b'{"version":2}', delay=3600)
+    await debounce.put_debounced(Queue(kv, "index")._store, "7", b'{"version":2}', delay=3600)
     assert await waiting(kv) == [2]
     await debounced.enqueue(3)
     await lost[0]()

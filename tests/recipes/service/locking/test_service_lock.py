@@ -13,7 +13,6 @@ import pytest
 
 from recipes import AcquireTimeoutError, Client, HeldLock, Lock, Semaphore, Service, SessionLostError, sync
 from recipes.client.transport.channel import Channel
-from recipes.service.internals import runtime_of
 from recipes.service.recipe_use import RecipeUse
 from tests.released.checkout import SIXTH, checkout
 from tests.support.waiting import SECONDS_MAX, eventually, until
@@ -247,4 +246,4 @@ def test_memory_address_in_a_lock_name_is_reported(make, caplog):
 def test_lock_created_at_import_is_granted():
     svc = Service("shop")
     svc.lock("odd/{name}")
-    assert RecipeUse("lock", "odd/{{name}}") in runtime_of(svc).uses
+    assert RecipeUse("lock", "odd/{{name}}") in svc._runtime.uses
