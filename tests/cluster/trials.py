@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from kvserver.cluster.bootstrap.cluster_dir import MachineRecord
+from tests.campaigns.summary import print_summary
 from tests.cluster.disk_trials import DISK_TRIALS
 from tests.cluster.machines import JoiningProcess, Machines, context_of
 from tests.cluster.namespaces import HOSTS, UNSHARE, become_router, cut, wired
@@ -265,7 +266,7 @@ def main() -> int:
             failed += 1
             result = f"FAILED\n{traceback.format_exc()}{logs.getvalue()}"
         print(f"{name}: {result}", flush=True)
-    print(f"{len(names)} trials, {failed} failed")
+    print_summary(f"{len(names) - failed} of {len(names)} trials passed")
     return int(failed > 0 or not names)
 
 

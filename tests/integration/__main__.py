@@ -12,6 +12,7 @@ import sys
 import time
 from random import Random
 
+from tests.campaigns.summary import print_summary
 from tests.integration.faults import NETWORK_FAULTS, PROCESS_FAULTS, Fault, kill_leader
 from tests.integration.trial import Trial
 
@@ -56,15 +57,11 @@ def main() -> int:
                 flush=True,
             )
         gaps = min(watcher.resumptions for watcher in trial.watchers)
-    print(
-        f"{acknowledged} writes acknowledged, {unknown} of unknown outcome, watchers resumed at least {gaps} times: no "
-        "violation"
-    )
+    print(f"{unknown} writes of unknown outcome, watchers resumed at least {gaps} times")
+    summary = f"{acknowledged:,} acknowledged writes, none lost"
     if resumed:
-        print(
-            f"writes resumed {statistics.median(resumed):.2f} s after the killed leader's end (median), "
-            f"{max(resumed):.2f} s at worst; two election timeouts and a second are 3 s"
-        )
+        summary += f"; writes resumed after {statistics.median(resumed):.2f} s (median), at worst {max(resumed):.2f} s"
+    print_summary(summary)
     return 0
 
 

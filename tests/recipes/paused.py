@@ -24,6 +24,7 @@ from recipes import Client, Put, Session, SessionLostError
 from recipes.locks.fencing import Held
 from recipes.testing import EmbeddedNode
 from tests.campaigns.faults.checker import HistoryError
+from tests.campaigns.summary import print_summary
 from tests.recipes.exclusion_checker import MAKERS, checking
 from tests.support.etcd import GenuineEtcd, newest
 
@@ -206,6 +207,10 @@ def main() -> None:
     with EmbeddedNode() if is_ours else GenuineEtcd(release=newest(), args=["--unsafe-no-fsync"]) as server:
         summary = asyncio.run(campaign(server.endpoint, "paused/", arguments.rounds, arguments.seed))
     print(f"{arguments.server}, seed {arguments.seed}, {time.monotonic() - began:.0f} s: {summary}")
+    print_summary(
+        f"{summary.rounds} holders paused and replaced; {len(summary.stale)} stale writes accepted with a guard, "
+        f"and {summary.unguarded_stale} from the {summary.unguarded} holders without one"
+    )
     summary.check()
 
 

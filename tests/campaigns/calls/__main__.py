@@ -20,6 +20,7 @@ from recipes import sync
 from recipes.integrations.aiohttp import BODY_WAIT_SECONDS
 from recipes.testing import EmbeddedNode
 from tests.campaigns.calls.callers import ASYNC, BLOCKING, Callers
+from tests.campaigns.summary import print_summary
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
@@ -57,8 +58,8 @@ class Instances:
             process.wait()
 
 
-def run(library: str, endpoint: str, instances: Instances, concurrency: int) -> list[str]:
-    """Run the scenario through one library, print its figures, and return the violations."""
+def run(library: str, endpoint: str, instances: Instances, concurrency: int) -> tuple[int, list[str]]:
+    """Run the scenario through one library, print its figures, and return the call count and the violations."""
     callers = Callers(library, endpoint, concurrency)
 
     def make_calls() -> None:
@@ -103,7 +104,7 @@ def run(library: str, endpoint: str, instances: Instances, concurrency: int) -> 
         f"{len(twice)} arrived twice and {len(after_kill)} failed; {len(violations)} violations",
         flush=True,
     )
-    return violations
+    return len(callers.succeeded), violations
 
 
 def main() -> int:
@@ -111,6 +112,7 @@ def main() -> int:
     parser.add_argument("--library", action="append", choices=BLOCKING + ASYNC, help="default: all")
     parser.add_argument("--callers", type=int, default=50)
     arguments = parser.parse_args()
+    calls = {}
     violations = []
     with tempfile.TemporaryDirectory() as directory, EmbeddedNode() as node, sync.Client(node.endpoint) as kv:
         for protocol in ("http", "grpc"):
@@ -120,8 +122,10 @@ def main() -> int:
             ):
                 for library in arguments.library or BLOCKING + ASYNC:
                     if library.startswith("grpc") == (protocol == "grpc"):
-                        violations += run(library, node.endpoint, instances, arguments.callers)
-    print(*violations[:20], f"{len(violations)} violations", sep="\n")
+                        calls[library], found = run(library, node.endpoint, instances, arguments.callers)
+                        violations += found
+    print(*violations[:20], sep="\n")
+    print_summary(f"{sum(calls.values()):,} calls through {len(calls)} kinds of client; {len(violations)} violations")
     return bool(violations)
 
 

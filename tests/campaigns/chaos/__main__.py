@@ -20,6 +20,7 @@ from pathlib import Path
 from tests.campaigns.chaos.campaign import Campaign
 from tests.campaigns.chaos.names import OVERFILLED
 from tests.campaigns.chaos.planted import BUGS
+from tests.campaigns.summary import print_summary
 from tests.released.checkout import FOURTH, checkout
 from tests.support.clusters import OURS
 from tests.support.etcd import newest
@@ -49,7 +50,11 @@ def run(options: argparse.Namespace, planted: str = "") -> bool:
     passed = any(found.startswith(expected) for found in violations) if expected else not violations
     verdict = ("caught" if passed else "NOT CAUGHT") if expected else ("clean" if passed else "FAILED")
     cores = (sum(os.times()[:4]) - cpu_before) / seconds
-    print(f"{verdict}: {len(violations)} violations in {seconds:.0f} s, using {cores:.2f} cores\n", flush=True)
+    print(f"{verdict}: {len(violations)} violations in {seconds:.0f} s, using {cores:.2f} cores")
+    print_summary(
+        f"{history.faults.total():,} faults and {len(history.writes):,} checked writes on {server}; "
+        f"{len(violations)} violations"
+    )
     if passed:
         shutil.rmtree(directory)
     return passed

@@ -16,7 +16,6 @@ import os
 import random
 import shutil
 import tempfile
-import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
@@ -27,13 +26,13 @@ from kvserver.system.embedded_files import IDLE_VARIABLE
 from tests.campaigns.embedded.census import Census
 from tests.campaigns.embedded.directory_lane import run_directory_lane
 from tests.campaigns.embedded.lane import IDLE_SECONDS, run_lane
+from tests.campaigns.summary import print_summary
 
 RunLane = Callable[[Path, str, int], tuple[Counter[str], int]]
 
 
 def run_lanes(run: RunLane, data_dirs: list[Path], seed: int, count: int, unit: str) -> tuple[str, int]:
     """Share the faults among the directories, and print them by kind. Return a summary, and the number of writes."""
-    began = time.monotonic()
     share = math.ceil(count / len(data_dirs))
     spawn = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(len(data_dirs), spawn, logging.disable, (logging.WARNING,)) as pool:
@@ -42,7 +41,7 @@ def run_lanes(run: RunLane, data_dirs: list[Path], seed: int, count: int, unit: 
     faults = sum((counts for counts, _ in results), Counter[str]())
     for kind, number in sorted(faults.items()):
         print(f"{number:6} {kind}")
-    return f"{faults.total()} {unit} in {time.monotonic() - began:.0f} s", sum(writes for _, writes in results)
+    return f"{faults.total():,} {unit}", sum(writes for _, writes in results)
 
 
 def main() -> None:
@@ -64,11 +63,13 @@ def main() -> None:
             summary, writes = run_lanes(run_lane, data_dirs, options.seed, options.kills, "kills")
         servers_max = max(census.servers_max for census in censuses)
         assert servers_max == 1, f"{servers_max} servers ran on one directory"
-        print(f"{summary}: no second server, no orphan, and all {writes} acknowledged writes are stored", flush=True)
+        print_summary(f"{summary}; no second server, no orphan, and all {writes:,} acknowledged writes stored")
     if options.events:
         data_dirs = [folder / f"directory-{number}" for number in range(options.lanes)]
         summary, writes = run_lanes(run_directory_lane, data_dirs, options.seed, options.events, "directory events")
-        print(f"{summary}: the store always opened, and of {writes} acknowledged writes it lost only replaced ones")
+        print_summary(
+            f"{summary}; the store always opened, and of {writes:,} writes lost only those that an event replaced"
+        )
     shutil.rmtree(folder)
 
 

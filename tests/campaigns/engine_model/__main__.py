@@ -28,6 +28,7 @@ from tests.campaigns.engine_model.locks import Locks
 from tests.campaigns.engine_model.pubsub.simulation import PubSub
 from tests.campaigns.engine_model.simulation import Result, Simulation
 from tests.campaigns.engine_model.tasks.simulation import Tasks
+from tests.campaigns.summary import print_summary
 
 SCENARIOS: dict[str, type[Simulation]] = {
     "tasks": Tasks,
@@ -80,6 +81,7 @@ def _run_seeds(scenario: type[Simulation], seeds: range, jobs: int, *, shrinks: 
             print(f"  {script}\n  {violation}", flush=True)
     failed_seeds = len(set().union(*failures.values()))
     print(f"{len(seeds)} seeds, {failed_seeds} failed; {events} events in {seconds:.0f} s; digest {digest:08x}")
+    print_summary(f"{len(seeds):,} scripts with {events:,} events; {failed_seeds} failed")
     return min(1, failed_seeds)
 
 

@@ -15,6 +15,7 @@ from kvserver.node.shell.crash_points import NAMES
 from tests.campaigns.faults.campaign import Campaign, Round
 from tests.campaigns.faults.power import try_crash_points
 from tests.campaigns.faults.test_kill import ArmedNode
+from tests.campaigns.summary import print_summary
 
 
 def say(number: int, how: str, done: Round) -> None:
@@ -41,10 +42,10 @@ def kill_rounds(rounds: int, writers: int, acknowledged_min: int, seed: int) -> 
         calls = sum(done.acknowledged for done in campaign.rounds)
         unknown = sum(done.unknown for done in campaign.rounds)
         print(
-            f"{rounds} rounds: {calls} calls acknowledged, {unknown} of unknown outcome, {len(campaign.log)} events in "
-            f"the log, watchers resumed {min(watcher.resumptions for watcher in campaign.watchers)} times: nothing "
-            "lost, nothing twice, revisions never went back"
+            f"{unknown} calls of unknown outcome, {len(campaign.log)} events in the log, "
+            f"watchers resumed {min(watcher.resumptions for watcher in campaign.watchers)} times"
         )
+    print_summary(f"{rounds} kills, {calls:,} acknowledged writes; none lost or applied twice")
 
 
 def main() -> int:

@@ -18,6 +18,7 @@ from tests.campaigns.frameworks import servers, web
 from tests.campaigns.frameworks.beat import beat
 from tests.campaigns.frameworks.django_commands import django
 from tests.campaigns.frameworks.harness import running_harness
+from tests.campaigns.summary import print_summary
 
 SCENARIOS = {
     "beat": beat,
@@ -44,8 +45,9 @@ def main() -> int:
     patterns = parser.parse_args().only
     if unknown := [pattern for pattern in patterns if not fnmatch.filter(SCENARIOS, pattern)]:
         parser.error(f"no scenario matches {unknown[0]!r}; choose from {', '.join(SCENARIOS)}")
-    failed = False
-    for name in [name for pattern in patterns for name in fnmatch.filter(SCENARIOS, pattern)]:
+    names = [name for pattern in patterns for name in fnmatch.filter(SCENARIOS, pattern)]
+    passed = []
+    for name in names:
         directory = Path(tempfile.mkdtemp(prefix=f"frameworks-{name.replace('/', '-')}-"))
         try:
             with running_harness(directory) as harness:
@@ -53,10 +55,14 @@ def main() -> int:
         except Exception:
             traceback.print_exc()
             print(f"{name}: FAILED; the logs are in {directory}", flush=True)
-            failed = True
         else:
+            passed.append(name)
             shutil.rmtree(directory)
-    return int(failed)
+    print_summary(
+        f"{len(passed)} of {len(names)} scenarios passed; a running job survived SIGTERM in "
+        f"{len(fnmatch.filter(passed, 'sigterm/*'))} setups, and a reload in {len(fnmatch.filter(passed, 'reload/*'))}"
+    )
+    return int(passed != names)
 
 
 if __name__ == "__main__":

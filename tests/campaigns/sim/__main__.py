@@ -15,6 +15,7 @@ import sys
 from tests.campaigns.sim.campaign import Run, run_many, summary
 from tests.campaigns.sim.cluster import Cluster
 from tests.campaigns.sim.mutants import MUTANTS
+from tests.campaigns.summary import print_summary
 
 
 def hunt() -> int:
@@ -25,6 +26,7 @@ def hunt() -> int:
         seed, how = mutant.hunt()
         missed += seed < 0
         print(f"{seed if seed >= 0 else 'none':>4}  {mutant.name:<50}  {how[:120]}", flush=True)
+    print_summary(f"{len(MUTANTS) - missed} of {len(MUTANTS)} planted bugs found")
     return min(missed, 1)
 
 
@@ -56,7 +58,10 @@ def main() -> int:
         if len(runs) % 100 == 0:
             print(f"{len(runs)} seeds done", flush=True)
     print(summary(runs))
-    return min(1, sum(run.violation is not None for run in runs))
+    failed = sum(run.violation is not None for run in runs)
+    seconds = sum(run.simulated_seconds for run in runs)
+    print_summary(f"{len(runs):,} runs over {seconds:,.0f} simulated seconds; {failed} violations")
+    return min(1, failed)
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from tests.campaigns.storage_soak.campaign import Soak
 from tests.campaigns.storage_soak.record import MIB
+from tests.campaigns.summary import print_summary
 
 
 def main() -> int:
@@ -34,6 +35,11 @@ def main() -> int:
     violations = record.violations()
     print(record, *dict.fromkeys(violations), sep="\n")
     print(f"{'FAILED' if violations else 'clean'}: {len(violations)} violations in {time.monotonic() - began:.0f} s")
+    print_summary(
+        f"{record.written / MIB:.0f} MiB written on a quota of {options.budget_mib} MiB, in at most "
+        f"{record.peak('RSS') / MIB:.0f} MiB of memory and {record.peak('disk') / MIB:.0f} MiB of disk per member; "
+        f"{len(violations)} violations"
+    )
     if violations:
         (directory / "log-ends.txt").write_text(logs.getvalue())
         return 1

@@ -42,6 +42,10 @@ class Record:
         peaks = self.peaks.setdefault((member, resource), [0] * THIRDS)
         peaks[third] = max(peaks[third], size)
 
+    def peak(self, resource: str) -> int:
+        """Return the most bytes of a resource that any member used."""
+        return max(max(peaks) for (_, name), peaks in self.peaks.items() if name == resource)
+
     def violations(self) -> list[str]:
         """Return every violation."""
         lost = [f"lost: {len(unread)} acknowledged values of {name}" for name, unread in self.unread.items() if unread]

@@ -36,8 +36,10 @@ def main() -> None:
 
     failed = sum(result.status == "FAILED" for result in results)
     found = sum(f'href="/{word}/"' in browser.get("/search/", {"query": word}).text for word in WORDS)
-    print(f"Wagtail {wagtail.__version__}, Django {django.__version__}")
-    print(f"{failed} of {len(results)} jobs failed; {found} of {len(WORDS)} pages are searchable")
+    print(  # the site's process cannot import tests.campaigns.summary
+        f"Summary: with Wagtail {wagtail.__version__} and Django {django.__version__}, "
+        f"{failed} of {len(results)} jobs failed, and {found} of {len(WORDS)} pages were searchable"
+    )
     assert results
     assert (failed, found) == (0, len(WORDS))
 

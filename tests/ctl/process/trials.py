@@ -21,6 +21,7 @@ from contextlib import AsyncExitStack
 
 from recipes import Client, Lock
 from recipes.testing import FaultProxy
+from tests.campaigns.summary import print_summary
 from tests.ctl.process.launching import end_of, kvctl, line_of
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
@@ -89,6 +90,7 @@ async def campaign(endpoint: str, trials: int, at_once: int, ttl: int) -> int:
         margins = results[place :: len(FAULTS)]
         least = min((margin for margin in margins if margin is not None), default=0)
         print(f"{fault}: {len(margins)} trials, {margins.count(None)} overlaps, least margin {least:.2f} s")
+    print_summary(f"{len(results)} trials; {results.count(None)} overlaps")
     return results.count(None)
 
 

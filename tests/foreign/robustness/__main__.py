@@ -8,6 +8,7 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+from tests.campaigns.summary import print_summary
 from tests.foreign.build import program, require
 from tests.foreign.robustness.campaign import RobustnessCampaign, folder_of_this_code, results_in
 from tests.foreign.robustness.planted import BUGS
@@ -43,10 +44,15 @@ def main() -> int:
     failed = [result for result in results if result.verdict in FAILING]
     for result in failed:
         print(f"{folder}/run-{result.number}: {result}")
-    clean = sum(result.verdict == "clean" for result in results)
-    if clean < options.runs:
-        print(f"Only {clean} of {options.runs} clean runs. If many are slow, take fewer jobs or an idle machine.")
-    return 1 if failed or clean < options.runs else 0
+    clean = [result for result in results if result.verdict == "clean"]
+    if len(clean) < options.runs:
+        print(f"Only {len(clean)} of {options.runs} clean runs. If many are slow, take fewer jobs or an idle machine.")
+    print_summary(
+        f"{len(clean)} clean runs with {sum(sum(result.answered) for result in clean):,} requests and "
+        f"{sum(result.leaders - 1 for result in clean)} leader changes; {len(failed)} failed, and "
+        f"{len(results) - len(clean) - len(failed)} did not count"
+    )
+    return 1 if failed or len(clean) < options.runs else 0
 
 
 if __name__ == "__main__":

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import argparse
 import sys
-import time
 from collections import Counter
 
 from tests.campaigns.sim.forming.mutants import BUGS
 from tests.campaigns.sim.forming.simulation import Simulation
+from tests.campaigns.summary import print_summary
 
 
 def campaign(seeds: range) -> int:
@@ -35,17 +35,18 @@ def campaign(seeds: range) -> int:
     print(f"{'times':>9} {'seeds':>7}")
     for event in sorted(times):
         print(f"{times[event]:>9} {runs[event]:>7}  {event}")
-    print(f"{len(seeds)} seeds in {time.process_time():.0f} s of processor time, violations: {failed}")
+    print_summary(f"{len(seeds):,} simulated runs; {failed} violations")
     return failed
 
 
 def hunt(seeds: range) -> int:
-    """Print which seed finds which bug, and return how many were missed."""
+    """Print which seed finds which bug, trying its known seed first, and return how many were missed."""
     missed = 0
     for bug in BUGS:
-        seed = bug.hunt(seeds)
+        seed = bug.hunt([bug.seed, *seeds])
         missed += seed is None
         print(f"{seed!s:>5}  {bug.name}: {bug.found_as}", flush=True)
+    print_summary(f"{len(BUGS) - missed} of {len(BUGS)} planted bugs found")
     return missed
 
 

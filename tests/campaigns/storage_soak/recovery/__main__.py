@@ -18,6 +18,7 @@ from pathlib import Path
 from tests.campaigns.storage_soak.record import MIB
 from tests.campaigns.storage_soak.recovery.campaign import DISK_PHASES, STORE_PHASES, Recovery
 from tests.campaigns.storage_soak.recovery.volumes import enter_mount_namespace
+from tests.campaigns.summary import print_summary
 
 
 def main() -> int:
@@ -44,7 +45,9 @@ def main() -> int:
                 with redirect_stdout(io.StringIO()):  # members print the end of their logs when they are closed
                     record = recovery.run(chosen)
                 violations += record.violations()
-    print(*dict.fromkeys(violations), f"{'FAILED' if violations else 'clean'}: {len(violations)} violations", sep="\n")
+    print(*dict.fromkeys(violations), sep="\n")
+    sizes = " and ".join(map(str, options.members))
+    print_summary(f"filled in {len(options.phases)} ways, with {sizes} members; {len(violations)} violations")
     if violations:
         return 1
     shutil.rmtree(directory)
