@@ -3,10 +3,11 @@
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-INSTALL_DEV := $(BIN)/pip install -q --disable-pip-version-check
+CONSTRAINTS := .ci/constraints.txt
+INSTALL := $(BIN)/python .ci/install.py
 
 EVERYDAY := demo test test-quick test-slow lint docs pages proxies venv
-OCCASIONAL := campaign bench coverage pyright proto test-search test-minimum test-newest test-windows
+OCCASIONAL := campaign bench coverage constraints pyright proto test-search test-minimum test-newest test-windows
 CAMPAIGNS := chaos model sim embedded robustness storage-soak calls frameworks wagtail pythons guides kubernetes stateful-set compose
 BENCHMARKS = $(shell sed -n 's/^bench-\([a-z-]*\):.*/\1/p' Makefile)
 
@@ -19,7 +20,7 @@ describe = for name in $(1); do sed -n "s/^$(2)$$name:.*\#\# /  $$name	/p" Makef
 choose = $(if $(filter $(NAME),$(1)),$(MAKE) --no-print-directory $(2)$(NAME),\
 	echo 'make $@ NAME=... takes one of:'; $(call describe,$(1),$(2)); test '$(or $(NAME),list)' = list)
 
-.PHONY: help campaign test-sim
+.PHONY: help constraints campaign test-sim
 help:
 	@echo 'Everyday:'; $(call describe,$(EVERYDAY))
 	@echo 'Occasional:'; $(call describe,$(OCCASIONAL))
@@ -30,17 +31,31 @@ campaign: ## a long test under faults: make campaign NAME=chaos; NAME=list shows
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
 		{ echo 'Python 3.11 or newer is needed; name it: make $(MAKECMDGOALS) PYTHON=python3.12'; exit 1; }
+	@$(PYTHON) -c 'import ensurepip' 2>/dev/null || \
+		{ echo '$(PYTHON) cannot create virtual environments; on Debian or Ubuntu: apt install python3-venv'; exit 1; }
 	$(PYTHON) -m venv $(VENV)
 
-$(VENV)/.package: pyproject.toml | $(BIN)/python
-	$(BIN)/pip install -q --disable-pip-version-check -e .
+$(VENV)/.package: pyproject.toml $(CONSTRAINTS) | $(BIN)/python
+	$(INSTALL) -e .
 	touch $@
 
-$(VENV)/.dev: pyproject.toml | $(BIN)/python
-	$(INSTALL_DEV) -e '.[dev,docs,frameworks]'
+$(VENV)/.test: pyproject.toml $(CONSTRAINTS) | $(BIN)/python
+	$(INSTALL) -e '.[test,frameworks]'
 	touch $(VENV)/.package $@
 
+$(VENV)/.dev: pyproject.toml $(CONSTRAINTS) | $(BIN)/python
+	$(INSTALL) -e '.[dev,docs,frameworks]'
+	touch $(VENV)/.package $(VENV)/.test $@
+
 venv: $(VENV)/.dev ## create .venv with everything a developer needs
+
+UPGRADE := --upgrade
+
+# Installs only uv, so that it also works when pyproject.toml conflicts with the current pins.
+constraints: | $(BIN)/python ## pin the newest versions of all dependencies; with UPGRADE= only those that must change
+	$(INSTALL) uv
+	$(BIN)/uv pip compile -q pyproject.toml .ci/constraints.in --all-extras --universal --python-version 3.11 \
+		--no-annotate --custom-compile-command 'make constraints' $(UPGRADE) -o $(CONSTRAINTS)
 
 demo: $(VENV)/.package ## a one-minute tour of the recipes on three members, with real processes
 	$(BIN)/python -m examples.demo
@@ -51,7 +66,7 @@ OLD_ETCD_TESTS := tests/recipes/client/test_pagination.py \
 	locks/test_semaphore client/test_session pubsub/test_topic jobs/test_work)
 
 # TESTS_ETCD saves the build of the newest etcd, here and in test-quick.
-test: $(VENV)/.dev ## the main test suite, on real kvserver nodes
+test: $(VENV)/.test ## the main test suite, on real kvserver nodes
 	TESTS_ETCD=3.5.1 $(PYTEST) -n 4 --suite=main
 
 test-slow: test-old-etcd ## all other tests: on genuine etcd, with earlier releases, in a browser, and short campaigns
@@ -106,11 +121,11 @@ test-calls: $(VENV)/.dev ## each client library calls instances that are restart
 	$(BIN)/python -m tests.campaigns.calls
 
 test-frameworks: $(VENV)/.dev ## Celery beat and application servers under SIGTERM, kills, reloads and outages
-	$(INSTALL_DEV) -e '.[servers]'
+	$(INSTALL) -e '.[servers]'
 	$(BIN)/python -m tests.campaigns.frameworks
 
 test-wagtail: $(VENV)/.dev ## a new Wagtail site publishes pages on the Django task backend; needs PostgreSQL
-	$(INSTALL_DEV) 'wagtail>=8.1'
+	$(INSTALL) wagtail
 	$(BIN)/python -m tests.campaigns.wagtail_site
 
 test-kubernetes: $(VENV)/.dev ## a control plane of Kubernetes on the node and on etcd; needs Go and micromamba
@@ -145,7 +160,7 @@ lint: $(VENV)/.dev ## style, types, dependency rules
 	$(BIN)/lint-imports
 
 $(VENV)/.pyright: $(VENV)/.dev
-	$(BIN)/pip install -q --disable-pip-version-check -e '.[pyright]'
+	$(INSTALL) -e '.[pyright]'
 	touch $@
 
 pyright: $(VENV)/.pyright ## a second type checker on the types of Service's decorators
@@ -162,7 +177,7 @@ pages: $(VENV)/.dev ## update what pages take from the code: reference, examples
 	$(BIN)/python -m tests.docs.pages
 
 $(VENV)/.bench: $(VENV)/.dev
-	$(BIN)/pip install -q --disable-pip-version-check -e '.[bench]'
+	$(INSTALL) -e '.[bench]'
 	touch $@
 
 bench-peers: $(VENV)/.bench ## tasks and locks beside Dramatiq, Celery, Huey and redis-py; takes 6 minutes (ONLY=enqueue)

@@ -21,7 +21,9 @@ LATER_VERSIONS = ("3.12", "3.13", "3.14")
 NEWEST_VERSION = LATER_VERSIONS[-1]
 WINDOWS_VERSION = "3.11"
 
-_DEVELOPERS_EXTRAS = ("dev", "pyright", "bench", "docs", "frameworks", "servers")
+_DEVELOPERS_EXTRAS = ("test", "dev", "pyright", "bench", "docs", "frameworks", "servers")
+
+_CONSTRAINTS = f"--constraints={(ROOT / '.ci' / 'constraints.txt').as_uri()}"
 
 _LINKER = "x86_64-w64-mingw32-ld"
 
@@ -49,7 +51,7 @@ def of_version(version: str) -> Interpreter:
     home = CACHE / f"python-{version}"
     _make_once(home, lambda: _fetch(home / "base", version))
     python = home / "base" / "bin" / "python"
-    _install(f"--python={python}")
+    _install(f"--python={python}", _CONSTRAINTS)
     return Interpreter((str(python),), os.environ)
 
 
@@ -118,7 +120,7 @@ def windows() -> Interpreter:
     _make_once(home, make)
     environment["WINEDLLOVERRIDES"] += ";mountmgr.sys="  # each stat() would ask it, and take four times as long
     packages = home / "venv" / "Lib" / "site-packages"
-    _install(f"--target={packages}", "--python-platform=windows", f"--python-version={WINDOWS_VERSION}")
+    _install(f"--target={packages}", "--python-platform=windows", f"--python-version={WINDOWS_VERSION}", _CONSTRAINTS)
     return Interpreter((*_WINE, str(home / "venv" / "Scripts" / "python.exe")), environment)
 
 
