@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from importlib import import_module
 
 MOVED: dict[str, str] = {
@@ -26,12 +26,12 @@ MOVED: dict[str, str] = {
     "recipes._parts.own_session": "recipes.client.own_session",
     "recipes._parts.turn_rules": "recipes.locks.wait_rules",
     "recipes._parts.wait_until": "recipes._core.wait_until",
-    "recipes._undo": "recipes.inventory.undelete",
-    "recipes._undo.losses": "recipes.inventory.undelete.lost_keys",
-    "recipes._undo.moments": "recipes.inventory.undelete.revision_times",
-    "recipes._undo.plan": "recipes.inventory.undelete.plan",
-    "recipes._undo.records": "recipes.inventory.undelete.recipe_keys",
-    "recipes._undo.writing": "recipes.inventory.undelete.writer",
+    "recipes._undo": "recipes.operations.undelete",
+    "recipes._undo.losses": "recipes.operations.undelete.lost_keys",
+    "recipes._undo.moments": "recipes.operations.undelete.revision_times",
+    "recipes._undo.plan": "recipes.operations.undelete.plan",
+    "recipes._undo.records": "recipes.operations.undelete.recipe_keys",
+    "recipes._undo.writing": "recipes.operations.undelete.writer",
     "recipes.acquirable": "recipes.locks.acquirable",
     "recipes.balancing": "recipes.discovery.load_balancing",
     "recipes.balancing.call_failures": "recipes.discovery.call_failures",
@@ -138,6 +138,7 @@ MOVED: dict[str, str] = {
     "recipes.integrations.resolver": "recipes.routing.resolver",
     "recipes.integrations.service_clients": "recipes.service.http_clients",
     "recipes.integrations.upstream": "recipes.routing.retry_policy",
+    "recipes.inventory.cron_trigger": "recipes.operations.cron_trigger",
     "recipes.inventory.figures": "recipes.inventory.statistics",
     "recipes.inventory.layout": "recipes.inventory.key_classifier",
     "recipes.inventory.pools": "recipes.inventory.worker_pools",
@@ -145,6 +146,12 @@ MOVED: dict[str, str] = {
     "recipes.inventory.queue_workers": "recipes.inventory.queue_activity",
     "recipes.inventory.survey": "recipes.inventory.live_catalog",
     "recipes.inventory.timetables": "recipes.inventory.cron_jobs",
+    "recipes.inventory.undelete": "recipes.operations.undelete",
+    "recipes.inventory.undelete.lost_keys": "recipes.operations.undelete.lost_keys",
+    "recipes.inventory.undelete.plan": "recipes.operations.undelete.plan",
+    "recipes.inventory.undelete.recipe_keys": "recipes.operations.undelete.recipe_keys",
+    "recipes.inventory.undelete.revision_times": "recipes.operations.undelete.revision_times",
+    "recipes.inventory.undelete.writer": "recipes.operations.undelete.writer",
     "recipes.inventory.work_queues": "recipes.inventory.queues",
     "recipes.job": "recipes.jobs.queue.job",
     "recipes.jobs": "recipes.jobs.queue.consumer",
@@ -274,5 +281,16 @@ def forward_moved(package: str) -> Callable[[str], object]:
         if name.startswith("_") or not name[0].isupper():  # `from package import submodule` probes here first
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         return getattr(import_module(MOVED[package]), name)
+
+    return forward
+
+
+def forward_names(module: str, target: str, names: Collection[str]) -> Callable[[str], object]:
+    """Return a module ``__getattr__`` for released names that have moved to ``target``."""
+
+    def forward(name: str) -> object:
+        if name not in names:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return getattr(import_module(target), name)
 
     return forward

@@ -9,7 +9,7 @@ from kvserver.limits import LOCATED_REVISIONS_MAX
 from recipes.console.formatting import when
 from recipes.console.request_context import RequestContext
 from recipes.inventory.timeline import Span
-from recipes.inventory.undelete.revision_times import times_of
+from recipes.operations.undelete.revision_times import times_of
 
 
 async def written_when(ctx: RequestContext, revisions: Sequence[int]) -> dict[int, Span | None]:

@@ -1,19 +1,18 @@
-"""What the tools show of jobs and do with them, beyond what applications can."""
+"""What the tools show of jobs, beyond what applications can read."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
+from recipes._base.moved_modules import forward_names
 from recipes.client.client import Client
-from recipes.client.txn import Delete, Get, ModRevision
+from recipes.client.txn import Get
 from recipes.inventory.access import if_permitted
-from recipes.inventory.queue_retries import may_be_retry
 from recipes.inventory.queues import QUEUES_CONCURRENT_MAX, queue_names, read_queues
 from recipes.jobs.queue.cancel import CancelResult
-from recipes.jobs.queue.keys import DEAD, DELAYED, id_in, segment_end
 from recipes.jobs.queue.listing import ListedJob, read_page
-from recipes.jobs.queue.search import PAGE_KEYS
 from recipes.jobs.queue.status import find_job
 from recipes.jobs.queue.store import QueueStore
 
@@ -31,9 +30,6 @@ PREVIEW_BYTES_MAX = 256 * 1024
 """A listing shows the start of each value. The protocol can only read a whole one, so it stops at about this total."""
 
 VALUES_PER_READ = 16
-
-DISCARDS_PER_TXN = 50
-"""Each takes two of a txn's 128 operations."""
 
 
 async def read_job(client: Client, queue: str, job_id: str) -> ListedJob | None:
@@ -81,45 +77,5 @@ async def read_values(jobs: Sequence[ListedJob], bytes_max: float = PREVIEW_BYTE
     return values + [None] * (len(jobs) - len(values))
 
 
-async def run_retries_now(store: QueueStore, ids: Collection[str] = ()) -> int:
-    """End the backoff of the given waiting retries, or of all. Return their number. Their attempts stay counted."""
-    if ids:
-        return sum([await _run_retry_now(store, job_id) for job_id in set(ids)])
-    count = 0
-    start = store.delayed_key(await store.due_ms(0) + 1, 0, "")
-    began = 0
-    while True:
-        page = await store.client.range(
-            start, range_end=segment_end(store.base + DELAYED), keys_only=True, limit=PAGE_KEYS
-        )
-        began = began or page.revision
-        for item in page:
-            # A newer key may be that of a job that has just run and failed again.
-            if item.create_revision <= began and may_be_retry(store, item.key):
-                count += await _run_retry_now(store, id_in(item.key), store.place_hint(item.key))
-        if not page.more:
-            return count
-        start = page[-1].key + "\0"
-
-
-async def _run_retry_now(store: QueueStore, job_id: str, place: str = "") -> bool:
-    job = await find_job(store, job_id, place)
-    is_waiting = job is not None and job.due_ms > await store.due_ms(0)
-    return job is not None and is_waiting and job.tries.has_failed and await job.make_due()
-
-
-async def discard_dead(store: QueueStore, job_id: str = "") -> int:
-    """Delete one dead letter, or all, without reading their values. Return their number."""
-    if job_id:
-        job = await find_job(store, job_id, thorough=True)
-        return int(job is not None and job.is_dead and await job.remove())
-    count = 0
-    start = store.base + DEAD
-    end = segment_end(start)
-    while page := await store.client.range(start, range_end=end, keys_only=True, limit=DISCARDS_PER_TXN):
-        unchanged = [ModRevision(letter.key) == letter.mod_revision for letter in page]
-        keys = {key for letter in page for key in (letter.key, store.tries_key(id_in(letter.key)))}
-        if await store.client.txn(when=unchanged, then=[Delete(key) for key in keys]):
-            count += len(page)
-            start = page[-1].key + "\0"
-    return count
+if not TYPE_CHECKING:
+    __getattr__ = forward_names(__name__, "recipes.operations.jobs", {"run_retries_now", "discard_dead"})

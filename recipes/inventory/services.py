@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from recipes._base.instance import Instance, Status
+from recipes._base.moved_modules import forward_names
 from recipes.client.client import Client
-from recipes.client.txn import ModRevision, Put
-from recipes.discovery.keys import SERVICES, WORKERS, requested_instance, requested_status_key, split_instance_key
-from recipes.errors import WaitTimeoutError
+from recipes.discovery.keys import SERVICES, WORKERS, requested_instance, split_instance_key
 from recipes.formats import Format, Native, NoInstanceRecordError
 from recipes.inventory.access import if_permitted, scan_permitted
-
-ATTEMPTS_MAX = 3
-"""Attempts to set the status of an instance whose record changes concurrently."""
-
-RESPONSE_SECONDS_MAX = 5.0
 
 _REQUESTS = (Status.DRAINING.value.encode(), Status.DOWN.value.encode())
 
@@ -106,47 +101,5 @@ async def requested_statuses(client: Client, service: str) -> dict[str, str]:
     return requests
 
 
-async def set_status(client: Client, service: str, instance_id: str, status: Status) -> bool:
-    """Override an instance's status, or clear the override with ``up``. Return whether the instance complied.
-
-    The override is written to the instance's record. The instance adopts it and rewrites the record with it. Instances
-    of release 0.1.0 restore their previous record instead. The instance of a ``Service`` also stores the override under
-    a key of its own, so that it outlasts restarts. ``up`` deletes that key even if the instance is not running.
-
-    Raises:
-        LookupError: The instance is not registered, and there was no request to delete.
-    """
-    key = Native().prefix(service) + instance_id
-    wanted = None if status is Status.UP else status
-    was_undone = wanted is None and await _delete_request(client, service, instance_id)
-    for _ in range(ATTEMPTS_MAX):
-        item = await client.get(key)
-        if item is None and was_undone:
-            return True
-        if item is None:
-            raise LookupError(f"{service}/{instance_id} is no longer registered")
-        instance = Native().decode(service, instance_id, item.value)
-        if instance.wish is wanted:
-            return True
-        record = Native().encode(replace(instance, wish=status), 0)
-        assert record is not None
-        asked = await client.txn(
-            when=[ModRevision(key) == item.mod_revision], then=[Put(key, record, lease=item.lease_id)]
-        )
-        if asked:
-            async with client.watch(key, start_revision=asked.revision + 1) as changes:
-                try:
-                    await changes.next(RESPONSE_SECONDS_MAX)
-                except WaitTimeoutError:
-                    return False  # no process is watching the record
-    item = await client.get(key)
-    return item is not None and Native().decode(service, instance_id, item.value).wish is wanted
-
-
-async def _delete_request(client: Client, service: str, instance_id: str) -> bool:
-    """Delete an operator's request, and return whether there was one."""
-    key = requested_status_key(service, instance_id)
-    # A role may cover only the records; the instance then deletes the key.
-    existed = await if_permitted(client.get(key), None) is not None
-    await if_permitted(client.delete(key), None)
-    return existed
+if not TYPE_CHECKING:
+    __getattr__ = forward_names(__name__, "recipes.operations.instance_status", {"set_status"})

@@ -80,6 +80,22 @@ assert recipes.semaphore.Semaphore is recipes.Semaphore
     subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=60)
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "name"),
+    [
+        ("cron_trigger", "cron_trigger", "trigger"),
+        ("jobs", "jobs", "discard_dead"),
+        ("jobs", "jobs", "run_retries_now"),
+        ("services", "instance_status", "set_status"),
+        ("undelete.plan", "undelete.plan", "RestoreAction"),
+    ],
+)
+def test_operations_are_the_same_objects_under_their_inventory_paths(old: str, new: str, name: str) -> None:
+    released = import_module(f"recipes.inventory.{old}")
+    assert getattr(released, name) is getattr(import_module(f"recipes.operations.{new}"), name)
+    assert not hasattr(released, "nonsense")
+
+
 def test_unknown_module_under_a_moved_path_raises_module_not_found() -> None:
     with pytest.raises(ModuleNotFoundError):
         import_module("recipes.lock.nonsense")

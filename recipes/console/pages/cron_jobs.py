@@ -10,10 +10,10 @@ from recipes.console.pagination import paged
 from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Done, Page, RequestContext
 from recipes.inventory.cron_jobs import cron_names, read_cron_jobs, runs
-from recipes.inventory.cron_trigger import trigger
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.jobs.cron.keys import OPEN_RUNS, RUN_CLAIMS, RUNS, SCHEDULES
 from recipes.jobs.schedules.keys import STORED_SCHEDULES
+from recipes.operations.cron_trigger import trigger
 
 TRIGGER_SECONDS = 10.0
 """How long the action waits for a worker to start the run."""

@@ -12,9 +12,9 @@ from recipes.console.revision_ages import written_when
 from recipes.console.urls import RequestError
 from recipes.errors import ClientError, CompactedError
 from recipes.inventory.secret_mask import SecretMask
-from recipes.inventory.undelete.lost_keys import Loss, losses_backwards, newest_revision, read_losses
-from recipes.inventory.undelete.plan import RestoreAction, RestoreStep, plan_for_loss
-from recipes.inventory.undelete.writer import UndoWriter
+from recipes.operations.undelete.lost_keys import Loss, losses_backwards, newest_revision, read_losses
+from recipes.operations.undelete.plan import RestoreAction, RestoreStep, plan_for_loss
+from recipes.operations.undelete.writer import UndoWriter
 
 DELETIONS = 20
 """Deletions per page."""

@@ -14,7 +14,6 @@ from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Done, Page, RequestContext
 from recipes.console.revision_ages import ages
 from recipes.console.urls import RequestError
-from recipes.inventory.jobs import discard_dead, run_retries_now
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lease_ttls
 from recipes.inventory.queue_activity import read_states
@@ -24,6 +23,7 @@ from recipes.jobs.queue.listing import read_page
 from recipes.jobs.queue.pause import old_consumers
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue
 from recipes.jobs.queue.store import QueueStore
+from recipes.operations.jobs import discard_dead, run_retries_now
 
 
 async def show(ctx: RequestContext) -> Page:

@@ -11,7 +11,8 @@ from recipes.console.urls import RequestError
 from recipes.discovery.keys import SERVICES, WORKERS
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lease_ttls
-from recipes.inventory.services import instances, requested_statuses, services, set_status
+from recipes.inventory.services import instances, requested_statuses, services
+from recipes.operations.instance_status import set_status
 
 
 async def show(ctx: RequestContext) -> Page:

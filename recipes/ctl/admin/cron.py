@@ -11,10 +11,10 @@ from recipes.ctl.core.application import connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.cron_jobs import read_cron_jobs, runs
-from recipes.inventory.cron_trigger import trigger
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.jobs.cron.history import delete_job
 from recipes.jobs.schedules.store import ScheduleStore
+from recipes.operations.cron_trigger import trigger
 
 OUTPUT_WIDTH = 80
 

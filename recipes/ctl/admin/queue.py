@@ -14,7 +14,6 @@ from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.inventory.jobs import discard_dead, run_retries_now
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.queue_activity import read_states
 from recipes.inventory.queue_state import QueueState
@@ -22,6 +21,7 @@ from recipes.inventory.queues import queue_names
 from recipes.inventory.task_results import TaskResults, read_task_results
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX, Queue
 from recipes.jobs.queue.store import QueueStore
+from recipes.operations.jobs import discard_dead, run_retries_now
 
 Record = dict[str, Json]
 

@@ -13,7 +13,8 @@ from recipes.ctl.core.invocation import Invocation
 from recipes.formats import Format, Native, format_of
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lease_ttls
-from recipes.inventory.services import instances, requested_statuses, services, set_status
+from recipes.inventory.services import instances, requested_statuses, services
+from recipes.operations.instance_status import set_status
 
 Record = dict[str, Json]
 

@@ -26,10 +26,10 @@ from recipes.ctl.core.settings import credentials_of
 from recipes.ctl.recovery.keydiff import key_lines, key_name
 from recipes.errors import ClientError, CompactedError
 from recipes.inventory.secret_mask import SecretMask
-from recipes.inventory.undelete.lost_keys import Loss, losses_backwards, newest_revision, read_losses
-from recipes.inventory.undelete.plan import RestoreAction, RestoreStep, make_plan, plan_for_loss
-from recipes.inventory.undelete.revision_times import local, locate, parse_moment, sighting_of_any, times_of
-from recipes.inventory.undelete.writer import UndoWriter
+from recipes.operations.undelete.lost_keys import Loss, losses_backwards, newest_revision, read_losses
+from recipes.operations.undelete.plan import RestoreAction, RestoreStep, make_plan, plan_for_loss
+from recipes.operations.undelete.revision_times import local, locate, parse_moment, sighting_of_any, times_of
+from recipes.operations.undelete.writer import UndoWriter
 
 SHOWN = 20
 """Number of keys previewed per restore action before the confirmation prompt."""

@@ -11,7 +11,7 @@ from recipes.console import cluster_alerts, monitor, on_demand_catalog
 from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
-from recipes.inventory import services
+from recipes.operations import instance_status
 from tests.recipes.console.form_client import FormClient
 
 
@@ -21,7 +21,7 @@ def _whole_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(on_demand_catalog, "FIRST_SECONDS", 60)
     monkeypatch.setattr(monitor, "RESPONSE_SECONDS_MAX", 30)
     monkeypatch.setattr(cluster_alerts, "SLOW_SECONDS", 30)
-    monkeypatch.setattr(services, "RESPONSE_SECONDS_MAX", 30)
+    monkeypatch.setattr(instance_status, "RESPONSE_SECONDS_MAX", 30)
 
 
 @pytest_asyncio.fixture

@@ -32,9 +32,9 @@ from recipes import (
 )
 from recipes._base.arguments import default_owner
 from recipes.ctl.cli import main
-from recipes.inventory import services
 from recipes.jobs.queue.keys import DEAD, DELAYED
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX
+from recipes.operations import instance_status
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
@@ -92,7 +92,7 @@ async def test_kvctl_services_lists_instances(kv: Client, kvctl: Kvctl) -> None:
 @pytest.fixture
 def shop(kv: Client, endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Service:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", f"{SECONDS}s")
-    monkeypatch.setattr(services, "RESPONSE_SECONDS_MAX", SECONDS)
+    monkeypatch.setattr(instance_status, "RESPONSE_SECONDS_MAX", SECONDS)
     svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=600, concurrency=8, version="2.4.1")
     svc.register(address="10.0.0.5:80", check=None, drain=0)
     svc.task(name="mail")(lambda: None)

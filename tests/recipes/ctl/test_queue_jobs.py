@@ -138,7 +138,7 @@ async def test_kvctl_queue_retry_waiting_ends_backoffs_and_leaves_other_delays(k
 
 
 async def test_kvctl_queue_delete_dead_discards_only_dead_letters(kv: Client, kvctl: Kvctl, monkeypatch) -> None:
-    monkeypatch.setattr("recipes.inventory.jobs.DISCARDS_PER_TXN", 2)
+    monkeypatch.setattr("recipes.operations.jobs.DISCARDS_PER_TXN", 2)
     queue = Queue(kv, "mail")
     *dead, kept = await queue.put_many(["a", "b", "c", "kept"])
     async with queue.consumer() as jobs:

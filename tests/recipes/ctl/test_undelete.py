@@ -18,7 +18,7 @@ import pytest
 from recipes import Client as AsyncClient
 from recipes.ctl.cli import main
 from recipes.ctl.core import progress
-from recipes.inventory.undelete import lost_keys, revision_times
+from recipes.operations.undelete import lost_keys, revision_times
 from recipes.sync import Client, ConfigStore, Cron, Delete, Put, Queue, Topic
 from recipes.testing import EmbeddedNode
 from tests.support.etcd import GenuineEtcd, newest

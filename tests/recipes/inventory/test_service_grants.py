@@ -12,7 +12,7 @@ import pytest
 from recipes import Client, ConfigStore, Queue, Topic
 from recipes.client.transport import channel, watch
 from recipes.errors import ClientError
-from recipes.inventory import services
+from recipes.operations import instance_status
 from tests.recipes.inventory import granted_services as app
 from tests.recipes.inventory.guarded_cluster import GuardedCluster, cluster  # noqa: F401
 from tests.recipes.inventory.test_commands import kvctl
@@ -101,7 +101,7 @@ async def test_two_services_run_with_granted_roles_and_cannot_read_each_others_k
     denials: list[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(services, "RESPONSE_SECONDS_MAX", 60)
+    monkeypatch.setattr(instance_status, "RESPONSE_SECONDS_MAX", 60)
 
     async def sees(*events: str) -> None:
         try:

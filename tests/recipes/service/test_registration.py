@@ -17,7 +17,7 @@ from recipes.client.cluster import Cluster, Member
 from recipes.discovery import own_address
 from recipes.discovery.keys import requested_status_key, workers_prefix
 from recipes.discovery.process_identity import has_exited, own_identity
-from recipes.inventory.services import set_status
+from recipes.operations.instance_status import set_status
 from recipes.service.process import gunicorn_master
 from recipes.service.process.gunicorn_master import GunicornMaster
 from tests.support.platforms import needs_signals

@@ -15,7 +15,7 @@ from kvserver.errors import Code
 from kvserver.proto.times_pb2 import Bracket, LocateRequest, LocateResponse, Sighting
 from recipes.client.client import Client, client_for
 from recipes.errors import ClientError, DeadlineExceededError, UnavailableError
-from recipes.inventory.undelete.lost_keys import replay
+from recipes.operations.undelete.lost_keys import replay
 
 SIGHTING_AGE_MS_MAX = 1500
 """A sample taken at most this long before a time is used for that time."""

@@ -12,8 +12,8 @@ from kvserver.errors import RequestTooLargeError, TooManyOperationsError
 from recipes.client.client import Client
 from recipes.client.txn import Get, ModRevision, Put
 from recipes.errors import ClientError, LeaseNotFoundError
-from recipes.inventory.undelete.plan import RestoreStep
-from recipes.inventory.undelete.recipe_keys import is_dated
+from recipes.operations.undelete.plan import RestoreStep
+from recipes.operations.undelete.recipe_keys import is_dated
 
 TXN_KEYS_MAX = 128
 TXN_BYTES_MAX = 500_000

@@ -22,7 +22,7 @@ from recipes.client.client import Client
 from recipes.client.key_ranges import resolve
 from recipes.client.transport.rpc import MessageStream
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError, UnavailableError
-from recipes.inventory.undelete.recipe_keys import is_bookkeeping, is_routine
+from recipes.operations.undelete.recipe_keys import is_bookkeeping, is_routine
 
 FIRST_WINDOW_REVISIONS = 500
 """The history is read backwards in windows, each twice as long as the one before."""

@@ -10,8 +10,8 @@ from kvserver.proto.kv_pb2 import KeyValue
 from recipes.client.client import Client
 from recipes.client.pagination import list_range
 from recipes.inventory.leases import lease_ttls
-from recipes.inventory.undelete.lost_keys import Loss
-from recipes.inventory.undelete.recipe_keys import is_held
+from recipes.operations.undelete.lost_keys import Loss
+from recipes.operations.undelete.recipe_keys import is_held
 
 
 class RestoreAction(Enum):

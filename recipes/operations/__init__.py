@@ -1,0 +1,1 @@
+"""The changes that operators make through ``kvctl`` and the console. What they only read is in ``inventory``."""
