@@ -143,6 +143,7 @@ class MovedModuleFinder:
         """Import the current module and return its forwarder."""
         module = ForwardingModule(spec.name)
         module.__target__ = import_module(self._moved[spec.name])
+        module.__path__ = []  # with the path of a target package, its submodules would be loaded a second time
         return module
 
     def exec_module(self, module: ModuleType) -> None:
