@@ -10,6 +10,7 @@ from typing import NamedTuple
 from recipes.jobs.queue.keys import HOOK_QUEUE
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.keys import handler_list_key, service_in, split_process_key
+from recipes.service.problem_record import ProcessProblem, decode_problems
 from recipes.service.worker_info import HandlerInfo, WorkerInfo, decode_declared, decode_workers
 
 
@@ -45,7 +46,7 @@ class Roster:
     """The workers of one namespace. Most callers never ask, so the values are decoded at the first question.
 
     Args:
-        records: The keys and values of the worker records.
+        records: The keys and values of the worker records and problem records, which share a prefix.
         handler_lists: The lists of handlers by key. A list outlives its workers until the next deploy.
     """
 
@@ -59,6 +60,11 @@ class Roster:
     def workers(self) -> list[WorkerInfo]:
         """The live workers."""
         return decode_workers(self._records, self._lists)
+
+    @cached_property
+    def problems(self) -> list[ProcessProblem]:
+        """The problems in the records, including those of processes that are not workers."""
+        return decode_problems(self._records)
 
     def serving(self, queue: str) -> list[Serving]:
         """Return the workers that take jobs from the queue of a task or of a dead-letter hook."""

@@ -19,13 +19,15 @@ async def list_workers(client: Client, service: str | None = None) -> list[Worke
     return (await read_roster(client)).workers if service is None else await read_workers(client, service)
 
 
-async def read_roster(client: Client) -> Roster:
-    """Return the workers of all services whose records the user may read."""
-    reads = [Get(PROCESSES, prefix=True), Get(HANDLER_LISTS, prefix=True)]
+async def read_roster(client: Client, service: str | None = None) -> Roster:
+    """Return the workers and problems of one service, or of all services whose records the user may read."""
+    below = "" if service is None else f"{service}/"
+    reads = [Get(PROCESSES + below, prefix=True), Get(HANDLER_LISTS + below, prefix=True)]
     if (found := await if_permitted(client.txn(then=reads), None)) is not None:
         records, lists = list(found.range(0)), list(found.range(1))
     else:
-        records, lists = await scan_permitted(client, PROCESSES), await scan_permitted(client, HANDLER_LISTS)
+        records = await scan_permitted(client, PROCESSES + below)
+        lists = await scan_permitted(client, HANDLER_LISTS + below)
     return Roster([(item.key, item.value) for item in records], {item.key: item.value for item in lists})
 
 
@@ -35,7 +37,7 @@ def workers_in(catalog: Catalog, namespace: str) -> list[WorkerInfo]:
 
 
 def roster_in(catalog: Catalog, namespace: str) -> Roster:
-    """Return what :func:`read_roster` would for a namespace, without a request."""
+    """Return the roster of a namespace, without a request. It omits the problem records."""
     services = [one for one in catalog.all(RecipeKind.WORKERS) if one.namespace == namespace]
 
     def values(root: str, part: str) -> dict[str, str]:

@@ -10,8 +10,7 @@ from recipes.console.pagination import paged
 from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Page, RequestContext
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.problems import read_problems
-from recipes.inventory.workers import HandlerInfo, WorkerInfo, list_workers
+from recipes.inventory.workers import HandlerInfo, WorkerInfo, read_roster
 from recipes.service.keys import PROCESSES
 
 POOLS_MAX = 30
@@ -32,7 +31,8 @@ _HANDLER_PAGES = {
 async def show(ctx: RequestContext) -> Page:
     """Show all workers, those of one service, or one worker with its handlers."""
     service = ctx.query.text("service")
-    workers = await list_workers(ctx.recipes, service or None)
+    roster = await read_roster(ctx.recipes, service or None)
+    workers = roster.workers
     follows = (ctx.below(f"{PROCESSES}{service}/" if service else PROCESSES),)
     if worker_id := ctx.query.text("worker"):
         worker = next((one for one in workers if one.id == worker_id), None)
@@ -52,7 +52,7 @@ async def show(ctx: RequestContext) -> Page:
         "pager": pager,
         "pools": sorted(_running_by_pool(workers).items()),
         "pools_max": POOLS_MAX,
-        "problems": await read_problems(ctx.recipes, service or None),
+        "problems": roster.problems,
         "problems_max": PROBLEMS_MAX,
         "now": time.time(),
         "elsewhere": [] if workers else await elsewhere(ctx, RecipeKind.WORKERS),
