@@ -15,8 +15,8 @@ from recipes.client.client import Client
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError
 from recipes.inventory.access import if_permitted
-from recipes.inventory.consumer_lag import Lag, Shard, add_revived, read_lags
-from recipes.inventory.group_state import ShardBacklog, dated_revisions, read_shard_backlogs
+from recipes.inventory.consumer_lag import Lag, Shard, ShardRecord, add_revived, read_lags
+from recipes.inventory.group_state import ShardBacklog, dated_revisions, shard_backlogs
 from recipes.inventory.names import names_below
 from recipes.inventory.queue_retries import RECENT_SECONDS, Retries, may_be_retry, read_retries, recent_dead_letters
 from recipes.inventory.queues import Claim
@@ -25,7 +25,6 @@ from recipes.jobs.queue.status import QueueCounts, read_counts
 from recipes.jobs.queue.store import QueueStore, time_ms_in
 from recipes.jobs.work.keys import results_prefix
 from recipes.pubsub.consumer_group.expired_messages import uncounted_losses
-from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import DEAD_LETTERS, TopicKeys
 
 logger = get_logger(__name__)
@@ -192,7 +191,7 @@ async def pool_backlog(client: Client, name: str) -> Backlog:
     return Backlog(not results.size, kept=results)
 
 
-async def topic_backlog(client: Client, name: str, shards: Mapping[Shard, ShardProgress]) -> Backlog:
+async def topic_backlog(client: Client, name: str, shards: Mapping[Shard, ShardRecord]) -> Backlog:
     """Return the lags and dead letters of a topic's consumer groups, as far as the user may read them."""
     keys = TopicKeys(name)
     dead = f"{DEAD_LETTERS}{name}/"
@@ -201,7 +200,7 @@ async def topic_backlog(client: Client, name: str, shards: Mapping[Shard, ShardP
     for shard, lag in lags.items():
         backlog.lags.setdefault(shard.group, Lag()).add(lag.messages, lag.oldest)
     await if_permitted(add_revived(client, keys, lags), None)
-    backlog.shards = await read_shard_backlogs(client, keys, shards, lags)
+    backlog.shards = shard_backlogs(shards, lags)
     for group in {*(shard.group for shard in shards), *await if_permitted(names_below(client, dead), [])}:
         if (retained := await if_permitted(count_retained(client, f"{dead}{group}/"), Retained())).size:
             backlog.dead[group] = retained

@@ -54,11 +54,13 @@ class KnownKey(NamedTuple):
         revision: The create revision.
         at: The Unix time when it was first seen.
         text: An instance's status, or the value of a record in :data:`READ_PARTS`.
+        mod_revision: The revision of the last write.
     """
 
     revision: int
     at: float
     text: str
+    mod_revision: int
 
 
 @dataclass(slots=True, eq=False)
@@ -137,7 +139,7 @@ class Catalog:
             return
         keys = resource.parts[role.part]
         known = keys.get(role.rest)
-        keys[role.rest] = KnownKey(kv.create_revision, now if known is None else known.at, text)
+        keys[role.rest] = KnownKey(kv.create_revision, now if known is None else known.at, text, kv.mod_revision)
 
     def _mark_inboxes(self, new: Resource) -> None:
         """An inbox remains an inbox after its pool is gone. Without a pool, ``mail@eu`` is an ordinary queue."""

@@ -31,6 +31,13 @@ class Shard(NamedTuple):
     total: int
 
 
+class ShardRecord(NamedTuple):
+    """A shard's progress, and the revision of its last commit or else of the group's first start."""
+
+    progress: ShardProgress
+    committed: int
+
+
 @dataclass(slots=True)
 class Lag:
     """The unprocessed messages of a shard or a group.
@@ -51,23 +58,23 @@ class Lag:
 
 
 def group_shards(
-    group: str, records: Mapping[int, ShardProgress], count: int, start: int | None
-) -> dict[Shard, ShardProgress]:
+    group: str, records: Mapping[int, ShardRecord], count: int, start: ShardRecord | None
+) -> dict[Shard, ShardRecord]:
     """Return a group's progress by shard. One that no member has owned yet is at the group's start, if known."""
     total = max(len(records), count, 1)
-    unowned = {} if start is None else dict.fromkeys(range(min(total, PARTITIONS_MAX)), ShardProgress(start))
-    return {Shard(group, number, total): progress for number, progress in {**unowned, **records}.items()}
+    unowned = {} if start is None else dict.fromkeys(range(min(total, PARTITIONS_MAX)), start)
+    return {Shard(group, number, total): record for number, record in {**unowned, **records}.items()}
 
 
-async def read_lags(client: Client, keys: TopicKeys, shards: Mapping[Shard, ShardProgress]) -> dict[Shard, Lag]:
+async def read_lags(client: Client, keys: TopicKeys, shards: Mapping[Shard, ShardRecord]) -> dict[Shard, Lag]:
     """Return the lag of each shard."""
     lags = {shard: Lag() for shard in shards}
     if not shards:
         return lags
-    async for batch in _messages(client, keys, after=min(progress.offset for progress in shards.values())):
+    async for batch in _messages(client, keys, after=min(record.progress.offset for record in shards.values())):
         names = [kv.key[len(client.namespace) :] for kv in batch]
         offsets = [kv.mod_revision for kv in batch]
-        for shard, progress in shards.items():
+        for shard, (progress, _) in shards.items():
             first, end = (bisect_left(names, key) for key in keys.span(shard.number, shard.total))
             left, through = set(progress.left), progress.reached
             unhandled = [offset for offset in offsets[first:end] if offset > through or offset in left]

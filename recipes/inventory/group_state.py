@@ -5,11 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from recipes.client.client import Client
-from recipes.inventory.access import scan_permitted
-from recipes.inventory.consumer_lag import Lag, Shard
-from recipes.pubsub.consumer_group.offsets import ShardProgress
-from recipes.pubsub.keys import BEGIN, TopicKeys
+from recipes.inventory.consumer_lag import Lag, Shard, ShardRecord
 
 STALLED_SECONDS = 60.0
 """How long messages must have waited, in shards without a commit, before their group is stalled."""
@@ -84,17 +80,12 @@ def dated_revisions(shards: Iterable[ShardBacklog]) -> list[int]:
     return sorted({revision for shard in shards for revision in (shard.lag.oldest, shard.committed)})
 
 
-async def read_shard_backlogs(
-    client: Client, keys: TopicKeys, records: Mapping[Shard, ShardProgress], lags: Mapping[Shard, Lag]
-) -> dict[str, list[ShardBacklog]]:
+def shard_backlogs(records: Mapping[Shard, ShardRecord], lags: Mapping[Shard, Lag]) -> dict[str, list[ShardBacklog]]:
     """Return the shards with waiting messages, for each group in ``lags``."""
     found: dict[str, list[ShardBacklog]] = {shard.group: [] for shard in lags}
-    waiting = {keys.shard(shard.group, shard.number): shard for shard, lag in lags.items() if lag.messages}
-    stored = await scan_permitted(client, keys.groups) if waiting else ()
-    revisions = {item.key: item.mod_revision for item in stored}
-    for key, shard in waiting.items():
-        if committed := revisions.get(key) or revisions.get(keys.group(shard.group) + BEGIN):
-            progress = records[shard]
+    for shard, lag in lags.items():
+        if lag.messages:
+            progress, committed = records[shard]
             retry_at = max(progress.due.values(), default=0.0)
-            found[shard.group].append(ShardBacklog(lags[shard], committed, bool(progress.tries), retry_at))
+            found[shard.group].append(ShardBacklog(lag, committed, bool(progress.tries), retry_at))
     return found

@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from recipes.inventory.catalog import Catalog, Resource
-from recipes.inventory.consumer_lag import Shard, group_shards
+from recipes.inventory.consumer_lag import Shard, ShardRecord, group_shards
 from recipes.inventory.cron_state import ALERT_SECONDS, NO_WORKER, UNKNOWN, job_state
 from recipes.inventory.group_state import GroupState, group_state
 from recipes.inventory.key_classifier import RecipeKind
@@ -73,15 +73,19 @@ def lost_messages(topic: Resource, group: str) -> int:
     return stored + topic.backlog.expired.get(group, 0)
 
 
-def shards_of(catalog: Catalog, topic: Resource) -> dict[Shard, ShardProgress]:
+def shards_of(catalog: Catalog, topic: Resource) -> dict[Shard, ShardRecord]:
     """Return the progress of all consumer groups of a topic."""
-    starts = {group: 0 if begin.text == "oldest" else begin.revision for group, begin in topic.parts["begin"].items()}
-    groups: dict[str, dict[int, ShardProgress]] = {group: {} for group in starts}
+    starts = {
+        group: ShardRecord(ShardProgress(0 if begin.text == "oldest" else begin.revision), begin.mod_revision)
+        for group, begin in topic.parts["begin"].items()
+    }
+    groups: dict[str, dict[int, ShardRecord]] = {group: {} for group in starts}
     for rest, record in topic.parts["shards"].items():
         group, _, number = rest.split("/")
         with suppress(ValueError):  # a foreign key; ``kvctl topics`` reports it
-            groups.setdefault(group, {})[int(number)] = ShardProgress.decode(record.text.encode())
-    shards: dict[Shard, ShardProgress] = {}
+            progress = ShardProgress.decode(record.text.encode())
+            groups.setdefault(group, {})[int(number)] = ShardRecord(progress, record.mod_revision)
+    shards: dict[Shard, ShardRecord] = {}
     for group, records in groups.items():
         shards |= group_shards(group, records, _shard_count(catalog, topic, group), starts.get(group))
     return shards

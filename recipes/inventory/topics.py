@@ -12,8 +12,8 @@ from recipes.client.txn import Get
 from recipes.errors import RecipeError
 from recipes.inventory.access import if_permitted, scan_permitted
 from recipes.inventory.backlog import written_by
-from recipes.inventory.consumer_lag import Lag, Shard, add_revived, group_shards, read_lags
-from recipes.inventory.group_state import GroupState, ShardBacklog, dated_revisions, group_state, read_shard_backlogs
+from recipes.inventory.consumer_lag import Lag, Shard, ShardRecord, add_revived, group_shards, read_lags
+from recipes.inventory.group_state import GroupState, ShardBacklog, dated_revisions, group_state, shard_backlogs
 from recipes.inventory.names import names_below
 from recipes.primitives.keys import COUNT, MEMBERS
 from recipes.pubsub.consumer_group.expired_messages import uncounted_losses
@@ -146,9 +146,7 @@ async def shards(client: Client, keys: TopicKeys) -> list[ShardState]:
     Raises:
         RecipeError: A shard record is invalid.
     """
-    records = await read_progress(client, keys)
-    lags = await read_lags(client, keys, records)
-    return [await _shard(client, keys, shard, progress, lags[shard]) for shard, progress in records.items()]
+    return [shard for group in await read_groups(client, keys) for shard in group.shards]
 
 
 async def read_groups(client: Client, keys: TopicKeys) -> list[Group]:
@@ -156,13 +154,15 @@ async def read_groups(client: Client, keys: TopicKeys) -> list[Group]:
     records = await read_progress(client, keys)
     lags = await read_lags(client, keys, records)
     await if_permitted(add_revived(client, keys, lags), None)
-    backlogs = await read_shard_backlogs(client, keys, records, lags)
+    backlogs = shard_backlogs(records, lags)
     lost = await lost_by_group(client, keys, backlogs)
     groups = []
     for name, waiting in backlogs.items():
         written = await _write_times(client, keys, waiting)
         state = group_state(waiting, written, time.time(), has_members=await has_members(client, keys, name))
-        own = [await _shard(client, keys, one, records[one], lags[one]) for one in records if one.group == name]
+        own = [
+            await _shard(client, keys, one, records[one].progress, lags[one]) for one in records if one.group == name
+        ]
         groups.append(Group(name, state, lost[name], tuple(own)))
     return groups
 
@@ -190,22 +190,24 @@ async def _write_times(client: Client, keys: TopicKeys, waiting: Sequence[ShardB
     return written
 
 
-async def read_progress(client: Client, keys: TopicKeys) -> dict[Shard, ShardProgress]:
+async def read_progress(client: Client, keys: TopicKeys) -> dict[Shard, ShardRecord]:
     """Return the records of all shards of a topic's consumer groups; raises as :func:`shards` does."""
     root = keys.groups
-    found: dict[str, dict[int, ShardProgress]] = {}
-    starts: dict[str, int] = {}
+    found: dict[str, dict[int, ShardRecord]] = {}
+    starts: dict[str, ShardRecord] = {}
     for item in await scan_permitted(client, root):
         group, _, rest = item.key.removeprefix(root).partition("/")
         states = found.setdefault(group, {})
         if rest == BEGIN:
-            starts[group] = start_offset(item)
+            starts[group] = ShardRecord(ShardProgress(start_offset(item)), item.mod_revision)
         elif rest.startswith(SHARDS):
             try:
-                states[int(rest.removeprefix(SHARDS))] = ShardProgress.decode(item.value)
+                states[int(rest.removeprefix(SHARDS))] = ShardRecord(
+                    ShardProgress.decode(item.value), item.mod_revision
+                )
             except ValueError as error:
                 raise RecipeError(f"{item.key} is not a valid consumer group shard: {error}") from None
-    records: dict[Shard, ShardProgress] = {}
+    records: dict[Shard, ShardRecord] = {}
     for group, states in found.items():
         count = await client.get(keys.partitions(group) + COUNT)
         records |= group_shards(group, states, 0 if count is None else int(count.text), starts.get(group))

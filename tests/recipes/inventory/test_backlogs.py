@@ -13,7 +13,7 @@ from kvserver.proto.conventions import prefix_end
 from recipes import Client, Lock, Put, Queue
 from recipes.inventory import backlog, consumer_lag, locks, scanning
 from recipes.inventory.backlog import Retained, count_retained, queue_backlog
-from recipes.inventory.consumer_lag import Lag, Shard, read_lags
+from recipes.inventory.consumer_lag import Lag, Shard, ShardRecord, read_lags
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.scanning import KeyScan, sample_roles
 from recipes.inventory.timeline import Timeline
@@ -110,7 +110,7 @@ async def test_consumer_group_lag_is_exact_for_backlogs_smaller_and_larger_than_
     first = offsets[handled]
     progress = ShardProgress(first - 1, left=(first,), through=offsets[min(199, handled + 10)])
     shards = [Shard("a", 0, 1), *(Shard("b", number, 3) for number in range(3))]
-    lags = await read_lags(kv, keys, dict.fromkeys(shards, progress))
+    lags = await read_lags(kv, keys, dict.fromkeys(shards, ShardRecord(progress, first)))
     for shard in shards:
         own = (offset for one, offset in zip(hashes, offsets, strict=True) if one * shard.total >> 32 == shard.number)
         left = [offset for offset in own if offset == first or offset > progress.through]
