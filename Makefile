@@ -176,12 +176,14 @@ test-search: docs ## the built site's search and redirects in a browser; needs C
 pages: $(VENV)/.dev ## update what pages take from the code: reference, examples, pictures (a changed one needs Go)
 	$(BIN)/python -m tests.docs.pages
 
+ROUNDS ?= 5
+
 $(VENV)/.bench: $(VENV)/.dev
 	$(INSTALL) -e '.[bench]'
 	touch $@
 
 bench-peers: $(VENV)/.bench ## tasks and locks beside Dramatiq, Celery, Huey and redis-py; takes 6 minutes (ONLY=enqueue)
-	$(BIN)/python -m tests.bench.peers$(if $(ONLY), --only "$(ONLY)")
+	$(BIN)/python -m tests.bench.peers --rounds $(ROUNDS)$(if $(ONLY), --only "$(ONLY)")
 
 bench-coordination: $(VENV)/.bench ## the five recipes beside ZooKeeper, NATS JetStream and Redis Streams; takes 5 minutes (ONLY=replay)
 	$(BIN)/python -m tests.bench.coordination$(if $(ONLY), --only "$(ONLY)")
@@ -190,7 +192,7 @@ bench-recipes: $(VENV)/.dev ## locks and queues on kvserver and etcd, with one a
 	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json$(if $(ONLY), --only "$(ONLY)")
 
 bench-fleet: $(VENV)/.dev ## what 1,000 idle services cost, and how they recover from server failures, beside 0.5.0; takes 15 minutes
-	$(BIN)/python -m tests.bench.fleet
+	$(BIN)/python -m tests.bench.fleet --runs $(ROUNDS)
 
 bench-schedules: $(VENV)/.dev ## the idle cost of 10,000 stored schedules, and a burst of 1,000; takes 2 minutes
 	$(BIN)/python -m tests.bench.schedules
@@ -224,9 +226,9 @@ bench:
 	@$(call choose,$(BENCHMARKS),bench-)
 else
 
-bench: bench-coordination bench-peers bench-transport bench-tasks bench-reads bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## all benchmarks, for about an hour; one of them: make bench NAME=peers; NAME=list shows all
-	$(BIN)/python -m tests.bench --json bench-1.json
-	$(BIN)/python -m tests.bench --members 3 --json bench-3.json
+bench: bench-coordination bench-peers bench-transport bench-tasks bench-reads bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## all benchmarks, for over an hour (ROUNDS=3); one of them: make bench NAME=peers; NAME=list shows all
+	$(BIN)/python -m tests.bench --rounds $(ROUNDS) --json bench-1.json
+	$(BIN)/python -m tests.bench --rounds $(ROUNDS) --members 3 --json bench-3.json
 
 endif
 
