@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Set
-from contextlib import closing
 
 from kvserver.proto.rpc_pb2 import Compare, RangeRequest, TxnRequest
 from recipes._base.lifecycle import first_of, start_detached
-from recipes._core.leased_key import WakeSink
+from recipes._core.wait_until import wait_until
 from recipes.client.client import Client
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import Attempts, Session
 from recipes.client.tracked_lease_id import LATE_SECONDS
-from recipes.client.transport.watch import WatchSpec
 from recipes.errors import ClientError, CompactedError
 
 
@@ -38,12 +36,12 @@ def delete_if_put_late(
             other values with the same lease.
         is_in_use: Returns whether the key has a new owner on the same lease, who then deletes it.
     """
-    watch = _KeyWatch(client, lease, key, value_hashes, is_in_use)
-    client._core.unfinished.adopt(start_detached(watch.run(), name=f"recipes-late-put {key!r}"), idle=True)
+    late_put = _LatePut(client, lease, key, value_hashes, is_in_use)
+    client._core.unfinished.adopt(start_detached(late_put.run(), name=f"recipes-late-put {key!r}"), idle=True)
 
 
-class _KeyWatch:
-    """The watch of one key."""
+class _LatePut:
+    """The cleanup of one key."""
 
     def __init__(
         self,
@@ -58,19 +56,14 @@ class _KeyWatch:
         self._key = key
         self._value_hashes = value_hashes
         self._is_in_use = is_in_use
-        self._woken = asyncio.Event()
-        self._watch_error: ClientError | None = None
 
     async def run(self) -> None:
-        self._lease.add_listener(self._lease_changed)
         try:
-            await first_of(self._retry(self._watch), asyncio.sleep(LATE_SECONDS))
+            await first_of(self._retry(self._watch), asyncio.sleep(LATE_SECONDS), self._lease.lost.wait())
             await self._retry(self._delete_if_orphaned)  # an outage may have hidden a put from the watch
-        except RuntimeError:
+        except (RuntimeError, StopAsyncIteration):
             if not self._client._core.channel.closed:  # otherwise the key expires with the lease
                 raise
-        finally:
-            self._lease.remove_listener(self._lease_changed)
 
     async def _retry(self, step: Callable[[], Awaitable[object]]) -> None:
         """Run a step until it succeeds or the lease is lost."""
@@ -86,20 +79,20 @@ class _KeyWatch:
                 return
 
     async def _watch(self) -> None:
-        """Check the key now and after each put, until the lease is lost."""
-        self._watch_error = None
-        revision = await self._delete_if_orphaned()
-        spec = WatchSpec(self._key, deletes=False)
-        with closing(self._client._core.watches.add(spec, WakeSink(self._wake), revision + 1)):
-            while True:
-                await self._woken.wait()
-                self._woken.clear()
-                if self._lease.state is SessionState.LOST:
-                    return
-                if self._watch_error is not None:
-                    raise self._watch_error
-                if not self._is_in_use(self._key):
-                    await self._delete_if_orphaned()
+        """Check the key now and after each put, until cancelled."""
+
+        async def poll() -> tuple[None, bytes, int]:
+            return None, self._key, await self._delete_if_orphaned()
+
+        await wait_until(
+            self._client,
+            poll,
+            puts=True,
+            is_absolute=True,
+            skip_while=lambda: self._is_in_use(self._key),
+            timeout=None,
+            what=f"a delayed put of {self._key!r} may still arrive",
+        )
 
     async def _delete_if_orphaned(self) -> int:
         """Return the revision at which the key was read."""
@@ -112,10 +105,3 @@ class _KeyWatch:
                 request.success.add().request_delete_range.key = self._key
                 await self._client.rpc.kv.txn(request)
         return found.header.revision
-
-    def _wake(self, error: ClientError | None) -> None:
-        self._watch_error = error
-        self._woken.set()
-
-    def _lease_changed(self, _: SessionState) -> None:
-        self._woken.set()

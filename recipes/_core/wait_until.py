@@ -11,6 +11,8 @@ from recipes._base.arguments import TimeLimit
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.retry import Retry, is_outage
+from recipes.client.transport.watch import WatchSpec
+from recipes.client.watcher import Watcher
 from recipes.errors import CompactedError
 
 logger = get_logger("recipes._parts.wait_until")
@@ -27,6 +29,8 @@ async def wait_until(
     *,
     puts: bool = False,
     deletes: bool = False,
+    is_absolute: bool = False,
+    skip_while: Callable[[], bool] = lambda: False,
     timeout: float | timedelta | None,
     what: str,
 ) -> T:
@@ -37,6 +41,8 @@ async def wait_until(
             the read.
         puts: Whether a put of that key triggers a poll.
         deletes: Whether a deletion triggers a poll.
+        is_absolute: Whether the key already includes its namespace.
+        skip_while: While this returns True, nothing triggers a poll.
         timeout: Seconds to wait, or None to wait forever.
         what: Describes the unmet condition, for the error message.
 
@@ -51,8 +57,18 @@ async def wait_until(
             retry.reset()
             if found is not None:
                 return found
-            async with client.watch(key, start_revision=revision + 1, puts=puts, deletes=deletes) as events:
-                try:
-                    await events.next(POLL_SECONDS * random.uniform(0.5, 1))
-                except (CompactedError, TimeoutError):
-                    pass  # poll again in both cases
+            spec = WatchSpec(key if is_absolute else client.namespace + key, puts=puts, deletes=deletes)
+            async with Watcher(client._core.watches, spec, revision + 1, 0) as events:
+                await _until_poll_is_due(events, skip_while)
+
+
+async def _until_poll_is_due(events: Watcher, skip_while: Callable[[], bool]) -> None:
+    while True:
+        try:
+            await events.next(POLL_SECONDS * random.uniform(0.5, 1))
+        except CompactedError:
+            return
+        except TimeoutError:
+            pass  # the fallback read is due
+        if not skip_while():
+            return

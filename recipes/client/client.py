@@ -417,7 +417,7 @@ class Client:
         """
         txn = Txn(when, then, otherwise)
         with TrackedRequest() as tracked:
-            tracked.add_txn(txn, self._prefix)
+            txn = tracked.add_txn(txn, self._prefix)
             response = await self.rpc.kv.txn(txn.message(self._prefix), timeout=timeout, read_only=txn.read_only)
         return TxnResult(response, self._cut)
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Self
 
 from recipes._base.serialization import Storable, to_value
 from recipes.client.key_ranges import to_bytes
 from recipes.client.tracked_lease_id import PendingPut, PendingPuts, TrackedLeaseId
-from recipes.client.txn import Put, Txn
+from recipes.client.txn import Operation, Put, Txn
 from recipes.client.types import LeaseLike
 from recipes.errors import ClientError, OutcomeUnknownError
 
@@ -24,24 +26,37 @@ class TrackedRequest:
     def __init__(self) -> None:
         self._puts: list[tuple[PendingPuts, PendingPut]] = []
 
-    def add_put(self, lease: LeaseLike, key: bytes, value: Storable) -> None:
-        """Report the put of an absolute key, if its lease is shared."""
+    def add_put(self, lease: LeaseLike, key: bytes, value: Storable) -> Storable:
+        """Report the put of an absolute key, if its lease is shared. Return the value, serialized if it is."""
         lease_id = lease if isinstance(lease, int) else lease.lease_id
         if isinstance(lease_id, TrackedLeaseId):
-            put = PendingPut(key, hash(to_value(value)))
+            value = to_value(value)
+            put = PendingPut(key, hash(value))
             self._puts.append((lease_id.pending, put))
             lease_id.pending.begin(self, put)
+        return value
 
-    def add_txn(self, txn: Txn, namespace: bytes) -> None:
-        """Report the puts of both branches, at any depth."""
-        for branch in (txn.then, txn.otherwise):
-            if not isinstance(branch, (list, tuple)):  # encoding reports a wrong type
-                continue
-            for operation in branch:
-                if isinstance(operation, Txn):
-                    self.add_txn(operation, namespace)
-                elif isinstance(operation, Put) and operation.lease is not None:
-                    self.add_put(operation.lease, namespace + to_bytes(operation.key), operation.value)
+    def add_txn(self, txn: Txn, namespace: bytes) -> Txn:
+        """Report the puts of both branches, at any depth. Return the txn to send, with their values serialized."""
+        then = self._add_branch(txn.then, namespace)
+        otherwise = self._add_branch(txn.otherwise, namespace)
+        if (then is txn.then and otherwise is txn.otherwise) or type(txn) is not Txn:  # a subclass has more state
+            return txn
+        return Txn(txn.when, then, otherwise)
+
+    def _add_branch(self, branch: Sequence[Operation], namespace: bytes) -> Sequence[Operation]:
+        if not isinstance(branch, (list, tuple)):  # encoding reports a wrong type
+            return branch
+        changed: dict[int, Operation] = {}
+        for index, operation in enumerate(branch):
+            if isinstance(operation, Txn):
+                if (nested := self.add_txn(operation, namespace)) is not operation:
+                    changed[index] = nested
+            elif isinstance(operation, Put) and operation.lease is not None:
+                value = self.add_put(operation.lease, namespace + to_bytes(operation.key), operation.value)
+                if value is not operation.value:
+                    changed[index] = replace(operation, value=value)
+        return [changed.get(index, operation) for index, operation in enumerate(branch)] if changed else branch
 
     def __enter__(self) -> Self:
         return self

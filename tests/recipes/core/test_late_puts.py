@@ -8,6 +8,7 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, LeaseNotFoundError, OutcomeUnknownError, Put, Session, Txn, Version
+from recipes._base import serialization
 from recipes._base.lifecycle import first_of
 from recipes._core import late_puts
 from recipes._core.session_source import SharedSession
@@ -58,7 +59,7 @@ async def close_with_unanswered_put(kv: Client, shared: SharedSession, monkeypat
 
 def record_checks(monkeypatch, after: asyncio.Event | None = None) -> list[int]:
     """Return a list that receives the revision of each completed check of a watched key."""
-    checks, check = [], late_puts._KeyWatch._delete_if_orphaned
+    checks, check = [], late_puts._LatePut._delete_if_orphaned
 
     async def recorded(self):
         if after is not None:
@@ -66,7 +67,7 @@ def record_checks(monkeypatch, after: asyncio.Event | None = None) -> list[int]:
         checks.append(await check(self))
         return checks[-1]
 
-    monkeypatch.setattr(late_puts._KeyWatch, "_delete_if_orphaned", recorded)
+    monkeypatch.setattr(late_puts._LatePut, "_delete_if_orphaned", recorded)
     return checks
 
 
@@ -256,3 +257,19 @@ async def test_key_is_deleted_after_an_outage_that_outlasts_the_watch(kv: Client
     is_reachable.set()
     await eventually(lambda: len(kv._core.unfinished) == 0)
     assert await kv.get(KEY) is None
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_txn_on_a_shared_lease_serializes_each_value_once(kv: Client, shared, monkeypatch, is_nested: bool):
+    share = await shared.share().live()
+    serialized, to_json = [], serialization.to_json
+
+    def recorded(value):
+        serialized.append(value)
+        return to_json(value)
+
+    monkeypatch.setattr(serialization, "to_json", recorded)
+    puts = [Put("a", [1], lease=share), Put("b", [2], lease=share)]
+    await kv.txn(then=[Txn([Version("a") > 0], otherwise=puts)] if is_nested else puts)
+    assert serialized == [put.value for put in puts] == [[1], [2]]
+    assert [(await kv.get(key)).value for key in "ab"] == [b"[1]", b"[2]"]
