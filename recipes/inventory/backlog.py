@@ -137,7 +137,7 @@ async def queue_backlog(client: Client, name: str) -> Backlog:
     items = await read_counts(store, began_ms)
     backlog = Backlog(not (items.queued or items.delayed or items.running or items.dead), items)
     backlog.kept = await count_retained(client, base + DEAD, items.dead)
-    claims = await client.range(base + CLAIMS, prefix=True, sort_by="create") if items.running else ()
+    claims = await client.range(base + CLAIMS, prefix=True, sort_by="create") if items.running or items.parked else ()
     if held := [claim for claim in claims if claim.value != PARKED]:
         backlog.claims = Claim.of(held[0]), Claim.of(held[-1])
     dead = await recent_dead_letters(store, items.dead, began_ms / 1000)

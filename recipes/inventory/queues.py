@@ -15,6 +15,7 @@ from recipes.jobs.queue.keys import (
     CLAIMS,
     DEAD,
     DELAYED,
+    PARKED,
     QUEUES,
     READY,
     TRIES,
@@ -99,9 +100,9 @@ async def inboxes(client: Client, pool: str) -> dict[str, QueueCounts]:
 
 
 async def claims(client: Client, queue: str) -> list[Claim]:
-    """Return the 100 oldest claims of a queue."""
+    """Return the 100 oldest claims of a queue, without those of parked jobs."""
     found = await client.range(queue_base(queue) + CLAIMS, prefix=True, sort_by="create", limit=CLAIMS_MAX)
-    return [Claim.of(item) for item in found]
+    return [Claim.of(item) for item in found if item.value != PARKED]
 
 
 async def is_being_claimed(client: Client, queue: str) -> bool:

@@ -1,4 +1,4 @@
-"""The jobs of a queue, page by page. A page takes a few requests, however long the queue is, and reads no values.
+"""The jobs of a queue, page by page. A page takes a few requests, however long the queue is, and reads no payloads.
 
 Each state is one or two key ranges. A cursor is the state and the last key that was read, so it stays valid while jobs
 come and go. A job that changes its state between two pages may be on both, or on neither.
@@ -13,7 +13,7 @@ from typing import NamedTuple
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import CompactedError
-from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, segment_end
+from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, PARKED, READY, id_in, segment_end
 from recipes.jobs.queue.search import likely_keys
 from recipes.jobs.queue.status import JobState, JobStatus, StoredJob, find_job
 from recipes.jobs.queue.store import QueueStore, Tries
@@ -68,6 +68,7 @@ class _Span(NamedTuple):
     state: JobState
     start: str
     end: str
+    has_claims: bool = False
 
 
 def check_state(state: str) -> None:
@@ -85,16 +86,18 @@ async def read_page(store: QueueStore, *, state: str = "", after: str = "", limi
     now_ms = await store.due_ms(0)
     jobs: list[ListedJob] = []
     spans = _remaining_spans(now_ms, state, after)
-    claims = await store.client.range(store.base + CLAIMS, prefix=True, keys_only=True)
+    claims = await store.client.range(store.base + CLAIMS, prefix=True)
     claimed = {id_in(claim.key) for claim in claims}
+    if all(claim.value != PARKED for claim in claims):
+        spans = [span for span in spans if not (span.has_claims and span.state == "delayed")]
     for span in spans:
         start = store.base + span.start
         end = store.base + span.end
         while start < end:
             wanted = min(BATCH_JOBS, limit - len(jobs) + 1)  # one more job shows that there is a next page
             try:
-                if span.state == "running":
-                    batch, start, revision = await _claimed_jobs(store, start, end, wanted, len(claimed))
+                if span.has_claims:
+                    batch, start, revision = await _claimed_jobs(store, start, end, wanted, claims, span.state)
                 else:
                     batch, start, revision = await _unclaimed_jobs(store, start, end, wanted, claimed)
             except CompactedError:  # between the reads of a batch, as on a nearly full store
@@ -113,9 +116,10 @@ def _remaining_spans(now_ms: int, state: str, after: str) -> list[_Span]:
         check_state(state)
     not_due = f"{DELAYED}{now_ms + 1:014d}"
     spans = [
-        _Span("running", CLAIMS, segment_end(CLAIMS)),
+        _Span("running", CLAIMS, segment_end(CLAIMS), has_claims=True),
         _Span("queued", DELAYED, not_due),
         _Span("queued", READY, segment_end(READY)),
+        _Span("delayed", CLAIMS, segment_end(CLAIMS), has_claims=True),
         _Span("delayed", not_due, segment_end(DELAYED)),
         _Span("dead", DEAD, segment_end(DEAD)),
     ]
@@ -144,23 +148,33 @@ async def _unclaimed_jobs(store: QueueStore, start: str, end: str, wanted: int, 
     return _Batch(jobs, rest, page.revision)
 
 
-async def _claimed_jobs(store: QueueStore, start: str, end: str, wanted: int, claims: int) -> _Batch:
-    """Like :func:`_unclaimed_jobs`, for a range of claims. The queue has about ``claims`` in all."""
-    page = await store.client.range(start, range_end=end, limit=wanted)
-    ids = [id_in(claim.key) for claim in page]
+async def _claimed_jobs(
+    store: QueueStore, start: str, end: str, wanted: int, claims: RangeResult, state: JobState
+) -> _Batch:
+    """Like :func:`_unclaimed_jobs`, for a range's claims in one state. ``claims`` is a recent read of all claims."""
+    others = sum(_state_of(claim) != state for claim in claims)
+    page = await store.client.range(start, range_end=end, limit=wanted + others)
+    found = [claim for claim in page if _state_of(claim) == state]
+    rest = found[wanted].key if len(found) > wanted else _rest(page, end)
+    del found[wanted:]
+    ids = [id_in(claim.key) for claim in found]
     records = await _records(store, ids, page.revision)
-    heads = await _head_keys(store, claims + BATCH_JOBS, page.revision) if ids else {}
+    heads = await _head_keys(store, len(claims) + BATCH_JOBS, page.revision) if ids else {}
     keys = [
         heads.get(job_id) or next(iter(likely_keys(store, job_id, tries.place)), store.base)
         for job_id, tries in zip(ids, records, strict=True)
     ]
     items = await _read_all(store, [Get(key, keys_only=True, revision=page.revision) for key in keys])
     jobs = {}
-    for claim, tries, item in zip(page, records, items, strict=True):
+    for claim, tries, item in zip(found, records, items, strict=True):
         stored = await find_job(store, id_in(claim.key)) if item is None else StoredJob(store, item, claim, tries)
         if stored is not None and stored.claim is not None:
             jobs[claim.key] = stored
-    return _Batch(jobs, _rest(page, end), page.revision)
+    return _Batch(jobs, rest, page.revision)
+
+
+def _state_of(claim: KeyValue) -> JobState:
+    return "delayed" if claim.value == PARKED else "running"
 
 
 async def _head_keys(store: QueueStore, count: int, revision: int) -> dict[str, str]:

@@ -376,8 +376,7 @@ class Queue:
     async def pause(self, *, timeout: float | timedelta | None = None) -> bool:
         """Stop all consumers from claiming items, until :meth:`resume`. Return False if it was already paused.
 
-        Running jobs finish, and producers are unaffected. The pause is stored, so it outlasts restarts. Consumers
-        before 0.5.0 ignore it.
+        Running jobs finish, and producers are unaffected. The pause is stored, so it outlasts restarts.
         """
         return await pause_queue(self._store, timeout=timeout) is None
 

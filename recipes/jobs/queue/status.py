@@ -9,11 +9,11 @@ from typing import Literal, TypeAlias
 from recipes._base.arguments import plain_name
 from recipes._core.metadata import now_ms, to_datetime
 from recipes._core.redelivery import is_too_large
-from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Put
+from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Put, Value
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, CompactedError
 from recipes.jobs.queue.job import QueueItem
-from recipes.jobs.queue.keys import COUNTED_SEGMENTS, DEAD, DELAYED, PARKED, id_in, segment_end
+from recipes.jobs.queue.keys import CLAIMS, COUNTED_SEGMENTS, DEAD, DELAYED, PARKED, id_in, segment_end
 from recipes.jobs.queue.pause import Pause
 from recipes.jobs.queue.search import Search
 from recipes.jobs.queue.store import QueueStore, Tries
@@ -54,8 +54,7 @@ class TaskStats:
     Attributes:
         queued: Calls that are due and wait for a worker.
         delayed: Calls and retries that are not due yet.
-        running: Calls that workers run or have prefetched. Also failed calls that stay claimed until their retry
-            because the store refused to requeue them, although their status is ``"delayed"``.
+        running: Calls that workers run or have prefetched.
         dead: Dead letters.
     """
 
@@ -73,10 +72,11 @@ class QueueCounts:
         ready_keys: Unfinished items without a delay. Claimed items stay in place.
         delayed_keys: Unfinished items with a delay, due or not.
         future_keys: Those of them that are not due.
-        running: Claims.
+        running: Claims that a worker holds.
         dead: Dead letters.
         idle_consumers: Consumers in the wait list.
         pause: The queue's pause, if it is paused.
+        parked: Claims that only delay a retry, because the store refused to requeue the job.
     """
 
     ready_keys: int = 0
@@ -86,6 +86,7 @@ class QueueCounts:
     dead: int = 0
     idle_consumers: int = 0
     pause: Pause | None = None
+    parked: int = 0
 
     @property
     def unclaimed(self) -> int:
@@ -94,8 +95,8 @@ class QueueCounts:
 
     @property
     def delayed(self) -> int:
-        """The jobs that are not due. A claimed one does not count, even if its worker's clock is ahead."""
-        return min(self.future_keys, self.unclaimed)
+        """The jobs that are parked or not due. A running one does not count, even if its worker's clock is ahead."""
+        return min(self.future_keys + self.parked, self.unclaimed)
 
     @property
     def queued(self) -> int:
@@ -237,9 +238,16 @@ async def read_counts(store: QueueStore, time_ms: int = 0, timeout: float | time
     not_due = store.delayed_key((time_ms or now_ms()) + 1, 0, "")
     reads = [Get(store.base + segment, prefix=True, count_only=True) for segment in COUNTED_SEGMENTS]
     reads.append(Get(not_due, range_end=segment_end(store.base + DELAYED), count_only=True))
-    result = await store.client.txn(then=[*reads, Get(store.pause_key)], timeout=timeout)
+    pause = Get(store.pause_key)
+    result = await store.client.txn(
+        when=[Value(store.base + CLAIMS, prefix=True) != PARKED],
+        then=[*reads, pause],
+        otherwise=[*reads, Get(store.base + CLAIMS, prefix=True), pause],  # a claim is parked, or there is none
+        timeout=timeout,
+    )
+    parked = 0 if result else sum(claim.value == PARKED for claim in result.range(len(reads)))
     ready, delayed, claims, dead, idle, later = (result.range(index).count for index in range(len(reads)))
-    return QueueCounts(ready, delayed, later, claims, dead, idle, Pause.decode(result.range(-1).first))
+    return QueueCounts(ready, delayed, later, claims - parked, dead, idle, Pause.decode(result.range(-1).first), parked)
 
 
 async def read_stats(store: QueueStore) -> TaskStats:

@@ -269,8 +269,7 @@ class Queue(BlockingProxy):
     def pause(self, *, timeout: float | timedelta | None = None) -> bool:
         """Stop all consumers from claiming items, until :meth:`resume`. Return False if it was already paused.
 
-        Running jobs finish, and producers are unaffected. The pause is stored, so it outlasts restarts. Consumers
-        before 0.5.0 ignore it.
+        Running jobs finish, and producers are unaffected. The pause is stored, so it outlasts restarts.
         """
         return run(self._inner.pause(timeout=timeout))
 
