@@ -17,8 +17,9 @@ from kvserver.proto import rpc_pb2
 from recipes.client.client import Client
 from recipes.client.retry import is_outage
 from recipes.client.session import Attempts, Session
+from recipes.client.types import KeyValue
 from recipes.errors import ClientError
-from recipes.locks.contender import Contender
+from recipes.locks.contender import HOLDERS_SECONDS, Contender
 from recipes.locks.countdown import Countdown
 from recipes.locks.keys import PERMITS, limit_suffix, mutex_range, queue_of, queue_prefix
 from recipes.locks.leased_range import compare_leases, leased_keys
@@ -28,6 +29,8 @@ from recipes.locks.wait_rules import Blocker, Permits
 
 class DeclaredSemaphore(Semaphore):
     """A semaphore whose clients need not agree on the number of permits, and which excludes the lock of its name."""
+
+    _WAITED_FOR = "it is held by {}"  # permits may be free while the mutex is held
 
     def _contenders(self, session: Session) -> Sequence[Contender]:
         return [_Permit(self._client, queue_prefix(self.name), session, self._owner, self.permits)]
@@ -65,10 +68,17 @@ class _Permit(Contender):
     async def enter_if_free(self) -> bool:
         if not await super().enter_if_free():
             return False
-        if self._turn.may_follow_mutex and await self._older_mutex_key(Attempts(self._session).timeout):
+        if self._turn.may_follow_mutex and await self._older_mutexes(Attempts(self._session).timeout):
             await self.leave()
             return False
         return True
+
+    async def holders(self, most: int) -> list[KeyValue]:
+        permits = await super().holders(most)
+        mutexes = await self._older_mutexes(HOLDERS_SECONDS) if self._turn.may_follow_mutex else []
+        if not mutexes:
+            return permits
+        return [item for item in permits if item.create_revision < mutexes[0].create_revision] or mutexes[:1]
 
     async def _wait(self, countdown: Countdown) -> bool:
         counted = await super()._wait(countdown)
@@ -81,20 +91,21 @@ class _Permit(Contender):
         while True:
             try:
                 _, revision = await self._read(self._guarded([]), attempts.timeout)
-                key = await self._older_mutex_key(attempts.timeout)
+                mutexes = await self._older_mutexes(attempts.timeout)
             except ClientError as error:
                 await attempts.after(error)
                 continue
-            if key is None:
+            if not mutexes:
                 return
             self._follow(revision, is_waiting=True)
             with ExitStack() as watches:
-                await self._until_gone(Blocker(key), revision, watches)
+                await self._until_gone(Blocker(mutexes[-1].raw_key), revision, watches)
 
-    async def _older_mutex_key(self, timeout: float) -> bytes | None:
-        """Return the nearest one. The keys of locks with longer names do not count."""
-        for item in reversed(await leased_keys(self._client, self._base, timeout=timeout)):
-            is_mutex = queue_of(item.raw_key, item.lease_id) == self._base.removesuffix(b"/")
-            if is_mutex and item.create_revision < self.token:
-                return item.raw_key
-        return None
+    async def _older_mutexes(self, timeout: float) -> list[KeyValue]:
+        """Return the mutex's keys that precede this one, oldest first. Locks with longer names do not count."""
+        name = self._base.removesuffix(b"/")
+        return [
+            item
+            for item in await leased_keys(self._client, self._base, timeout=timeout)
+            if queue_of(item.raw_key, item.lease_id) == name and item.create_revision < self.token
+        ]

@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from recipes import AcquireTimeoutError, Client, HeldPermit, Put, Semaphore, SizeConflictError
+from recipes import AcquireTimeoutError, Client, HeldPermit, Lock, Put, Semaphore, SizeConflictError
+from recipes.locks.declared_semaphore import DeclaredSemaphore
 from tests.recipes.conftest import Connect
 
 pytestmark = pytest.mark.asyncio
@@ -114,3 +115,13 @@ async def test_semaphore_timeout_error_names_the_holders(kv: Client) -> None:
         assert reason.endswith(f"all permits are held by {owners}")
         for semaphore in held:
             await semaphore.release()
+
+
+async def test_permit_that_times_out_behind_a_mutex_names_its_holder(kv: Client) -> None:
+    async with Lock(kv, NAME, owner="mutex"):
+        reason = "in time"
+        while reason.endswith("in time"):  # the timeout expired before the first response
+            with pytest.raises(AcquireTimeoutError) as raised:
+                await DeclaredSemaphore(kv, NAME, 3).acquire(timeout=0.2)
+            reason = str(raised.value)
+    assert reason.endswith("; it is held by mutex")
