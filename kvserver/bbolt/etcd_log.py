@@ -77,7 +77,10 @@ def first_missing_write(entries: Iterable[Entry], leases: Collection[int]) -> in
 def _entries(path: Path) -> Iterator[bytes]:
     """Yield the serialized entries of a segment."""
     with path.open("rb") as segment:
-        while len(head := segment.read(_FRAME.size)) == _FRAME.size:
+        while True:
+            head = segment.read(_FRAME.size)
+            if len(head) < _FRAME.size:
+                break
             (frame,) = _FRAME.unpack(head)
             if not frame:
                 break

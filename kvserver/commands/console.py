@@ -159,10 +159,10 @@ def _refusal(context: ssl.SSLContext, credentials: Credentials, host: str) -> st
     with credentials.accept(socket.socket()) as accepted:
         node = accepted.machine
         try:
-            agreed = False
-            while not agreed:
+            while True:
                 console.handshake(node.output())
-                agreed = node.handshake(console.output())
+                if node.handshake(console.output()):
+                    break
         except ssl.SSLError as error:
             return getattr(error, "verify_message", "") or error.reason or str(error)
     return ""

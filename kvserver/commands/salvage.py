@@ -114,7 +114,9 @@ def _save(machine: StateMachine, path: Path) -> None:
     path.touch(FILE_MODE, exist_ok=False)
     try:
         with path.open("wb") as file:
-            while not stream.done:
+            while True:
+                if stream.done:
+                    break
                 file.write(run(stream.piece()))
             file.flush()
             os.fsync(file.fileno())

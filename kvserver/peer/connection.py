@@ -122,7 +122,9 @@ class Connection:
     def _writable(self) -> None:
         unsent = self._unsent
         try:
-            while unsent:
+            while True:
+                if not unsent:
+                    break
                 data = unsent[0]
                 sent = self._sock.send(data)
                 self.bytes_sent += sent

@@ -145,7 +145,10 @@ def _reap_inherited() -> None:
     while True:
         # Only peek, because the exit status of any other child belongs to the application.
         with suppress(OSError):  # there is no child, or the application has just reaped it
-            while zombie := posix.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            while True:
+                zombie = posix.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+                if zombie is None:
+                    break
                 with open(f"/proc/{zombie.si_pid}/comm", "rb") as name:
                     if name.read().strip() != PROCESS_NAME.encode():
                         break

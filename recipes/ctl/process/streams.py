@@ -57,7 +57,10 @@ class OutputRelay:
 
     def _copy(self, source: int, stream: BinaryIO | None, done: asyncio.Future[None]) -> None:
         try:
-            while data := os.read(source, READ_BYTES):
+            while True:
+                data = os.read(source, READ_BYTES)
+                if not data:
+                    break
                 self._writing.add(source)
                 if self._tail_bytes:
                     with self._lock:

@@ -134,7 +134,10 @@ class SupervisorLink:
 
     def _read(self) -> None:
         try:
-            while data := os.read(0, READ_BYTES):
+            while True:
+                data = os.read(0, READ_BYTES)
+                if not data:
+                    break
                 _input.put(data)
         finally:
             _input.put(b"")

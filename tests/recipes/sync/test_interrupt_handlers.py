@@ -1,12 +1,17 @@
 """Signal handlers run at backward jumps, and Python 3.13 leaves some of those outside the enclosing try block."""
 
 import dis
+import sys
+from pathlib import Path
 
 import pytest
 
+import kvserver
+import recipes
 from recipes.client.lease_reuse import SpareLeases
 from recipes.service.shutdown import Coordinator
 from recipes.sync.bridge import run_here
+from tests.recipes.sync.unprotected_loops import unprotected_loops
 
 
 @pytest.mark.parametrize("function", [run_here, Coordinator._block_on])
@@ -23,3 +28,12 @@ def test_backward_jumps_into_a_try_block_are_covered_by_a_handler(function) -> N
 
 def test_frame_that_locks_the_spare_leases_has_no_loop() -> None:
     assert "JUMP_BACKWARD" not in {one.opname for one in dis.Bytecode(SpareLeases.revoke)}
+
+
+@pytest.mark.skipif(sys.version_info[:2] != (3, 13), reason="checks the bytecode of Python 3.13")
+@pytest.mark.parametrize("package", [recipes, kvserver])
+def test_no_while_loop_lets_an_interrupt_bypass_its_cleanup(package) -> None:
+    paths = Path(package.__file__).parent.rglob("*.py")
+    sources = {path: source for path in paths if "while " in (source := path.read_text(encoding="utf-8"))}
+    found = [f"{path}:{line}" for path, source in sources.items() for line in unprotected_loops(source)]
+    assert not found, "use `while True` and `break`, or move the loop into a function"
