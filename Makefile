@@ -60,6 +60,11 @@ constraints: | $(BIN)/python ## pin the newest versions of all dependencies; wit
 demo: $(VENV)/.package ## a one-minute tour of the recipes on three members, with real processes
 	$(BIN)/python -m examples.demo
 
+# The default temporary directory of macOS is too long for the paths of the tests' Unix sockets.
+ifeq ($(shell uname),Darwin)
+export TMPDIR := /tmp
+endif
+
 PYTEST := $(BIN)/python -m pytest -q -n 5 --dist loadfile --no-loadscope-reorder
 OLD_ETCD_TESTS := tests/recipes/client/test_pagination.py \
 	$(patsubst %,tests/recipes/%.py,config/test_config locks/test_election locks/test_lock discovery/test_registry \

@@ -14,7 +14,7 @@ import pytest
 from kvserver.errors import DataDirError
 from kvserver.storage import FileSystem, OsFileSystem
 from kvserver.storage import fs as fs_module
-from tests.support.platforms import WINDOWS, needs_file_modes, not_on_windows
+from tests.support.platforms import WINDOWS, needs_file_modes, needs_linux, not_on_windows
 from tests.support.simfs import SimFileSystem
 
 
@@ -130,7 +130,7 @@ def test_directory_lock_error_names_the_holding_process(tmp_path: Path) -> None:
     OsFileSystem().lock(path).release()  # the process that ended gave it up
 
 
-@not_on_windows("has no pwritev")
+@needs_linux("RWF_DSYNC and fdatasync")
 def test_durable_write_falls_back_to_fdatasync_when_dsync_is_unsupported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

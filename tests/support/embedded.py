@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,16 +15,28 @@ from kvserver.system.file_lock import try_lock
 from tests.support.waiting import until
 
 
+def _command_lines() -> Iterator[tuple[int, bytes]]:
+    """Yield each process's PID and its arguments, joined by spaces."""
+    if sys.platform == "linux":  # minimal images have no ps
+        for name in filter(str.isdigit, os.listdir("/proc")):
+            with suppress(OSError), open(f"/proc/{name}/cmdline", "rb") as file:  # it may have exited
+                yield int(name), file.read().removesuffix(b"\0").replace(b"\0", b" ")
+    else:
+        for line in subprocess.check_output(["ps", "-Aww", "-o", "pid=", "-o", "command="]).splitlines():
+            pid, _, command = line.strip().partition(b" ")
+            yield int(pid), command
+
+
 def server_processes(data_dir: Path) -> dict[int, int]:
-    """Return the session of each live server process of a directory, by PID. Linux only.
+    """Return the session of each live server process of a directory, by PID. POSIX only.
 
     A server forks once to detach, so the number of servers is the number of sessions.
     """
-    ending = b"kvserver.embedded\0" + os.fsencode(data_dir) + b"\0"
+    ending = b"kvserver.embedded " + os.fsencode(data_dir)
     found = {}
-    for pid in [int(name) for name in os.listdir("/proc") if name.isdigit()]:
-        with suppress(OSError), open(f"/proc/{pid}/cmdline", "rb") as command:  # it may have exited
-            if command.read().endswith(ending):
+    for pid, command in _command_lines():
+        if command.endswith(ending):
+            with suppress(ProcessLookupError):
                 found[pid] = os.getsid(pid)
     return found
 

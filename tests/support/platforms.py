@@ -1,4 +1,4 @@
-"""Marks for tests that cannot run on Windows."""
+"""Marks for tests that cannot run on every system."""
 
 from __future__ import annotations
 
@@ -7,11 +7,17 @@ import sys
 import pytest
 
 WINDOWS = sys.platform == "win32"
+LINUX = sys.platform == "linux"
 
 
 def not_on_windows(reason: str) -> pytest.MarkDecorator:
     """Return a mark that skips a test there; the reason continues "Windows ..."."""
     return pytest.mark.skipif(WINDOWS, reason=f"Windows {reason}")
+
+
+def needs_linux(feature: str) -> pytest.MarkDecorator:
+    """Return a mark that skips a test on other systems, which lack the feature."""
+    return pytest.mark.skipif(not LINUX, reason=f"needs Linux for {feature}")
 
 
 needs_fork = not_on_windows("has no fork")

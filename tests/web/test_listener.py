@@ -19,6 +19,7 @@ from kvserver.proto.rpc_pb2 import PutRequest, PutResponse
 from kvserver.web import ListenError, connections, listener
 from kvserver.web.listener import Listener, detect_protocol
 from kvserver.wire.client import GrpcConnection
+from tests.support.platforms import needs_linux
 from tests.support.waiting import eventually
 from tests.web.support import Served, serving
 
@@ -337,6 +338,7 @@ async def test_listener_pauses_accepting_at_the_connection_limit_and_resumes(
 
 
 @pytest.mark.asyncio
+@needs_linux("/proc")
 async def test_closed_connections_leak_no_file_descriptors() -> None:
     async with serving() as served:
         await put_by_http(served)

@@ -11,6 +11,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 
 from recipes.ctl.cli import main
 from tests.ctl.genuine import CLEAN_ENVIRON
+from tests.support.platforms import LINUX
 
 STEP_SECONDS = 60
 PATIENCE = ("--dial-timeout=30s", "--command-timeout=30s")
@@ -38,7 +39,8 @@ def kvctl_command(endpoint: str, *words: str) -> tuple[str, ...]:
 
 def kvctl(endpoint: str, *words: str) -> AbstractAsyncContextManager[Process]:
     """Return kvctl as a process that ignores no signal, however the tests were started."""
-    return launched("env", "--default-signal", *kvctl_command(endpoint, *words))
+    reset_signals = ("env", "--default-signal") if LINUX else ()  # only GNU env has the option
+    return launched(*reset_signals, *kvctl_command(endpoint, *words))
 
 
 async def kvctl_here(endpoint: str, *words: str) -> tuple[int, str, str]:

@@ -15,8 +15,9 @@ import pytest
 from tests.ctl.process.host import HOST
 from tests.ctl.process.launching import STEP_SECONDS
 from tests.support import waiting
+from tests.support.platforms import needs_linux
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, needs_linux("setsid and /proc")]
 
 READER = "$HOST sh -c 'echo pid=$$; exec sed -u s/^/got-/'"
 SLEEPER = "$HOST sh -c 'echo pid=$$; exec sleep 200' </dev/null"

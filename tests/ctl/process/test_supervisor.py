@@ -22,6 +22,7 @@ from recipes.ctl.process.child import ProgramStartError
 from recipes.ctl.process.supervisor import Supervisor
 from tests.ctl.process.host import HOST, supervisor_on
 from tests.ctl.process.launching import end_of, launched, line_of
+from tests.support.platforms import needs_linux
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
@@ -74,6 +75,7 @@ async def test_supervisor_keeps_only_the_tail_of_large_output(programs: Supervis
     assert (ended.code, ended.tail, out.getvalue()) == (0, b"y\nend\n", b"")
 
 
+@needs_linux("/proc")
 async def test_supervised_program_inherits_no_blocked_signals_or_descriptors(programs: Supervisor, out: Output) -> None:
     await programs.run(["grep", "SigBlk", "/proc/self/status"])
     assert int(out.getvalue().split()[1], 16) == 0
@@ -113,6 +115,7 @@ async def test_supervisor_fails_only_the_program_with_an_invalid_environment(
 
 
 @pytest.mark.parametrize(("child", "alone"), [("{} &", False), ("setsid {} &", False), ("(setsid {} &);", True)])
+@needs_linux("setsid and /proc")
 async def test_cancelled_supervisor_run_kills_descendants_that_ignore_sigterm(
     programs: Supervisor, out: Output, child: str, alone: bool
 ) -> None:
@@ -127,6 +130,7 @@ async def test_cancelled_supervisor_run_kills_descendants_that_ignore_sigterm(
 
 
 @pytest.mark.parametrize("leaves", [False, True])
+@needs_linux("/proc")
 async def test_process_supervisor_kills_leftover_child_processes_unless_told_to_leave_them(
     programs: Supervisor, out: Output, leaves: bool
 ) -> None:
@@ -187,6 +191,7 @@ async def test_supervisor_fails_with_exit_code_125_when_its_watchdog_dies(out: O
     assert raised.value.code == 125
 
 
+@needs_linux("env --default-signal")
 async def test_supervisor_forwards_signals_to_its_program() -> None:
     numbers = [signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGQUIT, signal.SIGINT, signal.SIGTERM]
     script = f"""import signal

@@ -28,6 +28,7 @@ from recipes.testing import EmbeddedNode
 from tests.ctl.sidecar.conftest import Hosts
 from tests.ctl.sidecar.daemons import SECONDS, Daemons
 from tests.support.etcd import GenuineEtcd
+from tests.support.platforms import needs_linux
 from tests.support.processes import refusing_port
 from tests.support.waiting import until
 
@@ -190,6 +191,7 @@ def test_template_command_keeps_file_owner_mode_and_symlink_and_skips_unchanged_
     assert FILE.stat().st_mode & 0o777 == 0o600
 
 
+@needs_linux("extended attributes")
 def test_template_command_keeps_the_output_files_acl_and_xattrs_and_inherits_no_default_acl(once: Once) -> None:
     def acl(user: int) -> bytes:
         entries = [(1, 6, -1), (2, 4, user), (4, 0, -1), (16, 4, -1), (32, 0, -1)]
