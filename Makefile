@@ -8,7 +8,7 @@ INSTALL := $(BIN)/python .ci/install.py
 
 EVERYDAY := demo test test-quick test-slow lint docs pages proxies venv
 OCCASIONAL := campaign bench coverage constraints pyright proto test-search test-minimum test-newest test-windows
-CAMPAIGNS := chaos model sim embedded robustness storage-soak calls frameworks wagtail pythons guides kubernetes stateful-set compose
+CAMPAIGNS := trust chaos model sim embedded robustness storage-soak calls frameworks wagtail pythons guides kubernetes stateful-set compose
 BENCHMARKS = $(shell sed -n 's/^bench-\([a-z-]*\):.*/\1/p' Makefile)
 
 # Selects a campaign or benchmark. Only the command line counts: some systems export the host's name as NAME.
@@ -97,6 +97,10 @@ test-minimum: $(VENV)/.dev ## the main suite with the oldest allowed packages, a
 	$(BIN)/python -m tests.platforms oldest
 	$(BIN)/python -m tests.platforms protobuf5
 	$(BIN)/python -m tests.platforms protobuf-newest
+
+test-trust: $(VENV)/.dev ## the campaigns of docs/trust.md, and its table; needs Linux, Go and PostgreSQL (ONLY=chaos)
+	$(INSTALL) -e '.[servers]' wagtail
+	$(BIN)/python -m tests.campaigns.trust$(if $(ONLY), --only $(ONLY))
 
 RUNS ?= 52
 JOBS ?= 2
@@ -257,4 +261,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-chaos test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces
