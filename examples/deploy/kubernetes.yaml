@@ -78,7 +78,7 @@ spec:
                   matchLabels: {app: kvserver}
       containers:
         - name: kvserver
-          image: kvserver:0.6.0
+          image: kvserver:0.7.0
           env:
             - name: POD
               valueFrom:
