@@ -32,7 +32,7 @@ CAMPAIGNS = [
     Campaign(
         "robustness",
         "[Reads and writes are linearizable, and watches miss nothing](#linearizability-tests)",
-        "python -m tests.foreign.robustness --runs 13 --jobs 1 --folder build/trust/robustness",
+        "python -m tests.foreign.robustness --runs 26 --jobs 1 --folder build/trust/robustness",
         Lane.BUSY,
     ),
     Campaign(

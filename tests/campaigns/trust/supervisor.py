@@ -14,6 +14,8 @@ import sys
 from recipes.ctl.process.posix import _adopt_orphans, _process_table, changed_children
 
 POLL_SECONDS = 0.05
+RESET_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT)
+"""Campaigns send these, but ``nohup`` and background jobs would make their processes ignore them."""
 
 
 def kill_descendants() -> None:
@@ -29,7 +31,7 @@ def supervise(command: list[str]) -> int:
     """Return the command's exit status, or 1 if it was stopped."""
     _adopt_orphans()
     no_input = (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)
-    child = os.posix_spawnp(command[0], command, os.environ, file_actions=[no_input])
+    child = os.posix_spawnp(command[0], command, os.environ, file_actions=[no_input], setsigdef=RESET_SIGNALS)
     try:
         while not select.select([sys.stdin], [], [], POLL_SECONDS)[0]:
             for pid, status, _ in changed_children():
