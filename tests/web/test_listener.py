@@ -168,6 +168,7 @@ async def test_listener_drops_a_connection_that_ends_before_its_first_byte() -> 
 
 
 @pytest.mark.asyncio
+@needs_linux("TCP_INFO")
 async def test_listener_closes_a_connection_that_ends_before_protocol_detection(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
