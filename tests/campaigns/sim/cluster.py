@@ -177,7 +177,7 @@ class Cluster:
         self.invariants.started(host.member_id, raft.term)
         self.invariants.check(raft)  # now: a member alone may commit and drop entries of its disk in its first step
 
-    def failed(self, host: Host) -> None:
+    def failed(self, host: Host, failure: Exception) -> None:
         """Learn that a member ended by itself."""
         if host in self.hosts:
             self.storm.ended(host)

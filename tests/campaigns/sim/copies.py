@@ -15,7 +15,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
-from kvserver.errors import MemberFencedError
+from kvserver.errors import MemberFencedError, MemberRemovedError
 from kvserver.node.core.transport import NullTransport
 from kvserver.peer.clone_detector import Incumbent, Verdict
 from kvserver.raft import Message, MessageType
@@ -198,8 +198,10 @@ class Copies:
         elif committed := invariants.committed.get(machine.applied_index):
             invariants.ensure(machine.applied_term == committed[0], "a copy applied an entry that was overwritten")
 
-    def failed(self, host: Host) -> None:
+    def failed(self, host: Host, failure: Exception) -> None:
         """Demand that a fenced copy does not start again."""
+        if isinstance(failure, MemberRemovedError):
+            return  # it has applied its own removal, which fences nothing
         self._world.note("fenced", host.name)
         host.fs.power_loss(self._rng.choice(list(Loss)), self._rng)
         try:

@@ -216,7 +216,7 @@ class Process:
             if not self.driver._begun:  # else it has applied ahead of the disk, and told nobody
                 self.host.observer.stepped(self.host)  # a leader may have found entries committed, and told others
             self.host.stop("failed")
-            self.host.observer.failed(self.host)
+            self.host.observer.failed(self.host, self.driver.failure)
 
     def worked(self, executor: SimExecutor, result: object) -> None:
         """Learn what became of blocking work."""
@@ -236,7 +236,7 @@ class Observer(Protocol):
     def stepped(self, host: Host) -> None:
         """Learn that a member did something."""
 
-    def failed(self, host: Host) -> None:
+    def failed(self, host: Host, failure: Exception) -> None:
         """Learn that a member ended by itself."""
 
 
