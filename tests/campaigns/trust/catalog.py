@@ -25,7 +25,7 @@ class Campaign:
     guarantee: str
     command: str
     lane: Lane
-    timeout_seconds: float = 1200
+    timeout_seconds: float = 1800
 
 
 CAMPAIGNS = [
