@@ -37,7 +37,10 @@ FIFTH = "45238b2"
 SIXTH = "cbe93b8"
 """The commit of 0.6.0, which reports its version as 0.7.0.dev0."""
 
-RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH)
+SEVENTH = "f575c57"
+"""The commit of 0.7.0."""
+
+RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
 
 
 @cache

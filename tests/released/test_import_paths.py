@@ -17,7 +17,7 @@ import recipes
 import recipes.sync
 from kvserver import _moved_modules
 from recipes._base import moved_modules
-from tests.released.checkout import FIFTH, FOURTH, RELEASES, SIXTH, THIRD, checkout
+from tests.released.checkout import FIFTH, FOURTH, RELEASES, SEVENTH, SIXTH, THIRD, checkout
 
 MOVED = {**_moved_modules.MOVED, **moved_modules.MOVED}
 
@@ -38,7 +38,7 @@ def modules(commit: str) -> dict[str, Path]:
     }
 
 
-@pytest.mark.parametrize("commit", [THIRD, FOURTH, FIFTH, SIXTH])
+@pytest.mark.parametrize("commit", [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH])
 def test_every_module_of_a_recent_release_imports(commit: str) -> None:
     assert len([import_module(name) for name in modules(commit)]) > 550
 
