@@ -659,7 +659,11 @@ DEVELOPMENT_STOP_SECONDS = 10.0
 """How long the members of ``kvserver cluster`` may take to stop before they are killed."""
 
 STUCK_ELECTION_TIMEOUTS = 3
-"""A leader hands over if a WAL write takes this many election timeouts: above a busy disk, below client timeouts."""
+"""A leader hands over if a WAL write takes this many election timeouts: above a busy disk, below client timeouts.
+A member that is behind and applies nothing for as long is stale, and sends its clients to other members."""
+
+LAGGING_ELECTION_TIMEOUTS = 10
+"""A member that still makes progress is stale once it is this many election timeouts behind the leader."""
 
 REMOVED_ELECTION_TIMEOUTS = 5
 """A removed member exits when a peer confirms the removal, or after this many election timeouts. That gives peers that

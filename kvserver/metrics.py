@@ -104,6 +104,7 @@ etcd_cluster_version{cluster_version} gauge Always 1, labelled with the protocol
 etcd_server_version{server_version} gauge Always 1, labelled with the etcd version that this member is compatible with.
 etcd_server_id{server_id} gauge Always 1, labelled with this member's hex ID.
 etcd_server_has_leader gauge 1 while this member knows a leader.
+kvserver_member_stale gauge 1 while this member knows a leader but cannot keep up with it, and turns clients away.
 etcd_server_is_leader gauge 1 while this member leads.
 etcd_server_is_learner gauge 1 while this member replicates without a vote.
 etcd_server_leader_changes_seen_total counter Times that this member learned of a new leader.

@@ -63,10 +63,10 @@ class NodeStatus(Protocol):
 
     @property
     def is_leaderless(self) -> bool:
-        """Whether there has been no leader for an election timeout; until then calls wait for the next one."""
+        """Whether there has been no leader for an election timeout, or this member cannot keep up with it."""
 
     def on_leaderless(self, callback: Callable[[], None]) -> None:
-        """Register a callback that runs repeatedly once there has been no leader for three election timeouts."""
+        """Register a callback that runs repeatedly while this member is stale, or has long been without a leader."""
 
 
 def metadata_error(node: NodeStatus, metadata: Mapping[bytes, bytes]) -> KvError | None:

@@ -83,9 +83,9 @@ class RejectedStream(StreamCall):
 
 
 class LeaderRequiredCalls:
-    """The open calls of one method that require a leader (``hasleader``). They fail after a long time without one.
+    """The open calls of one method that require a leader (``hasleader``).
 
-    This lets a client of a partitioned member detect the partition and fail over.
+    They fail after a long time without one, or when this member cannot keep up with it, so that clients fail over.
     """
 
     def __init__(self, node: NodeStatus) -> None:

@@ -530,6 +530,8 @@ class NodeService:
         found.extend(self._engine.space.problems())
         if self._engine.is_disk_full:
             found.append("the disk is full: this member writes nothing until there is room")
+        elif self._engine.staleness.reason:
+            found.append(f"this member is stale: {self._engine.staleness.reason}")
         if self.is_successor:
             found.append(errors.NO_VOTE_YET)
         return found
@@ -827,15 +829,19 @@ class NodeService:
 
     @property
     def is_leaderless(self) -> bool:
-        """Whether there has been no leader for an election timeout. Hot: the library's calls require a leader."""
-        return not self._engine.leader.id and self._engine.is_leaderless
+        """Whether there has been no leader for an election timeout, or this member cannot keep up with it.
+
+        Hot: the library's calls require a leader.
+        """
+        engine = self._engine
+        return engine.staleness.reason != "" or (not engine.leader.id and engine.is_leaderless)
 
     def on_leaderless(self, callback: Callable[[], None]) -> None:
-        """Register a callback that runs repeatedly once there has been no leader for three election timeouts."""
+        """Register a callback that runs repeatedly while this member is stale, or has long been without a leader."""
         self._engine.leader.on_leaderless.append(callback)
 
     def healthy(self, serializable: bool, exclude: frozenset[str]) -> tuple[bool, str]:
-        """Return whether this member is healthy: no alarms except ``exclude``, and a leader unless serializable.
+        """Return whether this member is healthy: no alarms except ``exclude``, and current unless serializable.
 
         The self-clearing space alarm is ignored, or a load balancer would cut off the workers that free up space.
         """
@@ -847,6 +853,8 @@ class NodeService:
             return False, "RAFT NO LEADER"
         if not serializable and self._engine.is_disk_full:
             return False, "DISK FULL"
+        if not serializable and self._engine.staleness.reason:
+            return False, f"STALE: {self._engine.staleness.reason}"
         return True, ""
 
     call = staticmethod(outcome)

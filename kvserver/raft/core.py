@@ -82,6 +82,10 @@ class Raft:
         check_conf_state(self.conf_state)
         self.lead_transferee = 0
         """Leader only: the target of the current leadership transfer."""
+        self.leader_commit_index = 0
+        """The highest commit index that a heartbeat has announced. This member may not have that entry."""
+        self.is_unheard = False
+        """Whether the last heartbeat said that the leader has had no response for an election timeout."""
 
         self._logger = config.logger
         self._progress: dict[int, FollowerProgress] = {}
@@ -397,6 +401,7 @@ class Raft:
             # its entries are overwritten before they become durable.
             self._after_persist = [message for message in self._after_persist if message.term >= term]
         self.leader_id = 0
+        self.is_unheard = False
         self._election_elapsed = 0
         self._heartbeat_elapsed = 0
         self._draw_election_timeout()
@@ -479,6 +484,8 @@ class Raft:
                 self.forget_leader(self.leader_id, 0)
             return
         self._heartbeat_elapsed += 1
+        for member in self._peers:
+            self._progress[member].silent_ticks += 1
         if self._election_elapsed >= self.config.election_ticks:
             self._election_elapsed = 0
             if self.config.check_quorum and not self._quorum_is_active():
@@ -692,6 +699,8 @@ class Raft:
             raise RolledBackError(f"this member's log lacks entry {commit}, which it acknowledged to member {leader:x}")
         self._follow(leader)
         self._witness(leader, Acknowledged(message.term, True, message.index))
+        self.leader_commit_index = max(self.leader_commit_index, message.index)
+        self.is_unheard = message.reject
         log.commit_to(commit)
         self._messages.append(
             Message(MessageType.HEARTBEAT_RESPONSE, message.from_id, self.id, self.term, context=message.context)
@@ -787,6 +796,7 @@ class Raft:
         if progress is None:
             return
         progress.recent_active = True
+        progress.silent_ticks = 0
         log = self.log
         if message.reject:
             hint = min(message.reject_hint, log.last)
@@ -879,7 +889,15 @@ class Raft:
                 known = 0  # without the entry's term, the member could not verify that its entry matches
             self._messages.append(
                 Message(
-                    MessageType.HEARTBEAT, member, self.id, self.term, durable, log.term(known), known, context=context
+                    MessageType.HEARTBEAT,
+                    member,
+                    self.id,
+                    self.term,
+                    index=durable,
+                    log_term=log.term(known),
+                    commit=known,
+                    reject=progress.silent_ticks > self.config.election_ticks,
+                    context=context,
                 )
             )
             progress.sent_commit = max(progress.sent_commit, known)
@@ -889,6 +907,7 @@ class Raft:
         if progress is None:
             return
         progress.recent_active = True
+        progress.silent_ticks = 0
         progress.heartbeats += 1
         if progress.state is ProgressState.PROBE:
             progress.probe_sent = False

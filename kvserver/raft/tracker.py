@@ -37,6 +37,7 @@ class FollowerProgress:
         sent_commit: The highest commit index sent since the last probe.
         recent_active: Whether the member has responded since the last quorum check.
         was_active: Whether it had responded at that check.
+        silent_ticks: The ticks since the member last responded.
         heartbeats: The number of heartbeat responses received.
         maybe_lost: In REPLICATE, whether a heartbeat response arrived while entries were unacknowledged.
         probe_sent: In PROBE, whether an append is in flight.
@@ -55,6 +56,7 @@ class FollowerProgress:
         "probe_sent",
         "recent_active",
         "sent_commit",
+        "silent_ticks",
         "state",
         "was_active",
     )
@@ -68,6 +70,7 @@ class FollowerProgress:
         self.sent_commit = 0
         self.recent_active = False
         self.was_active = False
+        self.silent_ticks = 0
         self.heartbeats = 0
         self.probe_sent = False
         self.maybe_lost = False

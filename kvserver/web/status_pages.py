@@ -11,12 +11,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qs
 
 import orjson
 
-from kvserver.errors import NO_VOTE_YET, UserEmptyError
+from kvserver.errors import NO_VOTE_YET, KvError, TooManyRequestsError, UserEmptyError
 from kvserver.metrics import CONTENT_TYPE, Metrics, Value
 from kvserver.proto.rpc_pb2 import MemberListRequest, MemberListResponse
 from kvserver.version import version_page
@@ -29,8 +30,11 @@ log = logging.getLogger("kvserver.web.pages")
 
 ALLOW_GET = b"Allow: GET\r\n"
 Query = Mapping[str, list[str]]
-Check = Callable[[], str]
-"""A ``/livez`` or ``/readyz`` check: returns the problem, or an empty string."""
+_Report = Callable[[str], None]
+"""Gets the problem that a check has found, or an empty string."""
+Check = Callable[[_Report], None]
+"""A ``/livez`` or ``/readyz`` check. It reports once, possibly after it has returned."""
+_ALARMS = frozenset({"NOSPACE", "CORRUPT"})
 
 
 def query_of(exchange: Exchange) -> Query:
@@ -70,29 +74,25 @@ class Pages:
         """Whether authentication is enabled."""
         return self._node.users.enabled
 
-    def _health_of(self, serializable: bool, exclude: frozenset[str]) -> str:
-        """Return why the member is unhealthy, or an empty string. Counts the result and logs a failure."""
-        healthy, reason = self._node.healthy(serializable, exclude)
-        if healthy:
-            self._health_success += 1
-            return ""
-        self._health_failures += 1
-        log.warning("serving unhealthy: %s", reason)
-        return reason or "unhealthy"
-
     def health(self, exchange: Exchange) -> None:
-        """``/health``: 200 if this member is serving, otherwise 503."""
+        """``/health``: 200 if this member can serve a read, otherwise 503."""
         query = query_of(exchange)
         exclude = frozenset(name for names in query.get("exclude", []) for name in names.split(","))
-        reason = self._health_of(query.get("serializable", [""])[0] == "true", exclude)
-        if reason:
-            exchange.send_text(503, orjson.dumps({"health": "false", "reason": reason}).decode())
-        else:
-            exchange.send_body(200, TEXT_TYPE, b'{"health":"true","reason":""}')
+
+        def respond(reason: str) -> None:
+            if reason:
+                self._health_failures += 1
+                log.warning("serving unhealthy: %s", reason)
+                exchange.send_text(503, orjson.dumps({"health": "false", "reason": reason}).decode())
+            else:
+                self._health_success += 1
+                exchange.send_body(200, TEXT_TYPE, b'{"health":"true","reason":""}')
+
+        self._read(respond, serializable=query.get("serializable", [""])[0] == "true", exclude=exclude)
 
     def livez(self, exchange: Exchange) -> None:
         """``/livez``: whether restarting this member would help."""
-        self._checks(exchange, "livez", {"serializable_read": lambda: self._read(True)})
+        self._checks(exchange, "livez", {"serializable_read": partial(self._read, serializable=True)})
 
     def readyz(self, exchange: Exchange) -> None:
         """``/readyz``: whether this member can take traffic; a learner cannot."""
@@ -100,10 +100,10 @@ class Pages:
             exchange,
             "readyz",
             {
-                "data_corruption": self._corruption,
-                "serializable_read": lambda: self._read(True),
-                "linearizable_read": lambda: self._read(False),
-                "non_learner": self._learner,
+                "data_corruption": lambda report: report(self._corruption()),
+                "serializable_read": partial(self._read, serializable=True),
+                "linearizable_read": partial(self._read, serializable=False),
+                "non_learner": lambda report: report(self._learner()),
             },
         )
 
@@ -117,10 +117,21 @@ class Pages:
         healthy, _ = self._node.healthy(True, frozenset({"NOSPACE"}))
         return "" if healthy else "alarm activated: CORRUPT"
 
-    def _read(self, serializable: bool) -> str:
-        """Return why a read would fail, alarms aside; empty if it would not."""
-        healthy, reason = self._node.healthy(serializable, frozenset({"NOSPACE", "CORRUPT"}))
-        return "" if healthy else reason or "unhealthy"
+    def _read(self, report: _Report, *, serializable: bool, exclude: frozenset[str] = _ALARMS) -> None:
+        """Report why a read fails. A known cause is reported immediately, so that no probe waits for a timeout."""
+
+        def confirmed(result: object) -> None:
+            # An overloaded member stays ready. Otherwise its clients would move, and overload the next one.
+            has_failed = isinstance(result, KvError) and not isinstance(result, TooManyRequestsError)
+            report(f"RANGE ERROR:{result}" if has_failed else "")
+
+        healthy, reason = self._node.healthy(serializable, exclude)
+        if not healthy:
+            report(reason or "unhealthy")
+        elif serializable:
+            report("")  # reading the local state cannot fail
+        else:
+            self._node.confirm_read(confirmed)
 
     def _checks(self, exchange: Exchange, name: str, checks: dict[str, Check]) -> None:
         """Run health checks: ``/name`` runs all that the query does not exclude, and ``/name/check`` runs one."""
@@ -135,7 +146,22 @@ class Pages:
         else:
             excluded = {each for names in query.get("exclude", []) for each in names.split(",")}
             checks = {each: check for each, check in checks.items() if each not in excluded}
-        problems = {each: check() for each, check in checks.items()}
+        found: dict[str, str] = {}
+
+        def respond_if_complete() -> None:
+            if len(found) == len(checks):
+                self._respond(exchange, name, one, {each: found[each] for each in checks})
+
+        def record(each: str, problem: str) -> None:
+            found[each] = problem
+            respond_if_complete()
+
+        respond_if_complete()  # the query may exclude every check
+        for each, check in checks.items():
+            check(partial(record, each))
+
+    def _respond(self, exchange: Exchange, name: str, one: str, problems: dict[str, str]) -> None:
+        """Count the results of the checks of the page ``/name`` or ``/name/one``, and send them."""
         for each, problem in problems.items():
             self._checked[name, each] = not problem
             outcome = (name, each, "error" if problem else "success")
@@ -147,7 +173,7 @@ class Pages:
             log.warning("/%s%s: %s", name, one, " ".join(text.split("\n")).strip())
             exchange.send_text(503, text)
         else:
-            body = text + "ok\n" if "verbose" in query else "ok\n"
+            body = text + "ok\n" if "verbose" in query_of(exchange) else "ok\n"
             exchange.send_body(200, FAILURE_TYPE, body.encode())
 
     def version(self, exchange: Exchange) -> None:

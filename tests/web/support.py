@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import cast
 
 from kvserver.config import Config, address_of
+from kvserver.node.core.transport import Done, Result
 from kvserver.node.service import NodeService
 from kvserver.proto.rpc_pb2 import (
     LeaseKeepAliveRequest,
@@ -40,6 +41,7 @@ class FakeNode:
     is_successor: bool = False
     users: FakeUsers = field(default_factory=FakeUsers)
     reason: str = ""
+    read_result: Result = b""
     asked: list[tuple[bool, frozenset[str]]] = field(default_factory=list)
 
     def healthy(self, serializable: bool, exclude: frozenset[str]) -> tuple[bool, str]:
@@ -47,6 +49,9 @@ class FakeNode:
         if self.reason.removeprefix("ALARM ") in exclude:
             return True, ""
         return not self.reason, self.reason
+
+    def confirm_read(self, done: Done) -> None:
+        asyncio.get_running_loop().call_soon(done, self.read_result)
 
     def member_list(self, request: object, done: object) -> None:
         response = MemberListResponse(header=ResponseHeader(cluster_id=self.cluster_id))

@@ -9,6 +9,7 @@ import time
 
 import pytest
 
+from kvserver import errors
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeResponse, ResponseHeader
 from kvserver.web.gateway import build_routes
@@ -443,6 +444,22 @@ async def test_health_reports_alarms_unless_excluded() -> None:
         assert (await client.request("GET", "/health?exclude=NOSPACE")).status == 200
         assert (await client.request("GET", "/health?serializable=true&exclude=A,B")).status == 503
         assert served.node.asked[-1] == (True, frozenset({"A", "B"}))
+        await client.close()
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("path", ["/health", "/readyz", "/readyz/linearizable_read"])
+async def test_health_and_readyz_perform_a_linearizable_read(path: str) -> None:
+    async with serving() as rig:
+        client = await rig.connect()
+        rig.node.read_result = errors.RequestTimeoutError()
+        answer = await client.request("GET", path)
+        assert answer.status == 503
+        assert b"RANGE ERROR:etcdserver: request timed out" in answer.body
+        for local in ("/livez", "/health?serializable=true", "/readyz?exclude=linearizable_read"):
+            assert (await client.request("GET", local)).status == 200
+        rig.node.read_result = errors.TooManyRequestsError()
+        assert (await client.request("GET", path)).status == 200
         await client.close()
 
 

@@ -39,6 +39,7 @@ The engine coordinates these components:
 ``read_index``         linearizable reads
 ``leader_calls``       requests that only the leader can serve
 ``leadership``         leader tracking and leadership transfer
+``_staleness``         noticing that this member cannot keep up with its leader
 ``member_changes``     membership changes
 ``persistence``        log writes and snapshot scheduling
 ``snapshot_transfer``  sending and installing snapshots
@@ -64,6 +65,7 @@ from kvserver import errors, limits
 from kvserver.errors import Code, KvError
 from kvserver.limits import PENDING_PROPOSALS_MAX
 from kvserver.node.core import leader_calls
+from kvserver.node.core._staleness import StalenessDetector
 from kvserver.node.core.applier import EntryApplier, JobQueue
 from kvserver.node.core.background_tasks import BackgroundTasks
 from kvserver.node.core.leader_calls import CallHandler, LeaderCalls
@@ -103,6 +105,7 @@ class Engine:
         on_members: called at startup and whenever the membership changes.
         is_successor: returns whether this member is about to be promoted in a self-healing cluster.
         leader: the leader tracker.
+        staleness: says whether this member cannot keep up with its leader, and why.
         is_alone: whether this is the only member, so that only clients can observe it.
         reads_are_local: whether a read of the local state is currently linearizable.
         leases_renewed: the number of lease renewals; incremented by ``node.lease_renewal``.
@@ -136,6 +139,7 @@ class Engine:
         self._log_bounds = LogBounds.of(settings.quota_bytes, settings.memory_bytes)
         self._snapshot_transfer = SnapshotTransfer(raft, machine, self.wake, self._log_bounds.catchup_bytes)
         self.leader = LeaderTracker(member_id, raft.term, settings.election_ticks)
+        self.staleness = StalenessDetector(raft, settings.election_ticks)
         self._reads = LinearizableReads(raft, incarnation)
         self._leader_calls = LeaderCalls()
         self._leadership_transfer = LeadershipTransfer(raft)
@@ -409,7 +413,10 @@ class Engine:
         self._snapshot_transfer.tick()
         self._group_commit.tick()
         self._watch_disk()
-        self.leader.tick(self._ticks)
+        is_busy_applying = self.is_mid_entry or self._installs > 0
+        if self.raft.leader_id and not is_busy_applying:
+            self.staleness.tick(self.machine.applied_index, is_disk_full=self.is_disk_full)
+        self.leader.tick(self._ticks, is_stale=bool(self.staleness.reason))
         self._expire_requests()
         self.machine.watchable.tick(self._ticks)
         self.wake()

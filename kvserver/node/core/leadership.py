@@ -47,7 +47,7 @@ class LeaderTracker:
         self.changes = 0
         """The number of leader changes seen."""
         self.on_leaderless: list[Callable[[], None]] = []
-        """Called at every tick while there has been no leader for three election timeouts."""
+        """Called at every tick while there has been no leader for three election timeouts, or this member is stale."""
 
     def note(self, leader_id: int, term: int, now: int) -> None:
         """Record the leader of ``term`` at tick ``now``."""
@@ -72,9 +72,9 @@ class LeaderTracker:
         """Return whether there has been no leader for an election timeout: longer than an election should take."""
         return not self.id and now - self._since >= self._election_ticks
 
-    def tick(self, now: int) -> None:
-        """Run the ``on_leaderless`` callbacks if there has been no leader for three election timeouts."""
-        if not self.id and now - self._since >= 3 * self._election_ticks:
+    def tick(self, now: int, *, is_stale: bool = False) -> None:
+        """Run the ``on_leaderless`` callbacks if this member is stale, or has long been without a leader."""
+        if is_stale or (not self.id and now - self._since >= 3 * self._election_ticks):
             for callback in self.on_leaderless:
                 callback()
 

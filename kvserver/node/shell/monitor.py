@@ -75,6 +75,7 @@ def node_samples(engine: Engine, monitor: Monitor) -> Callable[[], Mapping[str, 
         values: dict[str, Value] = {
             "etcd_server_id": {(f"{engine.member_id:x}",): 1},
             "etcd_server_has_leader": 1 if raft.leader_id else 0,
+            "kvserver_member_stale": 1 if engine.staleness.reason else 0,
             "etcd_server_is_leader": 1 if engine.is_leader else 0,
             "etcd_server_is_learner": 1 if engine.is_learner else 0,
             "etcd_server_leader_changes_seen_total": engine.leader.changes,

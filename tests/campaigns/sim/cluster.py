@@ -33,6 +33,7 @@ from tests.campaigns.sim.lease_holders import GRACE_SECONDS, Holder, Lease, chec
 from tests.campaigns.sim.network import Network, Port
 from tests.campaigns.sim.options import NetworkOptions, Options
 from tests.campaigns.sim.quota_load import STORE_SHARE, Filler, draw_budget
+from tests.campaigns.sim.staleness import StalenessCheck
 from tests.campaigns.sim.watchers import Watcher
 from tests.campaigns.sim.world import World
 from tests.raft.invariants import Invariants
@@ -104,6 +105,7 @@ class Cluster:
         names = self.history.citizens = [f"u{n}" for n in range(options.citizens)]
         self.citizens = [Citizen(name, self.history) for name in names]
         self.governors = [Governor(self.history, names)] if names else []
+        self.staleness = StalenessCheck(self.network)
         self.copies = Copies(self)
         self.storm = FaultInjector(self)
 
@@ -190,6 +192,7 @@ class Cluster:
         engine = process.engine
         self.invariants.check(engine.raft)
         self._confs[host.member_id] = engine.raft.conf_state
+        self.staleness.stepped(process)
         machine = engine.machine
         if machine.applied_index != host.applied:
             host.applied = machine.applied_index
@@ -302,6 +305,8 @@ class Cluster:
             if process is None:
                 raise HistoryError(f"{host.name} ended in the calm")
             machine = process.engine.machine
+            if process.engine.staleness.reason:
+                raise HistoryError(f"{host.name} still turns clients away: {process.engine.staleness.reason}")
             if machine.alarms():
                 raise HistoryError(f"{host.name} still has an alarm, with {process.engine.space.usage()}")
             states[host.name] = (

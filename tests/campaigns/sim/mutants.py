@@ -22,6 +22,7 @@ from kvserver.mvcc.compaction import CompactionJob
 from kvserver.mvcc.records import key_of
 from kvserver.node.authorization import Authorizer
 from kvserver.node.core import log_records, proposals
+from kvserver.node.core._staleness import StalenessDetector
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.lease_checkpoints import LeaseCheckpoints
 from kvserver.node.core.persistence import LogWrite
@@ -58,6 +59,7 @@ SPLITS = replace(
     CALM, partitions=30, think_seconds=0.1, network=NetworkOptions(delay_max=0.05, loss=0.05, reorder=True)
 )
 DEPOSED = replace(SPLITS, seconds=60, partitions=40, clock_rates=60, watchers=0, holders=0)
+CUT_OFF = replace(CALM, partitions=6, full_disks=6, clients=2, holders=0)
 COMPACTED = replace(CALM, compactions=60)
 FULL = replace(CALM, small_budgets=True)
 HANDOVERS = replace(CALM, transfers=20, holders=6, clients=1, watchers=0)
@@ -210,7 +212,7 @@ def _never_cleared(covers: Any) -> Any:
 
 
 def _never_judged(check: Any) -> Any:
-    return lambda self, *request: None
+    return lambda self, *request, **options: None
 
 
 def _told_as_it_is(judge: Any) -> Any:
@@ -334,5 +336,6 @@ MUTANTS = [
     Mutant(
         "takes a restart for a clone", _replaced(Incumbent, "judge", _of_any_other_process(Verdict.DUPLICATE)), COPIED
     ),
+    Mutant("keeps its watches open while it is stale", _replaced(StalenessDetector, "tick", _never_judged), CUT_OFF),
     Mutant("releases log that is still needed", contextlib.nullcontext, SAVING, make_driver=_ReleasesTooMuch),
 ]

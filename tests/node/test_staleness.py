@@ -1,0 +1,132 @@
+"""A member that knows a leader but cannot keep up with it turns its clients away."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvserver import limits
+from kvserver.proto import rpc_pb2 as pb
+from kvserver.raft import Message, MessageType
+from tests.node.cluster import Cluster, running
+from tests.node.shell import Shell, Ticket
+
+ELECTION_TICKS = 10
+
+
+def count_stream_endings(member: Shell) -> list[None]:
+    endings: list[None] = []
+    member.service.on_leaderless(lambda: endings.append(None))
+    return endings
+
+
+def delay_appends(member: Shell, monkeypatch: pytest.MonkeyPatch) -> list[Message]:
+    """Collect the appends that are sent to a member, and deliver everything else."""
+    delayed: list[Message] = []
+    step = member.engine.step
+
+    def receive(messages: list[Message]) -> None:
+        delayed.extend(message for message in messages if message.type is MessageType.APPEND and message.entries)
+        step([message for message in messages if message.type is not MessageType.APPEND])
+
+    monkeypatch.setattr(member.engine, "step", receive)
+    return delayed
+
+
+def write_on_every_tick(cluster: Cluster, leader: Shell, ticks: int) -> None:
+    for _ in range(ticks):
+        leader.put(b"k")
+        cluster.tick()
+
+
+def test_member_that_cannot_reach_its_peers_is_stale_even_if_nothing_is_written(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    cluster, leader = running()
+    member, other = cluster.followers()
+    endings = count_stream_endings(member)
+    cluster.cut = {(member.member_id, leader.member_id), (member.member_id, other.member_id)}
+    cluster.tick(ELECTION_TICKS + 5)
+    assert not endings
+    cluster.tick(ELECTION_TICKS)
+    assert member.raft.leader_id == leader.member_id
+    assert endings
+    assert member.service.is_leaderless
+    assert member.service.healthy(False, frozenset()) == (False, "STALE: its messages do not reach the leader")
+    assert member.service.healthy(True, frozenset()) == (True, "")
+    status = Ticket(member)
+    member.service.status(pb.StatusRequest(), status)
+    assert isinstance(status.result, bytes)
+    assert pb.StatusResponse.FromString(status.result).errors == [
+        "this member is stale: its messages do not reach the leader"
+    ]
+    assert not other.service.is_leaderless
+    cluster.heal()
+    cluster.tick(ELECTION_TICKS + 3)
+    assert member.service.healthy(False, frozenset()) == (True, "")
+    assert not member.service.is_leaderless
+    assert caplog.text.count("cannot keep up") == 1
+
+
+def test_member_that_gets_only_heartbeats_is_stale_once_it_misses_a_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader = running()
+    member = cluster.followers()[0]
+    delay_appends(member, monkeypatch)
+    cluster.tick(5 * ELECTION_TICKS)
+    assert not member.service.is_leaderless
+    leader.put(b"switch", b"off")
+    cluster.tick(limits.STUCK_ELECTION_TIMEOUTS * ELECTION_TICKS + 4)
+    assert member.engine.staleness.reason == "it is behind the leader and applies nothing"
+    monkeypatch.undo()
+    cluster.until(lambda: not member.service.is_leaderless)
+    assert member.value(b"switch") == b"off"
+
+
+def test_follower_with_a_full_disk_is_stale_within_two_election_timeouts() -> None:
+    cluster, leader = running()
+    member = cluster.followers()[0]
+    member.fs.capacity_bytes = member.fs.foreign_bytes = 1 << 30
+    leader.put(b"large", cluster.rng.randbytes(1 << 20))
+    cluster.until(lambda: member.engine.is_log_blocked)
+    cluster.tick(2 * ELECTION_TICKS)
+    assert member.engine.staleness.reason == "its disk is full"
+    member.fs.foreign_bytes = 0
+    cluster.until(lambda: not member.service.is_leaderless)
+    cluster.check_equal()
+
+
+def test_member_that_keeps_a_constant_distance_is_not_stale(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader = running()
+    member = cluster.followers()[0]
+    endings = count_stream_endings(member)
+    step = member.engine.step
+    delayed = delay_appends(member, monkeypatch)
+    write_on_every_tick(cluster, leader, 2 * ELECTION_TICKS)
+    for _ in range(2 * limits.LAGGING_ELECTION_TIMEOUTS * ELECTION_TICKS):
+        step([delayed.pop(0)])
+        write_on_every_tick(cluster, leader, 1)
+    assert member.machine.applied_index < leader.machine.applied_index - ELECTION_TICKS
+    assert not endings
+
+
+def test_member_that_falls_ever_further_behind_is_stale_without_flapping(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    cluster, leader = running()
+    member = cluster.followers()[0]
+    step = member.engine.step
+    delayed = delay_appends(member, monkeypatch)
+    for _ in range(80):
+        write_on_every_tick(cluster, leader, 5)
+        step([delayed.pop(0)])
+    assert member.engine.staleness.reason == "it is far behind the leader"
+    assert caplog.text.count("cannot keep up") == 1
+
+
+def test_leadership_changes_make_no_member_stale() -> None:
+    cluster, leader = running()
+    endings = [count_stream_endings(member) for member in cluster.members.values()]
+    for _ in range(3):
+        write_on_every_tick(cluster, leader, 2 * ELECTION_TICKS)
+        cluster.crash(leader.member_id)
+        leader = cluster.elect()
+    assert endings == [[], [], []]
