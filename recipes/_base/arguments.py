@@ -14,9 +14,12 @@ import socket
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from types import TracebackType
-from typing import TypeVar, cast, overload
+from typing import TYPE_CHECKING, TypeVar, cast, overload
 
 from recipes.errors import AcquireTimeoutError, WaitTimeoutError
+
+if TYPE_CHECKING:
+    from uuid import UUID
 
 C = TypeVar("C")
 T = TypeVar("T")
@@ -148,6 +151,27 @@ def plain_name(what: str, name: str) -> str:
     if not name or "/" in name:
         raise ValueError(f"{what} name {name!r}: expected a name without slashes")
     return name
+
+
+def id_text(id: str | int | UUID) -> str:
+    """Validate the id of a message or a job and return it as text, so that 7 and "7" are the same id.
+
+    Raises:
+        TypeError: the id has another type.
+        ValueError: the id is empty or contains a slash.
+
+    >>> id_text(7)
+    '7'
+    """
+    if isinstance(id, str):
+        if not id or "/" in id:
+            raise ValueError(f"id={id!r}: expected a name without slashes")
+        return id
+    from uuid import UUID  # not at the top, because kvctl loads this module at every start
+
+    if isinstance(id, bool) or not isinstance(id, int | UUID):
+        raise TypeError(f"id: expected a str, an int or a UUID, not {type(id).__name__}; convert it with str()")
+    return str(id)
 
 
 def check_client(client: C) -> C:

@@ -13,13 +13,17 @@ import asyncio
 from datetime import timedelta
 from weakref import WeakKeyDictionary
 
+from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.core import Core
 from recipes.client.idempotent_writes import seconds_until
 from recipes.client.lease_clock import now
 from recipes.client.txn import Get
-from recipes.errors import DeadlineExceededError
+from recipes.errors import ClientError, DeadlineExceededError
 from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.subscriber import Message, messages_in
+
+logger = get_logger("recipes.topic")
 
 RECENT_SECONDS = 60.0
 """How long a revision is used as the starting point. The history after an older one may be long, or compacted."""
@@ -73,3 +77,31 @@ async def published_at(client: Client, keys: TopicKeys, key: str, since: int, de
         raise DeadlineExceededError(
             f"the history of topic {keys.name!r} could not be read before the timeout"
         ) from error
+
+
+async def warn_if_id_was_reused(
+    client: Client, keys: TopicKeys, key: str, payloads: list[bytes], offset: int, deadline: float
+) -> None:
+    """Warn if the messages that made a publish a duplicate have other payloads than it.
+
+    Args:
+        key: The key of the first message, without its metadata.
+        offset: The offset of the stored messages.
+    """
+    publish_id = Message(keys.name, keys.message_id(key), offset, b"").publish_id
+    try:
+        found = await client.range(
+            key[:-2], prefix=True, min_mod_revision=offset, max_mod_revision=offset, timeout=seconds_until(deadline)
+        )
+    except ClientError as error:  # the publish itself has succeeded
+        logger.debug("topic %s: the message with id %r could not be compared: %s", keys.name, publish_id, error)
+        return
+    stored = [message.value for message in messages_in(client, found) if message.publish_id == publish_id]
+    if stored and stored != payloads:
+        logger.warning(
+            "topic %s: a message was dropped, because its id %r belongs to a stored message with a different payload; "
+            "give each message an id of its own, such as a UUID",
+            keys.name,
+            publish_id,
+            extra={"topic": keys.name},
+        )

@@ -31,7 +31,7 @@ from recipes.client.retry import Retry
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, Payload, RangeResult
 from recipes.errors import ClientError, CompactedError, StoreReplacedError
-from recipes.pubsub.keys import TOPICS, Span, TopicKeys
+from recipes.pubsub.keys import KEY_DIGITS, TOPICS, Span, TopicKeys
 from recipes.pubsub.shared_watch import Inbox
 
 logger = get_logger("recipes.subscriber")
@@ -87,6 +87,14 @@ class Message(Payload):
     def _stamp(self) -> str:
         found = _GENERATED_ID.fullmatch(self.id)
         return self._metadata or ("" if found is None else found[1])
+
+    @property
+    def publish_id(self) -> str:
+        """The ``id=`` that the publisher passed, as text, or else the generated one.
+
+        The messages of one ``publish_many`` call share it. It stays the same when a dead letter is retried.
+        """
+        return self.id[KEY_DIGITS:].rpartition("-")[0]
 
     @property
     def headers(self) -> dict[str, str]:
@@ -149,11 +157,12 @@ def to_messages(records: Sequence[kv_pb2.KeyValue], namespace_bytes: int) -> lis
         previous = offset
         messages.append(Message(topic, message_id, offset, record.value, metadata))
     if has_batches:  # a watch and a range return the keys of one txn in different orders
-        messages.sort(key=_order)
+        messages.sort(key=publication_order)
     return messages
 
 
-def _order(message: Message) -> tuple[int, int, bytes]:
+def publication_order(message: Message) -> tuple[int, int, bytes]:
+    """Return a sort key that also orders the messages of one txn."""
     sequence = sequence_in(message._metadata) if message._metadata else 0
     return message.offset, sequence, to_bytes(f"{message.topic}/{message._name}")
 

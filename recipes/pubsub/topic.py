@@ -32,8 +32,9 @@ from hashlib import blake2b
 from typing import TypeVar
 from uuid import UUID
 
+from kvserver.proto.conventions import prefix_end
 from kvserver.proto.rpc_pb2 import Compare, TxnRequest
-from recipes._base.arguments import in_seconds, plain_name, whole_number
+from recipes._base.arguments import id_text, in_seconds, whole_number
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handoff import Handoff, compose_handoff, receipt_lease
 from recipes._core.metadata import encode_metadata, stamp, with_sequence
@@ -48,7 +49,7 @@ from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError
 from recipes.primitives.keys import MEMBERS
 from recipes.pubsub.arguments import Publishable, ordering_key, to_payload, topic_name
 from recipes.pubsub.consumer_group.group_subscriber import DEFAULT_TRIES, GroupSubscriber
-from recipes.pubsub.deduplication import note_revision, published_at, recent_revision
+from recipes.pubsub.deduplication import note_revision, published_at, recent_revision, warn_if_id_was_reused
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention import Retention
 from recipes.pubsub.retention_policy import MESSAGES_KEPT, RetentionPolicy
@@ -139,7 +140,7 @@ class Topic:
         value: Publishable,
         *,
         key: str | int | UUID | None = None,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
@@ -152,9 +153,10 @@ class Topic:
                 stored as JSON.
             key: The ordering key. Messages with the same key go to the same member of a consumer group, in order.
                 An int or a UUID is converted to text.
-            id: An idempotency key. If a message with this id is stored, its offset is returned and nothing is
-                published. Pass the id of an ``OutcomeUnknownError``, with the same ``key``, to retry that call, or your
-                own id, without slashes.
+            id: An idempotency key, which consumers read as ``message.publish_id``. If a message with this id and
+                ``key`` is stored, its offset is returned and nothing is published; a warning is logged if its payload
+                differs. Pass the id of an ``OutcomeUnknownError`` to retry that call, or your own id, without slashes.
+                An int or a UUID is converted to text.
             headers: String metadata such as a trace id, up to 4 KiB URL-encoded. Consumers read ``message.headers``.
             timeout: Deadline in seconds. Defaults to the client's timeout.
 
@@ -169,7 +171,7 @@ class Topic:
         values: Sequence[Publishable],
         *,
         key: str | int | UUID | None = None,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
@@ -220,13 +222,12 @@ class Topic:
         client = self._client
         deadline = now() + seconds
         failed = None
-        if not variants:
-            try:
-                response = await client._core.rpc.kv.txn(self._first_attempt(batch, lease_id), timeout=seconds)
-                if response.succeeded:
-                    return response.header.revision
-            except ClientError as error:
-                failed = error
+        try:
+            response = await client._core.rpc.kv.txn(self._first_attempt(batch, variants, lease_id), timeout=seconds)
+            if response.succeeded:
+                return response.header.revision
+        except ClientError as error:
+            failed = error
         offset = await commit_once(
             client,
             next(iter(batch.messages)),
@@ -238,16 +239,21 @@ class Topic:
             failed=failed,
         )
         assert offset is not None, "a publication has no conditions"
+        if variants:
+            await warn_if_id_was_reused(client, self._keys, batch.marker, [*batch.messages.values()], offset, deadline)
         return offset
 
-    def _first_attempt(self, batch: _Batch, lease_id: int) -> TxnRequest:
+    def _first_attempt(self, batch: _Batch, variants: str, lease_id: int) -> TxnRequest:
         """Return the txn for messages with a new id. Hot (benchmark ``publish``), so it is filled in place."""
         namespace = self._client.namespace
         request = TxnRequest()
         is_absent = request.compare.add()  # a retry may overtake this request
-        is_absent.key = namespace + to_bytes(next(iter(batch.messages)))
+        is_absent.key = namespace + to_bytes(variants or next(iter(batch.messages)))
         is_absent.target = _CREATE
         is_absent.create_revision = 0
+        if variants:  # the caller's id may be stored with other metadata
+            below = is_absent.key + b"/"
+            request.compare.add(key=below, range_end=prefix_end(below), target=_CREATE, create_revision=0)
         for note in self._retention.bucket_puts(lease_id, len(batch.messages)):
             request.success.append(note.encode(namespace))
         for key, value in batch.messages.items():
@@ -262,7 +268,7 @@ class Topic:
         value: Publishable,
         *,
         key: str | int | UUID | None = None,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> Handoff:
@@ -284,7 +290,7 @@ class Topic:
         values: Sequence[Publishable],
         *,
         key: str | int | UUID | None = None,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> Handoff:
@@ -308,7 +314,7 @@ class Topic:
         self,
         values: Sequence[Publishable],
         key: str | int | UUID | None,
-        id: str | None,
+        id: str | int | UUID | None,
         headers: Mapping[str, str] | None,
         *,
         is_prepared: bool = False,
@@ -333,7 +339,7 @@ class Topic:
         metadata = encode_metadata(headers, key=key, in_id=id is None and key is None and not is_prepared)
         if is_prepared:  # it may share its offset with other prepared messages
             metadata = with_sequence(metadata)
-        id = secrets.token_hex(ID_BYTES) + stamp() if id is None else plain_name("message", id)
+        id = secrets.token_hex(ID_BYTES) + stamp() if id is None else id_text(id)
         unique = f"{self._keys.messages}{_hash(id if key is None else key):08x}{id}"
         suffix = metadata and f"/{metadata}"
         messages = {f"{unique}-{place:02d}{suffix}": value for place, value in enumerate(stored)}
@@ -369,7 +375,7 @@ class Topic:
         *,
         shards: int = SHARDS,
         replay: bool = True,
-        max_tries: int = DEFAULT_TRIES,
+        max_tries: int | None = DEFAULT_TRIES,
         tries: int = DEFAULT_TRIES,
         ttl: int | timedelta = 10,
         retry_delay: float | timedelta | None = None,
@@ -385,10 +391,11 @@ class Topic:
             shards: The number of shards, which limits the number of active members. Must be the same for all members.
                 To change it, stop them and delete the key that the ``SizeConflictError`` names.
             replay: Start a new group at the oldest retained message instead of the next published one.
-            max_tries: The number of attempts before a message is dead-lettered.
+            max_tries: The number of attempts before a message is dead-lettered. None retries it forever, while the
+                later messages of its key wait.
             ttl: Seconds until other members take over if this process dies.
             retry_delay: Seconds before the first retry. Defaults to 1, and quadruples after each further failure, up to
-                320. Use 0 to retry immediately.
+                320, or up to 60 with ``max_tries=None``. Use 0 to retry immediately.
             keep: Minimum seconds to keep dead letters. Defaults to forever.
         """
         return GroupSubscriber(

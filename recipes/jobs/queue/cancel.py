@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import secrets
 from enum import StrEnum
+from uuid import UUID
 
 from recipes._core.handoff import receipt_lease
 from recipes._core.redelivery import is_store_full
@@ -46,7 +47,7 @@ class CancelResult(StrEnum):
         return self in (CancelResult.REMOVED, CancelResult.INTERRUPTED)
 
 
-async def cancel_job(store: QueueStore, job_id: str) -> CancelResult:
+async def cancel_job(store: QueueStore, job_id: str | int | UUID) -> CancelResult:
     """Cancel a waiting or running job.
 
     Raises:

@@ -30,12 +30,13 @@ from recipes._core.metadata import encode_metadata
 from recipes.client.event_loops.loop_bypass import to_loop
 from recipes.client.idempotent_writes import commit_once, seconds_until
 from recipes.client.lease_clock import now
-from recipes.client.txn import CreateRevision, Get, ModRevision, Operation, Put, Txn
+from recipes.client.txn import Compare, CreateRevision, Get, ModRevision, Operation, Put, Txn
 from recipes.errors import ClientError, CompactedError, DeadlineExceededError, OutcomeUnknownError
 from recipes.jobs.queue.capacity import Capacity, Usage
 from recipes.jobs.queue.group_commit import GroupCommit, PendingPut
 from recipes.jobs.queue.key_history import key_existed
 from recipes.jobs.queue.keys import RECEIPTS
+from recipes.jobs.queue.search import Search
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
 
 logger = get_logger("recipes.queue.producer")
@@ -120,24 +121,47 @@ class Enqueue:
                     then = [*then, admission[1]]
                 else:
                     full = self._capacity.full(usage)
-            if not full and await commit_once(
-                self._client,
-                self._markers[0],
-                then,
-                when=when,
-                timeout=self._timeout,
-                id=self._name,
-                verify=partial(self._verify, self._since),
-                failed=failed,
-            ):
+            stored_at = None if full else await self._commit(when, then, failed)
+            if stored_at and stored_at > self._since:
                 return self._ids
-            if self._id is not None and await self._find_trace():
+            if stored_at or (self._id is not None and await self._find_trace()):
+                await self._warn_if_id_was_reused(values[0], priority)
                 return self._ids
             if full:
                 raise full
             if now() >= self._deadline:
                 raise DeadlineExceededError(f"queue {store.name!r}: the put timed out; nothing was stored")
             failed = None
+
+    async def _commit(self, when: list[Compare], then: list[Operation], failed: ClientError | None) -> int | None:
+        return await commit_once(
+            self._client,
+            self._markers[0],
+            then,
+            when=when,
+            timeout=self._timeout,
+            id=self._name,
+            verify=partial(self._verify, self._since),
+            failed=failed,
+        )
+
+    async def _warn_if_id_was_reused(self, value: bytes, priority: int) -> None:
+        """Warn if the item that made this put a duplicate has another payload. Duplicates must not cost a scan."""
+        name = self._store.name
+        search = Search(self._store, self._ids[0], timeout=self._timeout)
+        try:
+            item = await search.begin(keys_only=False) or await search.near_record(priority)
+        except ClientError as error:  # the put itself has succeeded
+            logger.debug("queue %r: the item with id %r could not be compared: %s", name, self._name, error)
+            return
+        if item is not None and item.value != value:
+            logger.warning(
+                "queue %r: an item was dropped, because its id %r belongs to a stored item with a different payload; "
+                "give each item an id of its own, such as a UUID",
+                name,
+                self._name,
+                extra={"queue": name},
+            )
 
     async def prepare(self, value: bytes, priority: int, delay: float) -> Handoff:
         """Return the put as an operation. It cannot fail the caller's txn, so ``max_items`` is checked now."""

@@ -10,8 +10,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
+from uuid import UUID
 
-from recipes._base.arguments import duration, in_seconds, plain_name, whole_number
+from recipes._base.arguments import duration, id_text, in_seconds, plain_name, whole_number
 from recipes._base.serialization import Storable, to_value
 from recipes._core.attempt import Handler
 from recipes._core.deletion import delete_unless_in_use
@@ -130,7 +131,7 @@ class Queue:
         *,
         priority: int = 100,
         delay: float | timedelta = 0,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> str:
@@ -144,7 +145,8 @@ class Queue:
             delay: Seconds before the item can be delivered.
             id: An idempotency key. Pass the id of an ``OutcomeUnknownError`` to retry that call without
                 creating a duplicate, even if the item was already processed. Or pass your own id, without
-                slashes: the item is enqueued unless the queue or its dead letters contain that id.
+                slashes: the item is enqueued unless the queue or its dead letters contain that id, and a warning
+                is logged if that item has a different payload. An int or a UUID is converted to text.
             headers: String metadata such as a trace id, up to 4 KiB URL-encoded. Consumers read ``job.headers``.
             timeout: Deadline in seconds. Defaults to the client's timeout.
 
@@ -163,7 +165,7 @@ class Queue:
         *,
         priority: int = 100,
         delay: float | timedelta = 0,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> list[str]:
@@ -192,7 +194,7 @@ class Queue:
         *,
         priority: int = 100,
         delay: float | timedelta = 0,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> Handoff:
@@ -215,13 +217,16 @@ class Queue:
             send.id = handoff.id
         return handoff
 
-    def _enqueue(self, id: str | None, headers: Mapping[str, str] | None, timeout: float | timedelta | None) -> Enqueue:
-        if id is not None and len(to_bytes(plain_name("item", id))) > ID_BYTES_MAX:
+    def _enqueue(
+        self, id: str | int | UUID | None, headers: Mapping[str, str] | None, timeout: float | timedelta | None
+    ) -> Enqueue:
+        id = None if id is None else id_text(id)
+        if id is not None and len(to_bytes(id)) > ID_BYTES_MAX:
             raise ValueError(f"id={id[:40]!r}...: must be at most {ID_BYTES_MAX} bytes")
         seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
         return Enqueue(self._store, self._capacity, id, headers, seconds)
 
-    async def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:
+    async def cancel(self, item_id: str | int | UUID, *, timeout: float | timedelta | None = None) -> bool:
         """Remove a ready or delayed item from the queue. Return whether it was found.
 
         Claimed items and dead letters are not removed. If the item does not exist, this scans the pending items' keys.
@@ -235,7 +240,7 @@ class Queue:
         """
         seconds = in_seconds(timeout)
         while True:
-            job = await find_job(self._store, plain_name("item", item_id), thorough=True, timeout=seconds)
+            job = await find_job(self._store, item_id, thorough=True, timeout=seconds)
             if job is None or job.is_dead or job.claim is not None:
                 return False
             if await job.remove(seconds):

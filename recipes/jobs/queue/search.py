@@ -18,6 +18,9 @@ from recipes.jobs.queue.store import Origin, QueueStore, Tries
 PAGE_KEYS = 5000
 """Keys read per request."""
 
+NEAR_REVISIONS = 100
+"""How many writes :meth:`Search.near_record` allows for between a producer's read of the revision and its put."""
+
 
 def likely_keys(store: QueueStore, item_id: str, place: str) -> list[str]:
     """Return the keys that an item may have, given the place in its record. The likeliest comes first."""
@@ -67,6 +70,20 @@ class Search:
         if item is None and self.tries.place not in ("", place):
             return await self.begin(self.tries.place, keys_only=keys_only)
         return item
+
+    async def near_record(self, priority: int) -> KeyValue | None:
+        """Return the item if it is still where a put without a delay wrote it. Call :meth:`begin` first."""
+        store = self._store
+        written = self.tries.mod_revision
+        found = await store.client.range(
+            store.ready_key(priority, max(0, written - NEAR_REVISIONS), ""),
+            range_end=store.ready_key(priority, written + 1, ""),
+            min_mod_revision=written,
+            max_mod_revision=written,
+            revision=self.revision,
+            timeout=self._timeout,
+        )
+        return next((item for item in found if id_in(item.key) == self._id), None)
 
     async def scan_unfinished(self) -> KeyValue | None:
         """Look among the keys that were written with the attempt record, and then among all possible ones."""

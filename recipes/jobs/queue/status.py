@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Literal, TypeAlias
+from uuid import UUID
 
-from recipes._base.arguments import plain_name
+from recipes._base.arguments import id_text
 from recipes._core.metadata import now_ms, to_datetime
 from recipes._core.redelivery import is_too_large
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Put, Value
@@ -203,7 +204,12 @@ class StoredJob:
 
 
 async def find_job(
-    store: QueueStore, job_id: str, place: str = "", *, thorough: bool = False, timeout: float | None = None
+    store: QueueStore,
+    job_id: str | int | UUID,
+    place: str = "",
+    *,
+    thorough: bool = False,
+    timeout: float | None = None,
 ) -> StoredJob | None:
     """Return a job, or None if it is finished or unknown.
 
@@ -215,7 +221,7 @@ async def find_job(
         timeout: Deadline of each request in seconds.
     """
     while True:
-        search = Search(store, plain_name("job", job_id), timeout=timeout)
+        search = Search(store, id_text(job_id), timeout=timeout)
         try:
             item = await search.begin(place, keys_only=False)
             if item is None and (thorough or search.tries.mod_revision):
@@ -227,7 +233,7 @@ async def find_job(
         return None if item is None else StoredJob(store, item, search.claim, search.tries)
 
 
-async def read_status(store: QueueStore, job_id: str) -> JobStatus | None:
+async def read_status(store: QueueStore, job_id: str | int | UUID) -> JobStatus | None:
     """Return the status of a job, or None if it is finished or unknown."""
     job = await find_job(store, job_id)
     return None if job is None else job.status(await store.due_ms(0))

@@ -20,8 +20,18 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Self
+from uuid import UUID
 
-from recipes._base.arguments import TimeLimit, duration, in_seconds, number, plain_name, unique_owner, whole_number
+from recipes._base.arguments import (
+    TimeLimit,
+    duration,
+    id_text,
+    in_seconds,
+    number,
+    plain_name,
+    unique_owner,
+    whole_number,
+)
 from recipes._base.lifecycle import Openable, undone_by
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
@@ -176,7 +186,7 @@ class Work:
         *,
         worker: str | None = None,
         priority: int = 100,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> str:
@@ -188,7 +198,8 @@ class Work:
             priority: 0 to 999. Lower numbers run first.
             id: An idempotency key. Pass the id of an ``OutcomeUnknownError``, with the same ``worker``, to retry that
                 call without creating a duplicate. Or pass your own id, without slashes: the job is submitted unless a
-                job with that id is pending, running, dead-lettered or has a result.
+                job with that id is pending, running, dead-lettered or has a result. An int or a UUID is converted
+                to text.
             headers: String metadata such as a trace id, up to 4 KiB URL-encoded. Workers read ``job.headers``.
             timeout: Deadline in seconds. Defaults to the client's timeout.
 
@@ -199,7 +210,7 @@ class Work:
         queue = self._submissions if worker is None else self._inbox(worker)
         return await queue.put(value, priority=priority, id=id, headers=headers, timeout=timeout)
 
-    async def result(self, job_id: str, *, timeout: float | timedelta | None = None) -> bytes:
+    async def result(self, job_id: str | int | UUID, *, timeout: float | timedelta | None = None) -> bytes:
         """Wait for a job to finish and return its result.
 
         An unknown custom id is not an error, because the job may still be submitted.
@@ -209,6 +220,7 @@ class Work:
             NoResultError: the result expired or was deleted, or the job was cancelled.
             TimeoutError: the job did not finish in time; it may be pending or running.
         """
+        job_id = id_text(job_id)
         awaited = AwaitedResult(
             self.queue._store, lambda worker: self._inbox(worker)._store, job_id, self._result_key(job_id)
         )
@@ -218,16 +230,16 @@ class Work:
         )
         return item.value
 
-    async def cancel(self, job_id: str, *, timeout: float | timedelta | None = None) -> bool:
+    async def cancel(self, job_id: str | int | UUID, *, timeout: float | timedelta | None = None) -> bool:
         """Remove a pending job from the queue or an inbox, like ``Queue.cancel``. Return whether it was found."""
-        worker = await inbox_with(self.queue._store, plain_name("job", job_id), timeout=in_seconds(timeout))
+        worker = await inbox_with(self.queue._store, id_text(job_id), timeout=in_seconds(timeout))
         if worker is not None and await self._inbox(worker).cancel(job_id, timeout=timeout):
             return True
         return await self.queue.cancel(job_id, timeout=timeout)
 
-    async def forget(self, job_id: str, *, timeout: float | timedelta | None = None) -> None:
+    async def forget(self, job_id: str | int | UUID, *, timeout: float | timedelta | None = None) -> None:
         """Delete a result."""
-        await self._client.delete(self._result_key(job_id), timeout=timeout)
+        await self._client.delete(self._result_key(id_text(job_id)), timeout=timeout)
 
     async def reassign(self, worker: str, *, timeout: float | timedelta | None = None) -> int:
         """Move the pending jobs in a worker's inbox to the shared queue. Return how many were moved."""

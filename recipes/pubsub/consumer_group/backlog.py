@@ -345,6 +345,10 @@ class Backlog:
         """Return the number of failed attempts of a message."""
         return self._tries.get(message.id, 0)
 
+    def tried(self, times: int) -> str | None:
+        """Return the id of a pending message that has failed at least so many times, if there is one."""
+        return next((message_id for message_id, tries in self._tries.items() if tries >= times), None)
+
     def done(self, message: Message) -> None:
         """Mark a message as processed."""
         self._let_go(message)

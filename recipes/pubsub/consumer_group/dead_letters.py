@@ -15,11 +15,10 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from recipes._base.arguments import whole_number
 from recipes._core.expiry import Expiry
-from recipes._core.host import Host
 from recipes._core.live_scan import live_scan
 from recipes._core.redelivery import is_too_large
 from recipes.client.client import Client
@@ -29,7 +28,7 @@ from recipes.client.types import KeyValue, TxnResult
 from recipes.errors import ClientError
 from recipes.pubsub.consumer_group.backlog import PendingLetter
 from recipes.pubsub.keys import Span, TopicKeys
-from recipes.pubsub.subscriber import Message
+from recipes.pubsub.subscriber import Message, publication_order
 
 LETTER_BYTES_MAX = 1200 * 1024
 """Maximum bytes of dead letters per txn. Servers accept requests of up to 1.5 MiB."""
@@ -60,18 +59,6 @@ class DeadLetter:
     error: str
     dead_at: int = field(default=0, compare=False)
     traceback: str = field(default="", compare=False, repr=False)
-
-
-class HookQueue(Protocol):
-    """The durable calls of a group's ``on_dead_letter``; see :mod:`recipes._base.hook_queues`."""
-
-    def call(self, key: str, revision: int) -> Put:
-        """Return the write that schedules a call for the dead letter ``key``."""
-
-    async def run_beside(
-        self, work: Callable[[], Awaitable[None]], host: Host, concurrency: int, ttl: int | timedelta, drain: float
-    ) -> None:
-        """Run ``work`` and the pending calls."""
 
 
 def _record(dead: PendingLetter, error: str, **value: str | bool) -> str:
@@ -164,23 +151,35 @@ class DeadLetters:
         )
 
     async def revive(self, ids: Sequence[str], timeout: float | timedelta | None) -> int:
-        """Requeue the dead letters with these ids, or all if ``ids`` is empty. Return how many were requeued."""
-        count = 0
+        """Requeue the dead letters with these ids, or all if ``ids`` is empty. Return how many were requeued.
+
+        A running member delivers each one as soon as it is written, so they are written in the order of publication.
+        """
+        wanted = set(ids)
+        order = []  # without the values, which may not fit in memory together
         async for item in live_scan(self._client, self._letters, timeout):
-            if ids and item.key.removeprefix(self._letters).partition("/")[0] not in ids:
-                continue
-            message = (await self._letter(item, timeout)).message
-            result = await self._client.txn(
-                when=[ModRevision(item.key) == item.mod_revision],
-                then=[
-                    Delete(item.key),
-                    Delete(f"{self._values}{message._name}"),
-                    Put(self._revived_key(message), message.value),
-                ],
-                timeout=timeout,
-            )
-            count += result.succeeded  # otherwise another client got there first
-        return count
+            name = item.key.removeprefix(self._letters)
+            if not wanted or name.partition("/")[0] in wanted:
+                message = Message._of(self._keys.name, name, json.loads(item.value)["offset"], b"")
+                order.append((publication_order(message), item.key))
+        return sum([await self._revive_one(key, timeout) for _, key in sorted(order)])
+
+    async def _revive_one(self, key: str, timeout: float | timedelta | None) -> bool:
+        """Requeue a dead letter. Return False if it has expired, or another client was first."""
+        item = await self._client.get(key, timeout=timeout)
+        if item is None:
+            return False
+        message = (await self._letter(item, timeout)).message
+        result = await self._client.txn(
+            when=[ModRevision(key) == item.mod_revision],
+            then=[
+                Delete(key),
+                Delete(f"{self._values}{message._name}"),
+                Put(self._revived_key(message), message.value),
+            ],
+            timeout=timeout,
+        )
+        return result.succeeded
 
     # revived messages
 

@@ -31,7 +31,6 @@ from operator import attrgetter
 from types import TracebackType
 from typing import Self, TypeVar
 
-from recipes._base import hook_queues
 from recipes._base.arguments import TimeLimit, duration, plain_name, whole_number
 from recipes._base.lifecycle import Condition, Openable, any_thread, first_of, start_detached, undone_by
 from recipes._base.loggers import get_logger
@@ -50,9 +49,11 @@ from recipes.client.retry import Retry
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, Put
 from recipes.client.types import TxnResult
 from recipes.errors import ClientError, RecipeError, SessionLostError
+from recipes.jobs.queue.dead_letter_hook import DeadLetterHook
 from recipes.primitives.keys import MEMBERS
 from recipes.primitives.partitioner.partitioner import HostedPartitioner, Partition
-from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters, HookQueue
+from recipes.pubsub.consumer_group._failure_report import FailureReport
+from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
 from recipes.pubsub.consumer_group.layout import start_offset
 from recipes.pubsub.consumer_group.loss_report import LossReport
 from recipes.pubsub.consumer_group.shard import Shard, ShardSettings, load_shard
@@ -79,10 +80,10 @@ DEFAULT_TRIES: int = _Default(5)
 """The default of ``max_tries`` and of its alias ``tries``."""
 
 
-def _max_tries(max_tries: int, tries: int) -> int:
+def _max_tries(max_tries: int | None, tries: int) -> int | None:
     """Return the validated ``max_tries``, which may have been passed under its alias."""
     if tries is DEFAULT_TRIES:
-        return int(whole_number("max_tries", max_tries))
+        return None if max_tries is None else int(whole_number("max_tries", max_tries))
     if max_tries is not DEFAULT_TRIES and max_tries != tries:
         raise _conflict("max_tries", max_tries, "tries", tries)
     return whole_number("tries", tries)
@@ -109,11 +110,13 @@ class Delivery:
     Attributes:
         message: The message.
         tries: The number of earlier failed attempts.
+        group: The consumer group's name.
     """
 
     def __init__(self, shard: Shard, message: Message, tries: int) -> None:
         self.message = message
         self.tries = tries
+        self.group: str = shard.fields["group"]
         self._shard = shard
         self._trace = AttemptTrace({**shard.fields, "message_id": message.id, "attempt": tries + 1}, message)
         self._settled = False
@@ -196,7 +199,7 @@ class Delivery:
             self._settled = True
             self._shard.done(self.message)
 
-    async def _exit(self, error: BaseException | None) -> None:
+    async def _exit(self, error: BaseException | None, *, is_retried: bool = True) -> None:
         if error is None:
             self._succeed()
         elif isinstance(error, Exception):
@@ -204,7 +207,7 @@ class Delivery:
                 if isinstance(error, AttemptStoppedError):  # by a drain: the next owner need not wait
                     await closing(self._shard.partition.session.client, self._fail(str(error), delay=0))
                 else:
-                    await self._fail(_text(repr, error), traceback=format_traceback(error))
+                    await self._fail(_text(repr, error), final=not is_retried, traceback=format_traceback(error))
             except RecipeError as failure:  # the body's exception is more useful
                 logger.info("%s", without_frames(failure), extra=self._trace.fields)
         else:  # cancelled: it neither succeeded nor failed
@@ -247,7 +250,7 @@ class GroupSubscriber(Openable):
 
     Attributes:
         group: The group's name.
-        max_tries: The number of attempts before a message is dead-lettered.
+        max_tries: The number of attempts before a message is dead-lettered, or None if it is retried forever.
         last_gap: The last range of messages trimmed before the group processed them, or None.
 
     ::
@@ -266,7 +269,7 @@ class GroupSubscriber(Openable):
         *,
         shards: int,
         replay: bool,
-        max_tries: int = DEFAULT_TRIES,
+        max_tries: int | None = DEFAULT_TRIES,
         tries: int = DEFAULT_TRIES,
         ttl: int | timedelta,
         retry_delay: float | timedelta | None = None,
@@ -283,7 +286,8 @@ class GroupSubscriber(Openable):
         self._keep = keep
         self._letters = DeadLetters(client, keys, group, keep=keep)
         self._shards = whole_number("shards", shards)
-        self.max_tries = _max_tries(max_tries, tries)
+        self.max_tries: int | None = _max_tries(max_tries, tries)
+        self._failures = FailureReport(client, keys.name, group)
         self._replay = replay
         self._ttl = ttl
         self._partitioner = self._new_partitioner(Host())
@@ -423,12 +427,11 @@ class GroupSubscriber(Openable):
 
     def _hook(
         self, function: Callable[[DeadLetter], object] | None, timeout: float | timedelta | None
-    ) -> HookQueue | None:
+    ) -> DeadLetterHook[DeadLetter] | None:
         if function is None:
             return None
         name = self._keys.partitioner(self.group)
-        create: Callable[..., HookQueue] = hook_queues.load_implementation()
-        return create(self._client, name, function, self._letters.get, keep=self._keep, timeout=timeout)
+        return DeadLetterHook(self._client, name, function, self._letters.get, keep=self._keep, timeout=timeout)
 
     async def _run_on(
         self,
@@ -529,8 +532,8 @@ class GroupSubscriber(Openable):
     async def retry(self, *ids: str, timeout: float | timedelta | None = None) -> int:
         """Redeliver dead letters to the group, and reset their attempt counts.
 
-        This does not require joining the group. Each message goes to the owner of its shard, and arrives after messages
-        with the same key that were published later.
+        This does not require joining the group. The messages of one key arrive in the order in which they were
+        published, but after any later ones that the group has handled meanwhile.
 
         Args:
             ids: The messages' ids. Defaults to all dead letters.
@@ -655,6 +658,7 @@ class GroupSubscriber(Openable):
             losses=losses,
             count=self._partitioner.count,
             tries=self.max_tries,
+            failures=self._failures,
             begin=self._find_begin,
             retry_delay=lambda: self._retry_delay,
             drain=self._hand_over_seconds,
@@ -710,3 +714,8 @@ async def run_on_host(
 ) -> None:
     """Like :meth:`GroupSubscriber.run`, with the session and the slots of ``host``. The handler takes the delivery."""
     await subscriber._run_on(host, handler, lambda delivery: delivery, concurrency, drain, on_dead_letter)
+
+
+async def fail_delivery(delivery: Delivery, error: Exception) -> None:
+    """Dead-letter a message whose handler has raised, without further retries."""
+    await delivery._exit(error, is_retried=False)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, replace
 from functools import partial
@@ -33,6 +34,7 @@ from recipes.client.txn import Get
 from recipes.errors import ClientError, CompactedError, RecipeError, SessionLostError
 from recipes.primitives.partitioner.partition_count import PartitionCount
 from recipes.primitives.partitioner.partitioner import Partition
+from recipes.pubsub.consumer_group._failure_report import FailureReport
 from recipes.pubsub.consumer_group.backlog import Backlog
 from recipes.pubsub.consumer_group.committer import Committer, convert_due_times
 from recipes.pubsub.consumer_group.dead_letters import DeadLetters
@@ -40,7 +42,7 @@ from recipes.pubsub.consumer_group.loss_report import LossReport
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.consumer_group.stall_report import StallReport
 from recipes.pubsub.keys import TopicKeys
-from recipes.pubsub.subscriber import Message, Subscriber
+from recipes.pubsub.subscriber import Message, Subscriber, publication_order
 
 logger = get_logger("recipes.groupsubscriber.shard")
 
@@ -58,6 +60,12 @@ TIMER_SECONDS = 0.001
 RETRY_SECONDS_MAX = 320.0
 """The maximum retry backoff."""
 
+ENDLESS_RETRY_SECONDS_MIN = 0.02
+ENDLESS_RETRY_SECONDS_MAX = 60.0
+"""The range of the backoff with ``max_tries=None``. Retries go first, so without any delay one failing message would
+keep its slot forever. With the maximum, a key's messages resume within a minute after an outage of any length.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class ShardSettings:
@@ -70,7 +78,8 @@ class ShardSettings:
         letters: The group's dead letters.
         losses: Checks and reports gaps.
         count: The number of shards.
-        tries: The number of attempts before a message is dead-lettered.
+        tries: The number of attempts before a message is dead-lettered, or None for no limit.
+        failures: Reports a message that keeps failing although its attempts are unlimited.
         begin: Returns the group's start offset, for a shard that has no record yet.
         retry_delay: Returns the seconds before the first retry.
         drain: Returns the seconds that in-flight messages may take once their shard is revoked.
@@ -83,7 +92,8 @@ class ShardSettings:
     letters: DeadLetters
     losses: LossReport
     count: PartitionCount
-    tries: int
+    tries: int | None
+    failures: FailureReport
     begin: Callable[[], Awaitable[int]]
     retry_delay: Callable[[], float]
     drain: Callable[[], float]
@@ -138,7 +148,7 @@ class Shard:
         self._client = client
         self._key = keys.shard(group, partition.number)
         self._span = keys.span(partition.number, progress.shards)
-        self._backlog = Backlog(progress, tries_max=settings.tries)
+        self._backlog = Backlog(progress, tries_max=settings.tries or sys.maxsize)
         self._subscriber = Subscriber(
             client, keys, after=progress.offset, span=self._span, page_bytes=self._backlog.prefetch_bytes
         )
@@ -183,6 +193,8 @@ class Shard:
             if backlog.may_deliver:
                 self._offer()
             check_at = self._stall.check(now)
+            if self._settings.tries is None:
+                self._settings.failures.check(backlog)
 
             # 3. Commit the offsets, attempt counts, due times and dead letters in one txn, one txn at a time.
             if self._commit is not None and self._commit.done():
@@ -290,10 +302,18 @@ class Shard:
         """
         self._check(message)
         if delay is None:
-            delay = min(retry_seconds(self._settings.retry_delay(), self.tries(message) + 1), RETRY_SECONDS_MAX)
+            delay = self._backoff(self.tries(message) + 1)
         self._backlog.failed(message, reason, due=self._loop.time() + delay, final=final, traceback=traceback)
         self._changed.set()
         self._has_changed()
+
+    def _backoff(self, failures: int) -> float:
+        first = self._settings.retry_delay()
+        delay = min(retry_seconds(first, failures), RETRY_SECONDS_MAX)
+        if self._settings.tries is not None:
+            return delay
+        longest = max(first, ENDLESS_RETRY_SECONDS_MAX)
+        return max(ENDLESS_RETRY_SECONDS_MIN, min(delay, longest))
 
     def requeue(self, message: Message) -> None:
         """Queue a message for redelivery without counting an attempt."""
@@ -409,6 +429,7 @@ class Shard:
         for task in tasks:
             task.cancel()
         self._stall.close()
+        self._settings.failures.forget(self._backlog)
         self._revived_denied.discard()
         await asyncio.gather(*tasks, return_exceptions=True)  # run() raises the error that ended the shard
         self._subscriber.close()
@@ -425,18 +446,18 @@ class Shard:
             logger.info("%s: %s", self._key, error, extra=self.fields)
 
     async def _read_revived(self) -> None:
-        """Watch for revived dead letters and deliver them."""
+        """Watch for revived dead letters and deliver them. They were written in the order of publication."""
         letters = self._settings.letters
         first, end = letters.revived_in(self._span)
         denied = Retry(logger, self._key, max_backoff=DENIED_RETRY_SECONDS)
         retry = Retry(logger, self._key, extra=self.fields)
         while True:
             try:
-                page = await self._client.range(first, range_end=end, limit=REVIVED_MAX)
+                page = await self._client.range(first, range_end=end, sort_by="create", limit=REVIVED_MAX)
                 self._revived_denied.clear()
                 if page.revision < self._committer.revived_deleted_at:
                     continue  # the page may contain messages that were settled meanwhile
-                self._backlog.revive(map(letters.revived, page), are_all=not page.more)
+                self._backlog.revive(sorted(map(letters.revived, page), key=publication_order), are_all=not page.more)
                 self._offer()
                 if page.more:
                     await self._settled.wait()

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from recipes._base.arguments import whole_number
 from recipes._core.attempt import Handler
+from recipes.jobs.queue.retry_filter import RetryFilter
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber, run_on_host
 from recipes.pubsub.consumer_group.service_subscriber import ServiceSubscriber
@@ -18,7 +20,7 @@ from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.handlers.handler_signature import F, HandlerSignature
 from recipes.service.handlers.workload import pool_name
 from recipes.service.runtime import Runtime
-from recipes.service.topics.subscription import MessageParser, reject_invalid
+from recipes.service.topics.subscription import MessageParser, settle_without_retry
 
 
 def declare_subscription(
@@ -32,6 +34,7 @@ def declare_subscription(
     timeout: float | timedelta | None,
     on_dead_letter: Callable[[DeadLetter], object] | None,
     pool: str,
+    retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
     **group_options: Any,
 ) -> F:
     """Declare a subscription. Its topic's shards may be declared later, until the start."""
@@ -39,7 +42,8 @@ def declare_subscription(
     invoke = Invoker(runtime, function, signature, "subscription", topic)
     parser = MessageParser(signature)
     call = invoke.handler(lambda delivery: parser.parse(delivery.message))
-    handler: Handler[Delivery] = Handler(call, Handler.checked(function, timeout).timeout, on_error=reject_invalid)
+    on_error = partial(settle_without_retry, RetryFilter(Exception if retry_on is None else retry_on))
+    handler: Handler[Delivery] = Handler(call, Handler.checked(function, timeout).timeout, on_error=on_error)
     whole_number("concurrency", concurrency)
 
     def join() -> GroupSubscriber:

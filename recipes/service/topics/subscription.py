@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import validation_summary
-from recipes.pubsub.consumer_group.group_subscriber import Delivery
+from recipes.jobs.queue.retry_filter import RetryFilter
+from recipes.pubsub.consumer_group.group_subscriber import Delivery, fail_delivery
 from recipes.pubsub.subscriber import Message
 from recipes.service.handlers.handler_signature import HandlerSignature, InvalidPayloadError, UnresolvedAnnotationError
 from recipes.service.topics.ambiguous_unions import ambiguous_members
@@ -105,8 +106,10 @@ def _parse_json_or_text(adapter: TypeAdapter[Any], message: Message) -> object:
             raise ValueError(f"{validation_summary(json_error)}; as text, {validation_summary(text_error)}") from None
 
 
-async def reject_invalid(delivery: Delivery, error: Exception) -> bool:
-    """Dead-letter an invalid message immediately, since a retry cannot succeed. Return whether it was one."""
+async def settle_without_retry(is_retried: RetryFilter, delivery: Delivery, error: Exception) -> bool:
+    """Dead-letter a message whose retry cannot succeed. Return whether it was invalid, which needs no traceback."""
     if isinstance(error, InvalidPayloadError):
         await delivery.reject(f"invalid message: {error}")
+    elif not is_retried(error):
+        await fail_delivery(delivery, error)
     return isinstance(error, InvalidPayloadError)

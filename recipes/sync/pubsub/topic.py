@@ -78,7 +78,7 @@ class Topic(BlockingProxy):
         value: Publishable,
         *,
         key: str | int | UUID | None = None,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
@@ -91,9 +91,10 @@ class Topic(BlockingProxy):
                 stored as JSON.
             key: The ordering key. Messages with the same key go to the same member of a consumer group, in order.
                 An int or a UUID is converted to text.
-            id: An idempotency key. If a message with this id is stored, its offset is returned and nothing is
-                published. Pass the id of an ``OutcomeUnknownError``, with the same ``key``, to retry that call, or your
-                own id, without slashes.
+            id: An idempotency key, which consumers read as ``message.publish_id``. If a message with this id and
+                ``key`` is stored, its offset is returned and nothing is published; a warning is logged if its payload
+                differs. Pass the id of an ``OutcomeUnknownError`` to retry that call, or your own id, without slashes.
+                An int or a UUID is converted to text.
             headers: String metadata such as a trace id, up to 4 KiB URL-encoded. Consumers read ``message.headers``.
             timeout: Deadline in seconds. Defaults to the client's timeout.
 
@@ -108,7 +109,7 @@ class Topic(BlockingProxy):
         values: Sequence[Publishable],
         *,
         key: str | int | UUID | None = None,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> int:
@@ -128,7 +129,7 @@ class Topic(BlockingProxy):
         value: Publishable,
         *,
         key: str | int | UUID | None = None,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> Handoff:
@@ -150,7 +151,7 @@ class Topic(BlockingProxy):
         values: Sequence[Publishable],
         *,
         key: str | int | UUID | None = None,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> Handoff:
@@ -177,7 +178,7 @@ class Topic(BlockingProxy):
         *,
         shards: int = SHARDS,
         replay: bool = True,
-        max_tries: int = DEFAULT_TRIES,
+        max_tries: int | None = DEFAULT_TRIES,
         tries: int = DEFAULT_TRIES,
         ttl: int | timedelta = 10,
         retry_delay: float | timedelta | None = None,
@@ -193,10 +194,11 @@ class Topic(BlockingProxy):
             shards: The number of shards, which limits the number of active members. Must be the same for all members.
                 To change it, stop them and delete the key that the ``SizeConflictError`` names.
             replay: Start a new group at the oldest retained message instead of the next published one.
-            max_tries: The number of attempts before a message is dead-lettered.
+            max_tries: The number of attempts before a message is dead-lettered. None retries it forever, while the
+                later messages of its key wait.
             ttl: Seconds until other members take over if this process dies.
             retry_delay: Seconds before the first retry. Defaults to 1, and quadruples after each further failure, up to
-                320. Use 0 to retry immediately.
+                320, or up to 60 with ``max_tries=None``. Use 0 to retry immediately.
             keep: Minimum seconds to keep dead letters. Defaults to forever.
         """
         return cast(

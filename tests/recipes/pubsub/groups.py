@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from recipes import Client, GroupSubscriber, Service, Topic
+from recipes import Client, GroupSubscriber, Handoff, Service, Topic
 from recipes.pubsub.keys import TopicKeys
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -47,3 +47,10 @@ async def wait_for_shards(kv: Client, count: int) -> None:
         return stored is not None and int(stored.value) == len(claims) == count
 
     await eventually(is_running)
+
+
+async def commit_prepared(kv: Client, operations: list[Handoff]) -> None:
+    """Apply prepared publishes in one txn, and revoke the lease of their receipts, which would outlive the test."""
+    await kv.txn(then=operations)
+    for lease_id in {receipt.lease_id for receipt in await kv.range("topics.receipts/", prefix=True)}:
+        await kv.revoke_lease(lease_id)

@@ -13,6 +13,7 @@ from recipes.sync.serializing import serialized_values
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
     from datetime import timedelta
+    from uuid import UUID
 
     from recipes._base.serialization import Storable
     from recipes._core.handoff import Handoff
@@ -86,7 +87,7 @@ class Queue(BlockingProxy):
         *,
         priority: int = 100,
         delay: float | timedelta = 0,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> str:
@@ -100,7 +101,8 @@ class Queue(BlockingProxy):
             delay: Seconds before the item can be delivered.
             id: An idempotency key. Pass the id of an ``OutcomeUnknownError`` to retry that call without
                 creating a duplicate, even if the item was already processed. Or pass your own id, without
-                slashes: the item is enqueued unless the queue or its dead letters contain that id.
+                slashes: the item is enqueued unless the queue or its dead letters contain that id, and a warning
+                is logged if that item has a different payload. An int or a UUID is converted to text.
             headers: String metadata such as a trace id, up to 4 KiB URL-encoded. Consumers read ``job.headers``.
             timeout: Deadline in seconds. Defaults to the client's timeout.
 
@@ -118,7 +120,7 @@ class Queue(BlockingProxy):
         *,
         priority: int = 100,
         delay: float | timedelta = 0,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> list[str]:
@@ -140,7 +142,7 @@ class Queue(BlockingProxy):
         *,
         priority: int = 100,
         delay: float | timedelta = 0,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> Handoff:
@@ -163,7 +165,7 @@ class Queue(BlockingProxy):
             )
         )
 
-    def cancel(self, item_id: str, *, timeout: float | timedelta | None = None) -> bool:
+    def cancel(self, item_id: str | int | UUID, *, timeout: float | timedelta | None = None) -> bool:
         """Remove a ready or delayed item from the queue. Return whether it was found.
 
         Claimed items and dead letters are not removed. If the item does not exist, this scans the pending items' keys.

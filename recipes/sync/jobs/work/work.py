@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from datetime import timedelta
     from typing import Self
+    from uuid import UUID
 
     from recipes._base.serialization import Storable
     from recipes.client.types import Json
@@ -145,7 +146,7 @@ class Work(BlockingProxy):
         *,
         worker: str | None = None,
         priority: int = 100,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float | timedelta | None = None,
     ) -> str:
@@ -157,7 +158,8 @@ class Work(BlockingProxy):
             priority: 0 to 999. Lower numbers run first.
             id: An idempotency key. Pass the id of an ``OutcomeUnknownError``, with the same ``worker``, to retry that
                 call without creating a duplicate. Or pass your own id, without slashes: the job is submitted unless a
-                job with that id is pending, running, dead-lettered or has a result.
+                job with that id is pending, running, dead-lettered or has a result. An int or a UUID is converted
+                to text.
             headers: String metadata such as a trace id, up to 4 KiB URL-encoded. Workers read ``job.headers``.
             timeout: Deadline in seconds. Defaults to the client's timeout.
 
@@ -171,7 +173,7 @@ class Work(BlockingProxy):
             )
         )
 
-    def result(self, job_id: str, *, timeout: float | timedelta | None = None) -> bytes:
+    def result(self, job_id: str | int | UUID, *, timeout: float | timedelta | None = None) -> bytes:
         """Wait for a job to finish and return its result.
 
         An unknown custom id is not an error, because the job may still be submitted.
@@ -183,11 +185,11 @@ class Work(BlockingProxy):
         """
         return run(self._inner.result(job_id, timeout=timeout))
 
-    def cancel(self, job_id: str, *, timeout: float | timedelta | None = None) -> bool:
+    def cancel(self, job_id: str | int | UUID, *, timeout: float | timedelta | None = None) -> bool:
         """Remove a pending job from the queue or an inbox, like ``Queue.cancel``. Return whether it was found."""
         return run(self._inner.cancel(job_id, timeout=timeout))
 
-    def forget(self, job_id: str, *, timeout: float | timedelta | None = None) -> None:
+    def forget(self, job_id: str | int | UUID, *, timeout: float | timedelta | None = None) -> None:
         """Delete a result."""
         run(self._inner.forget(job_id, timeout=timeout))
 

@@ -30,6 +30,7 @@ class Delivery(BlockingProxy):
     Attributes:
         message: The message.
         tries: The number of earlier failed attempts.
+        group: The consumer group's name.
     """
 
     _inner: source.Delivery
@@ -43,6 +44,11 @@ class Delivery(BlockingProxy):
     def tries(self) -> int:
         """The number of earlier failed attempts."""
         return self._inner.tries
+
+    @property
+    def group(self) -> str:
+        """The consumer group's name."""
+        return self._inner.group
 
     def guard(self) -> Compare:
         """Return the txn condition that this member still owns the message's shard."""
@@ -114,7 +120,7 @@ class GroupSubscriber(Openable):
 
     Attributes:
         group: The group's name.
-        max_tries: The number of attempts before a message is dead-lettered.
+        max_tries: The number of attempts before a message is dead-lettered, or None if it is retried forever.
         last_gap: The last range of messages trimmed before the group processed them, or None.
 
     ::
@@ -138,8 +144,8 @@ class GroupSubscriber(Openable):
         return self._inner.last_gap
 
     @property
-    def max_tries(self) -> int:
-        """The number of attempts before a message is dead-lettered."""
+    def max_tries(self) -> int | None:
+        """The number of attempts before a message is dead-lettered, or None if it is retried forever."""
         return self._inner.max_tries
 
     def next(self, timeout: float | timedelta | None = None) -> Delivery:
@@ -240,8 +246,8 @@ class GroupSubscriber(Openable):
     def retry(self, *ids: str, timeout: float | timedelta | None = None) -> int:
         """Redeliver dead letters to the group, and reset their attempt counts.
 
-        This does not require joining the group. Each message goes to the owner of its shard, and arrives after messages
-        with the same key that were published later.
+        This does not require joining the group. The messages of one key arrive in the order in which they were
+        published, but after any later ones that the group has handled meanwhile.
 
         Args:
             ids: The messages' ids. Defaults to all dead letters.
