@@ -277,7 +277,7 @@ class BaseService(Generic[Enqueued]):
         topic: str,
         *,
         group: str | None = None,
-        max_tries: int = DEFAULT_TRIES,
+        max_tries: int | None = DEFAULT_TRIES,
         retry_delay: float | timedelta = DEFAULT_RETRY_DELAY,
         concurrency: int = 1,
         timeout: float | timedelta | None = None,
@@ -288,6 +288,7 @@ class BaseService(Generic[Enqueued]):
         broadcast: bool = False,
         prefix: bool = False,
         on_gap: Callable[[Resync], object] | Callable[[], object] | None = None,
+        retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
     ) -> Callable[[F], F]:
         """Handle a topic's messages with the decorated function: each one on one instance, at least once.
 
@@ -298,7 +299,8 @@ class BaseService(Generic[Enqueued]):
         Args:
             topic: The topic's name.
             group: The consumer group. Defaults to the service's name.
-            max_tries: Attempts before a message is dead-lettered.
+            max_tries: Attempts before a message is dead-lettered. None retries it forever, at least once a minute,
+                while the later messages of its key wait. Invalid and rejected messages are still dead-lettered.
             retry_delay: Seconds before the first retry; each further delay is four times as long.
             concurrency: How many messages are handled concurrently in each process. Those with one key stay in order.
             timeout: Seconds after which an attempt fails. Defaults to no limit.
@@ -311,6 +313,8 @@ class BaseService(Generic[Enqueued]):
             prefix: With ``broadcast``: receive every topic whose name starts with ``topic``, through one watch.
             on_gap: With ``broadcast``: called if this process may have missed a message, or the function failed on one.
                 It may take a ``Resync``.
+            retry_on: The exceptions to retry; any other dead-letters the message immediately. Defaults to all. A
+                timeout is a ``TimeoutError``. A message whose process died is always redelivered.
         """
         if not isinstance(topic, str):
             raise TypeError('@subscribe takes a topic: write @svc.subscribe("order-events")')
@@ -324,6 +328,7 @@ class BaseService(Generic[Enqueued]):
                 "keep": keep != KEEP_DEAD_LETTERS,
                 "on_dead_letter": on_dead_letter is not None,
                 "pool": pool != DEFAULT_POOL,
+                "retry_on": retry_on is not None,
             }
             if unusable := ", ".join(f"{option}=" for option, given in is_given.items() if given):
                 raise TypeError(f"a broadcast reaches every process once, without a consumer group: remove {unusable}")
@@ -349,6 +354,7 @@ class BaseService(Generic[Enqueued]):
             replay=replay,
             on_dead_letter=on_dead_letter,
             pool=pool,
+            retry_on=retry_on,
         )
 
     def cron(

@@ -18,7 +18,9 @@ from typing import (
     TypeVar,
     overload,
 )
+from uuid import UUID
 
+from recipes._base.arguments import id_text
 from recipes._base.callables import mark_coroutine_function
 from recipes._core.attempt import Handler
 from recipes._core.handoff import Handoff
@@ -213,7 +215,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         *,
         delay: float | timedelta | None = None,
         priority: int | None = None,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
         at: datetime | None = None,
         debounce: str | None = None,
@@ -223,7 +225,8 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         Args:
             delay: Seconds before the call may run.
             priority: 0 to 999; lower numbers run first. Defaults to 100.
-            id: The job id. Nothing is queued while an unfinished or dead-lettered job has the same id.
+            id: The job id. Nothing is queued while an unfinished or dead-lettered job has the same id, and a
+                warning is logged if its arguments differ. An int or a UUID is converted to text.
             headers: String metadata, which the task reads as ``job.headers``.
             at: When the call may run, instead of a ``delay``: a datetime with a time zone. A past time means now.
             debounce: A key. If a call with this key is waiting, it takes the new arguments and headers, and nothing
@@ -232,7 +235,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         if at is not None and delay is not None:
             raise ValueError("at= and delay= both say when the call may run: pass only one")
         task = copy(self)
-        given = {"delay": delay, "priority": priority, "id": id, "headers": headers}
+        given = {"delay": delay, "priority": priority, "id": None if id is None else id_text(id), "headers": headers}
         task._options = self._options | {name: value for name, value in given.items() if value is not None}
         if at is not None:
             task._options["at"] = check_due_time(at)
@@ -245,12 +248,14 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         return task
 
     @overload
-    def status(self: Task[P, F, str], job_id: str) -> JobStatus | None: ...
+    def status(self: Task[P, F, str], job_id: str | int | UUID) -> JobStatus | None: ...
 
     @overload
-    def status(self: Task[P, F, Coroutine[Any, Any, str]], job_id: str) -> Coroutine[Any, Any, JobStatus | None]: ...
+    def status(
+        self: Task[P, F, Coroutine[Any, Any, str]], job_id: str | int | UUID
+    ) -> Coroutine[Any, Any, JobStatus | None]: ...
 
-    def status(self, job_id: str) -> object:
+    def status(self, job_id: str | int | UUID) -> object:
         """Return the :class:`JobStatus` of a call, or None if it is finished, cancelled or unknown.
 
         Await it in an async service. It reads a few keys, however long the queue is.
@@ -301,12 +306,14 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         return self._submit(lambda: read_page(self._store(), state=state, after=after, limit=limit))
 
     @overload
-    def cancel(self: Task[P, F, str], job_id: str) -> CancelResult: ...
+    def cancel(self: Task[P, F, str], job_id: str | int | UUID) -> CancelResult: ...
 
     @overload
-    def cancel(self: Task[P, F, Coroutine[Any, Any, str]], job_id: str) -> Coroutine[Any, Any, CancelResult]: ...
+    def cancel(
+        self: Task[P, F, Coroutine[Any, Any, str]], job_id: str | int | UUID
+    ) -> Coroutine[Any, Any, CancelResult]: ...
 
-    def cancel(self, job_id: str) -> object:
+    def cancel(self, job_id: str | int | UUID) -> object:
         """Cancel a call, and return a :class:`CancelResult`, which is true if there was one to cancel.
 
         Await it in an async service. A waiting call is removed. A running one is removed too, so that it is neither
