@@ -16,7 +16,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from kvserver._moved_modules import MovedModuleFinder
-from recipes._base import hook_queues as _hook_queues
 from recipes._base.moved_modules import MOVED
 
 if TYPE_CHECKING:
@@ -415,7 +414,6 @@ _MODULES = {
 
 
 MovedModuleFinder(MOVED).install()
-_hook_queues.load_implementation = lambda: import_module("recipes.jobs.queue.dead_letter_hook").DeadLetterHook
 
 
 def __getattr__(name: str) -> object:

@@ -7,6 +7,7 @@ from importlib import import_module
 
 MOVED: dict[str, str] = {
     "recipes._base.functions": "recipes._base.callables",
+    "recipes._base.hook_queues": "recipes.jobs.queue.dead_letter_hook",
     "recipes._base.log_fields": "recipes._base.loggers",
     "recipes._base.models": "recipes._base.serialization",
     "recipes._base.remedies": "recipes._base.error_classification",
