@@ -44,6 +44,9 @@ Otherwise the calls of concurrent tasks travel as one batch, and client and serv
 
 _KEEPALIVE_TIMEOUT_SECONDS = 10.0
 
+_TIMER_SLACK_SECONDS = 0.05
+"""A tick that is this little early for a timeout counts, since the next one is a second away."""
+
 RECEIVE_BYTES = 96 * 1024
 """Bytes per read. asyncio allocates 256 KiB for each, which glibc maps and unmaps with three system calls."""
 
@@ -53,17 +56,19 @@ class UnaryFuture(asyncio.Future[bytes]):
 
     Attributes:
         request: The path and message, if the caller stored them to send the call on another connection as well.
+        resend_at: For a write that its caller can resend: the loop time from which it may be given up.
         runs_to_end: Set if the server must not see this call cancelled. Once it is sent, only its deadline resets the
             stream, and a response after cancellation is discarded.
         successor: The future that receives such a response.
     """
 
-    __slots__ = ("connection", "deadline", "message", "request", "runs_to_end", "stream_id", "successor")
+    __slots__ = ("connection", "deadline", "message", "request", "resend_at", "runs_to_end", "stream_id", "successor")
 
     connection: GrpcConnection
     deadline: float | None
     message: bytes | None
     request: tuple[bytes, bytes] | None
+    resend_at: float | None
     runs_to_end: bool
     stream_id: int
     successor: UnaryFuture | None
@@ -81,11 +86,23 @@ class UnaryFuture(asyncio.Future[bytes]):
             self._abandon()
             self.set_result(result)
 
+    def give_up(self, reason: str) -> None:
+        """Fail the call as if its connection had broken. The server may still carry it out."""
+        if not self.done():
+            self._abandon()
+            self.set_exception(GrpcError(Code.UNAVAILABLE, reason))
+
+    @property
+    def response_bytes(self) -> int:
+        """How much of a large response has arrived."""
+        return self.connection.response_bytes(self)
+
     def _abandon(self) -> None:
         if self.runs_to_end:
             successor = UnaryFuture(loop=self.get_loop())
             successor.connection = self.connection
             successor.request = None
+            successor.resend_at = None
             successor.runs_to_end = True
             successor.successor = None
             successor.add_done_callback(_mark_retrieved)
@@ -98,7 +115,7 @@ class UnaryFuture(asyncio.Future[bytes]):
 class ClientStream(CallStream):
     """A streaming call: write with ``send`` and ``half_close``, read with ``recv`` or ``async for``.
 
-    About one stream window of messages is buffered at most, so a slow reader applies backpressure to the server.
+    At most one stream window and one message are buffered, so a slow reader applies backpressure to the server.
     """
 
     __slots__ = ("_drained", "_end_error", "_finished", "_messages", "_unread", "_waiter")
@@ -233,6 +250,9 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         "_keepalive_timeout_seconds",
         "_loop",
         "_next_deadline",
+        "_on_silence",
+        "_ping_at_last_tick",
+        "_silence_seconds",
         "_tick_timer",
         "_transport",
     )
@@ -265,6 +285,9 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         self._tick_timer: asyncio.TimerHandle | None = None
         self._keepalive_seconds = keepalive_seconds
         self._keepalive_timeout_seconds = keepalive_timeout_seconds
+        self._on_silence: Callable[[GrpcConnection], None] | None = None
+        self._silence_seconds = 0.0
+        self._ping_at_last_tick: float | None = None
 
     @classmethod
     async def connect(
@@ -369,6 +392,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         future.connection = self
         future.message = None
         future.request = None
+        future.resend_at = None
         future.runs_to_end = False
         future.stream_id = 0
         future.successor = None
@@ -441,6 +465,11 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
             Whether a ping is in flight. Pings are rate-limited, because servers disconnect clients that ping too often.
         """
         return not self.closing and self.send_keepalive(self._clock())
+
+    def on_silence(self, seconds: float, callback: Callable[[GrpcConnection], None]) -> None:
+        """Call ``callback`` once when a ping has been unanswered for this long. The calls in flight keep waiting."""
+        self._silence_seconds = seconds
+        self._on_silence = callback
 
     def on_close(self, callback: Callable[[GrpcConnection], None]) -> None:
         """Call ``callback`` once when the transport closes, or soon if it is already closed."""
@@ -572,14 +601,32 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
             self._arm(nearest)
 
     def _tick_seconds(self) -> float:
-        return max(0.01, min(1.0, (self._keepalive_seconds or 1.0) / 2))
+        """Return the delay of the next tick, which is early if a ping is due before then."""
+        interval = self._keepalive_seconds or 1.0
+        seconds = min(1.0, interval / 2)
+        until_ping = self._last_received_at + interval - self._clock()
+        return max(0.01, until_ping if 0 < until_ping < seconds else seconds)
 
     def _tick(self) -> None:
         self._tick_timer = self._loop.call_later(self._tick_seconds(), self._tick)
+        self._notice_silence()
         reason = self.on_tick(self._clock(), self._keepalive_seconds, self._keepalive_timeout_seconds)
         if reason is not None and self._transport is not None:
             _log.warning("dropping the connection to %s: %s", self._common[1][1].decode(), reason)
             self._transport.abort()
+
+    def _notice_silence(self) -> None:
+        # The ping must be unanswered at two ticks. Otherwise a loop that the application has blocked would blame the
+        # server for a ping that it has not sent, or for an acknowledgement that it has not read.
+        sent_at = self._keepalive_sent_at
+        was_waiting = sent_at == self._ping_at_last_tick
+        self._ping_at_last_tick = sent_at
+        if sent_at is None or not was_waiting or self._on_silence is None:
+            return
+        if self._clock() - sent_at + _TIMER_SLACK_SECONDS >= self._silence_seconds:
+            callback = self._on_silence
+            self._on_silence = None
+            callback(self)
 
 
 def _mark_retrieved(future: asyncio.Future[None] | asyncio.Future[bytes]) -> None:

@@ -11,6 +11,9 @@ closed (no entry). A call ends exactly once: by trailers, by either side's RST_S
 Large requests are sent a few at a time, in order, and other calls pass them. Interleaving all of them would complete
 none until nearly all had arrived, and the server would have to hold them meanwhile.
 
+A stream's receive window grows with the messages that it carries, up to the connection's window. A message is buffered
+whole in any case, so a smaller window would only cost round trips.
+
 Not here: sockets, clocks and request semantics. The fast path runs only while no header block is open.
 """
 
@@ -38,6 +41,9 @@ from kvserver.wire.messages import (
     format_timeout,
     frame_message,
 )
+
+WINDOW_MESSAGES = 4
+"""A stream's window grows to hold this many of its largest messages, so that a series of them does not stall either."""
 
 
 class Completion(Protocol):
@@ -138,7 +144,11 @@ class CallStream(OutStream):
         """Send a WINDOW_UPDATE for the space that the application has freed by reading."""
         if self._ended or self._pending is not None:
             return
-        room = self._limit - self.unread_bytes() - self._recv_window
+        unread = self.unread_bytes()
+        wanted = WINDOW_MESSAGES * self._assembler.declared_bytes
+        if wanted > self._limit and not unread:  # a reader that is behind gains nothing from a larger window
+            self._limit = max(self._limit, min(wanted, self.machine.limits.connection_window_bytes))
+        room = self._limit - unread - self._recv_window
         if room * 2 >= self._limit:
             self._recv_window += room
             self.machine._out.append(frames.window_update(self.stream_id, room))
@@ -174,6 +184,12 @@ class _UnaryStream(CallStream):
         else:
             self._completion.message = message
 
+    @property
+    def response_bytes(self) -> int:
+        """How much of the response has arrived."""
+        message = self._completion.message
+        return self._assembler.held_bytes if message is None else len(message) + 5
+
     def on_end(self, error: GrpcError | None) -> None:
         completion = self._completion
         if completion.done():
@@ -189,7 +205,6 @@ class _UnaryStream(CallStream):
 _RESET_CODES: dict[int, int] = {
     ErrorCode.REFUSED_STREAM: Code.UNAVAILABLE,
     ErrorCode.CANCEL: Code.CANCELLED,
-    ErrorCode.FLOW_CONTROL_ERROR: Code.RESOURCE_EXHAUSTED,
     ErrorCode.ENHANCE_YOUR_CALM: Code.RESOURCE_EXHAUSTED,
     ErrorCode.INADEQUATE_SECURITY: Code.PERMISSION_DENIED,
 }
@@ -224,7 +239,7 @@ class ClientConnection(Http2Connection):
         scheme: "http" or "https".
         user_agent: sent with each request.
         limits: the connection's limits.
-        clock: returns monotonic seconds; read only for rare frames.
+        clock: returns monotonic seconds.
         completion_type: the exact class of the completions passed to :meth:`start_unary`.
     """
 
@@ -238,18 +253,18 @@ class ClientConnection(Http2Connection):
         "_goaway_reason",
         "_got_response",
         "_keepalive_sent_at",
-        "_last_active",
         "_last_ping_at",
+        "_last_received_at",
         "_next_stream_id",
         "_peer_streams_max",
         "_ping_strikes",
         "_request_blocks",
-        "_seen_bytes",
         "_timeouts",
         "_unsent_uploads",
         "_uploads",
         "_waiting",
         "draining",
+        "pinged_too_often",
     )
 
     def __init__(
@@ -286,13 +301,14 @@ class ClientConnection(Http2Connection):
         self._fast_bytes = _NEVER
         self._goaway_reason = ""
         self._keepalive_sent_at: float | None = None
-        self._last_active = clock()
-        self._seen_bytes = 0
+        self._last_received_at = clock()
         self._got_response = False  # whether the server responded to any call since the last ping
         self._last_ping_at = -1e18
         self._ping_strikes = 0
         self.draining = False
         """Whether new calls are rejected: the server sent GOAWAY, or the stream ids are exhausted."""
+        self.pinged_too_often = False
+        """Whether the server closed the connection because its ping policy is stricter than the default."""
         self._out.append(PREFACE)
         self._out.append(
             frames.settings(
@@ -451,6 +467,11 @@ class ClientConnection(Http2Connection):
             self._streams[successor.stream_id] = successor
         return True
 
+    def response_bytes(self, completion: Completion) -> int:
+        """Return how much of a pending unary call's response has arrived, if that takes several frames."""
+        entry = self._streams.get(completion.stream_id)
+        return entry.response_bytes if isinstance(entry, _UnaryStream) else 0
+
     def cancel_stream(self, stream: CallStream, error: GrpcError) -> None:
         """Reset a streaming call."""
         if stream._ended:
@@ -585,6 +606,8 @@ class ClientConnection(Http2Connection):
         if self.closing:
             return
         self.bytes_received += len(data)
+        self._last_received_at = self._clock()
+        self._keepalive_sent_at = None
         try:
             self._receive(data)
         except PeerFaultError as fault:
@@ -792,8 +815,12 @@ class ClientConnection(Http2Connection):
     def _on_ping(self) -> None:
         self._idle_frame()  # grpc-go pings with each request to estimate the bandwidth-delay product
 
+    def _on_ping_ack(self, payload: bytes) -> None:
+        self._last_ping_at = self._clock()  # the server counts from the ping's arrival, which was no later than this
+
     def _on_goaway(self, last_stream_id: int, code: int, debug: bytes) -> None:
         self.draining = True
+        self.pinged_too_often |= debug == b"too_many_pings"
         name = ErrorCode(code).name if code in ErrorCode._value2member_map_ else str(code)
         text = debug.decode("utf-8", "replace")
         self._goaway_reason = f"the server is closing the connection: {name} {text}".rstrip()
@@ -837,16 +864,17 @@ class ClientConnection(Http2Connection):
 
     def on_tick(self, now: float, interval_seconds: float | None, timeout_seconds: float) -> str | None:
         """Ping a silent server; return why the transport must be dropped, or ``None``."""
-        if self.bytes_received != self._seen_bytes:
-            self._seen_bytes = self.bytes_received
-            self._last_active = now
-            self._keepalive_sent_at = None
-        elif self._keepalive_sent_at is not None:
+        if self._keepalive_sent_at is not None:
             if now - self._keepalive_sent_at > timeout_seconds:
                 return "keep-alive ping not answered"
-        elif interval_seconds is not None and self._streams and now - self._last_active >= interval_seconds:
+        elif interval_seconds is not None and self._streams and now - self._last_received_at >= interval_seconds:
             self.send_keepalive(now)
         return None
+
+    @property
+    def silent_seconds(self) -> float:
+        """The time since the server's last bytes if a ping is unanswered, and otherwise 0."""
+        return 0.0 if self._keepalive_sent_at is None else self._clock() - self._last_received_at
 
     def send_keepalive(self, now: float) -> bool:
         """Ping the server, unless a ping is in flight or rate-limited; :meth:`on_tick` enforces the timeout.
@@ -856,7 +884,6 @@ class ClientConnection(Http2Connection):
         """
         if self._keepalive_sent_at is None and self._may_ping(now):
             self._keepalive_sent_at = now
-            self._seen_bytes = self.bytes_received
             self._send_ping(_KEEPALIVE_PING)
         return self._keepalive_sent_at is not None
 

@@ -413,6 +413,35 @@ def test_grpc_client_receives_a_message_larger_than_its_flow_control_window() ->
     assert stream.messages == [bytes(5000)]
 
 
+def _granted(out: list[Frame]) -> int:
+    return sum(unpack(">I", item.payload)[0] for item in of(out, WINDOW, 1))
+
+
+@pytest.mark.parametrize(("size", "window"), [(100, 1000), (2000, 8020), (50_000, 10_000)])
+def test_stream_window_grows_with_a_large_response_up_to_the_connection_window(size: int, window: int) -> None:
+    client = Client(WireLimits(stream_window_bytes=1000, connection_window_bytes=10_000))
+    call = client.unary()
+    out = client.feed(client.initial(1) + frame(DATA, 0, 1, message(bytes(size))[:50]))
+    assert 1000 + _granted(out) == window + (50 if window > 1000 else 0)
+    assert client.machine.response_bytes(call) == 50
+
+
+def test_stream_window_does_not_grow_while_the_reader_is_behind() -> None:
+    client = Client(WireLimits(stream_window_bytes=1000))
+    stream = Recorder(client.machine)
+    client.machine.start_stream(stream, b"/a.B/S")
+    out = client.feed(client.initial(1) + frame(DATA, 0, 1, message(bytes(5)) + message(bytes(5000))[:990]))
+    assert _granted(out) == 990
+
+
+def test_flow_control_reset_is_an_internal_error() -> None:
+    client = Client()
+    call = client.unary()
+    client.feed(frame(RST, 0, 1, pack(">I", ErrorCode.FLOW_CONTROL_ERROR)))
+    assert call.error is not None
+    assert call.error.code == Code.INTERNAL
+
+
 def test_grpc_client_stream_still_receives_after_half_close_but_rejects_sends() -> None:
     client = Client()
     stream = Recorder(client.machine)
@@ -546,6 +575,24 @@ def test_client_pings_stay_within_the_servers_rate_limit(is_open: bool) -> None:
         client.machine.on_tick(client.clock.now, None, 10.0)
     assert not server.machine.closing
     assert pings >= (9 if is_open else 2)
+
+
+def test_periodic_pings_earn_no_strike_however_their_delays_vary() -> None:
+    client, server = Client(), Server()
+    server.feed(server.request(1, "/test.Echo/Hold"))
+    client.unary()
+    client.out()
+    for delay in [1.5, 0.0] * 10:
+        while not (pings := of(client.out(), PING)):
+            client.clock.now += 0.125
+            assert client.machine.on_tick(client.clock.now, 5.0, 5.0) is None
+        client.clock.now += delay
+        server.clock.now = client.clock.now
+        assert client.machine.silent_seconds == 5.0 + delay
+        (ack,) = server.feed(frame(PING, 0, 0, pings[0].payload))
+        client.feed(frame(ack.kind, ack.flags, ack.stream_id, ack.payload))
+        assert client.machine.silent_seconds == 0
+    assert server.machine._ping_strikes == 0
 
 
 def test_grpc_client_tolerates_one_server_ping_per_call_but_disconnects_on_a_ping_flood() -> None:
