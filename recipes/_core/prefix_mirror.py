@@ -2,7 +2,7 @@
 
 ``state`` holds the keys under the prefix as of ``revision``. Each change is reported once and in order, whether it came
 from an event or from the diff of two listings. The mirror stays readable while the cluster is unreachable;
-``stale_seconds`` is the time since it lost contact.
+``stale_seconds`` is the time since it lost contact, and a view that stays stale reports a problem.
 
 The mirror relists and reports the diff after a compaction of events it needs, after the store is replaced, shortly
 after each outage, and in a forked child. If the cluster is unreachable at startup, it can start from a cache file
@@ -30,6 +30,7 @@ from recipes._core.file_cache import Snapshot, State
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
+from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import now
 from recipes.client.pagination import list_range
@@ -50,6 +51,9 @@ RELIST_SECONDS_MAX = 1.0
 
 DENIED_RETRY_SECONDS = 4.0
 """Mean interval at which a view checks whether a revoked permission has returned."""
+
+STALE_PROBLEM_SECONDS = 10.0
+"""A view that cannot resume for this long has a problem. A failover, an election or a restart takes less."""
 
 PROMPT_SECONDS = 0.5
 """If the watch starts later than this after the listing, assume there was an outage."""
@@ -86,7 +90,8 @@ class Mirror(WatchSink):
             the permission returns. Without a subject, the mirror stays stopped.
         single: Mirror one key, not a prefix.
         resumes: Whether to resume watching in a forked child.
-        reported_as: The view's kind and name in the staleness metric. Defaults to not reporting it.
+        reported_as: The view's kind and name in the staleness metric. With a subject, lasting staleness is then also a
+            problem. Defaults to reporting neither.
     """
 
     def __init__(
@@ -111,6 +116,9 @@ class Mirror(WatchSink):
         self._denied: ProblemReporter | None = None
         if subject is not None:
             self._denied = ProblemReporter(client, logger, "watch_denied", subject, inherited=resumes)
+        self._stale: ProblemReporter | None = None
+        if subject is not None and reported_as is not None:
+            self._stale = ProblemReporter(client, logger, "view_stale", subject, inherited=resumes)
         self._resumes = resumes
         self._reported_as = reported_as
         self.reset()
@@ -123,6 +131,7 @@ class Mirror(WatchSink):
         self._rechecking: asyncio.Task[None] | None = None
         self._closed = False
         self._stale_since: float | None = None
+        self._stale_timer: asyncio.TimerHandle | None = None
         self._listed_at = 0.0
         self._missed_through = 0
         self._was_current_at_fork = False
@@ -144,6 +153,7 @@ class Mirror(WatchSink):
         self._subscription = None
         self._relisting = None
         self._rechecking = None
+        self._stale_timer = None
         if self._started and not self._closed:
             self._was_current_at_fork |= self._stale_since is None
             self.on_interrupted()
@@ -243,6 +253,9 @@ class Mirror(WatchSink):
         forget_view(self)
         if self._denied is not None:
             self._denied.discard()
+        if self._stale is not None:
+            self._stale.discard()
+        self._cancel_stale_timer()
         if self._subscription is not None:
             self._subscription.close()
         tasks = {task for task in (self._relisting, self._rechecking) if task is not None}
@@ -258,6 +271,7 @@ class Mirror(WatchSink):
     def relist(self, delay: float = 0.0) -> None:
         """Relist in the background after ``delay`` seconds, with retries. Only for a mirror that has no watch."""
         self._relisting = start_detached(self._relist(delay))
+        self._start_stale_timer()
 
     def cancel_recheck(self) -> None:
         """Cancel the pending post-outage listing. The next watch resumption schedules another."""
@@ -304,7 +318,7 @@ class Mirror(WatchSink):
         watches.saw_listing(revision, max(state.values(), key=_written, default=None))
         spec = WatchSpec(self._key, self._end, progress=True)
         self._subscription = watches.add(spec, self, start_revision=revision + 1)
-        self._stale_since = None
+        self._mark_current()
         if changes or first:
             self._on_change(changes)
         self.publish_revision()
@@ -333,7 +347,32 @@ class Mirror(WatchSink):
     def _end_outage(self) -> None:
         if self._stale_since is not None and self._subscription is not None:
             self._missed_through = self._subscription.created_revision
+        self._mark_current()
+
+    def _mark_current(self) -> None:
         self._stale_since = None
+        self._cancel_stale_timer()
+        if self._stale is not None and self._stale.is_active:
+            self._stale.clear()
+
+    def _start_stale_timer(self) -> None:
+        if self._stale is not None and self._stale_since is not None and self._stale_timer is None:
+            self._stale_timer = start_later(STALE_PROBLEM_SECONDS, self._report_stale)
+
+    def _cancel_stale_timer(self) -> None:
+        if self._stale_timer is not None:
+            self._stale_timer.cancel()
+            self._stale_timer = None
+
+    def _report_stale(self) -> None:
+        self._stale_timer = None
+        is_explained = self._denied is not None and self._denied.is_active
+        if self._stale is not None and not is_explained and not self._client._core.watches.closed:
+            self._stale.report(
+                "not updating, and keeping its last state: no server confirms that it is current",
+                "check the cluster with `kvctl endpoint health` and list every member as an endpoint; "
+                "it resumes by itself",
+            )
 
     def _recheck_soon(self) -> None:
         if self._rechecking is None and not self._closed:
@@ -366,7 +405,9 @@ class Mirror(WatchSink):
 
     def on_interrupted(self) -> None:
         if self._stale_since is None:
-            self._stale_since = now()
+            self._stale_since = now() - self._client._core.watches.silent_seconds
+        if self._subscription is not None:  # otherwise this is a forked child, which has no loop yet
+            self._start_stale_timer()
 
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         changes = []
@@ -398,6 +439,7 @@ class Mirror(WatchSink):
         self._end_with(error)
 
     def _end_with(self, error: ClientError) -> None:
+        self._cancel_stale_timer()  # the cluster has responded, and its error is reported instead
         if self._denied is not None and error.code == Code.PERMISSION_DENIED:
             self._denied.report(
                 f"not updating, and keeping its last state ({error})",

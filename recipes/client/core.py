@@ -7,6 +7,7 @@ import random
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import NoReturn, Protocol
 
 from recipes._base.problem import ProblemList
@@ -18,7 +19,7 @@ from recipes.client.lease_reuse import SpareLeases
 from recipes.client.transport.channel import Channel
 from recipes.client.transport.keepalive import RECONNECT_SECONDS_MAX, KeepaliveHub, background_hub
 from recipes.client.transport.rpc import Rpc
-from recipes.client.transport.settings import ChannelConfig
+from recipes.client.transport.settings import RENEWAL_KEEPALIVE, ChannelConfig
 from recipes.client.transport.watch import WatchHub
 
 CANCELLED_SECONDS = 0.3
@@ -87,7 +88,8 @@ class Core:
 
     def _keepalive_channel(self) -> Channel:
         calls = self.channel  # the lease loop must not keep a dropped client alive
-        renewals = Channel(self.config, redial_seconds_max=RECONNECT_SECONDS_MAX)
+        config = replace(self.config, keepalive=self.config.keepalive or RENEWAL_KEEPALIVE)
+        renewals = Channel(config, redial_seconds_max=RECONNECT_SECONDS_MAX)
         renewals.on_failover(lambda _, endpoint: calls.suspect(endpoint))
         return renewals
 

@@ -24,7 +24,7 @@ from recipes.client.client import Client
 from recipes.client.event_loops.background_cleanup import CUT_OFF
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
-from recipes.client.retry import Retry, is_outage
+from recipes.client.retry import AttemptTimeout, Retry, is_outage
 from recipes.client.txn import Compare, CreateRevision, Get, Operation
 from recipes.client.types import RangeResult
 from recipes.errors import (
@@ -174,8 +174,8 @@ def _created_at(reads: Iterable[RangeResult]) -> int | None:
 
 
 def seconds_until(deadline: float) -> float:
-    """Return the timeout of a request that has to end by ``deadline``."""
-    return max(0.05, deadline - now())
+    """Return the timeout of an attempt that has to end by ``deadline``, and that also ends at a failover."""
+    return AttemptTimeout(max(0.05, deadline - now()))
 
 
 def _unknown(doubt: ClientError, id: str, last: ClientError) -> OutcomeUnknownError:

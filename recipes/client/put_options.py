@@ -28,7 +28,7 @@ from recipes._base.loggers import get_logger
 from recipes.client.event_loops.loop_bypass import to_loop
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
-from recipes.client.retry import Retry
+from recipes.client.retry import AttemptTimeout, Retry
 from recipes.client.shared_lease import KEEP_SECONDS_MAX, LeaseClient, SharedLease
 from recipes.client.txn import Compare, CreateRevision, Get, Operation, Put
 from recipes.client.types import KeyValue, PutResult, TxnResult, lease_id_of
@@ -210,9 +210,11 @@ class _PutCall:
     async def _send(self, when: Sequence[Compare], put: Put) -> TxnResult:
         self._leases_used.add(lease_id_of(put.lease))
         reads = [Get(put.key, keys_only=self._doubt is None)] if when else []
+        is_resolvable = bool(when) and self._ttl is not None  # only a lease tells this call's key from another's
+        timeout = AttemptTimeout(self._timeout) if is_resolvable else self._timeout
         self._is_in_flight = True
         try:
-            result = await self._client.txn(when, [put], reads, timeout=self._timeout)
+            result = await self._client.txn(when, [put], reads, timeout=timeout)
         except ClientError as error:
             self._is_in_flight = False
             if may_have_written(error):

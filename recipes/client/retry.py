@@ -26,7 +26,8 @@ below the error tree, with :func:`backoff_seconds` and :class:`StreamBackoff`. O
 which is not an error, with :func:`conflict_backoff_seconds`.
 
 A write of unknown outcome counts as transient, so only retry reads and idempotent writes this way. Other writes go
-through :func:`recipes.client.idempotent_writes.commit_once`.
+through :func:`recipes.client.idempotent_writes.commit_once`. Give each attempt an :class:`AttemptTimeout`, so that it
+ends when the client fails over.
 """
 
 from __future__ import annotations
@@ -87,6 +88,19 @@ def conflict_backoff_seconds(base: float, doublings: int, most: float) -> float:
 
 def _doubled(base: float, doublings: int, most: float) -> float:
     return min(most, base * (1 << min(doublings, _DOUBLINGS_MAX)))
+
+
+class AttemptTimeout(float):
+    """The timeout of a write that its caller repeats, or otherwise resolves, if the response is lost.
+
+    Such a write does not wait out its timeout on a server that the client has left. It fails early with
+    ``OutcomeUnknownError``, so that the caller has time to resend it. A write with an ordinary timeout keeps waiting,
+    because a late response is the only way to learn its outcome.
+
+    The mark travels with the timeout, so it reaches the channel through every layer. Arithmetic removes it.
+    """
+
+    __slots__ = ()
 
 
 class StreamBackoff:

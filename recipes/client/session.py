@@ -33,7 +33,7 @@ from recipes.client.client import Client
 from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.idempotent_writes import shielded
 from recipes.client.lease_clock import LeaseClock, SessionState, now
-from recipes.client.retry import Retry, is_transient
+from recipes.client.retry import AttemptTimeout, Retry, is_transient
 from recipes.client.transport.keepalive import KeepaliveHub, LeaseKeeper, revoke_quietly
 from recipes.client.types import unnamed_leases
 from recipes.errors import (
@@ -284,7 +284,7 @@ class Session(Openable):
             # Keep attempts short: the TTL counts from the send time, and a long wait for a connection would use it up.
             seconds = max(ATTEMPT_SECONDS_MIN, min(deadline - sent_at, self.ttl / 2))
             try:
-                ttl = (await self.client.rpc.lease.grant(request, timeout=seconds)).TTL
+                ttl = (await self.client.rpc.lease.grant(request, timeout=AttemptTimeout(seconds))).TTL
                 break
             except OutcomeUnknownError:
                 if now() >= deadline or not self._is_wanted:
@@ -369,14 +369,14 @@ def new_lease_id() -> int:
 
 
 def attempt_seconds(left: float) -> float:
-    """Return the timeout for a request with ``left`` seconds remaining.
+    """Return the timeout for an attempt with ``left`` seconds remaining. The attempt also ends at a failover.
 
     The value is rounded because it is sent as a header, and both client and server are faster with repeated headers.
 
     >>> attempt_seconds(4.9993), attempt_seconds(0.3), attempt_seconds(-1)
     (4.75, 0.3, 0.05)
     """
-    return left - left % 0.25 if left > 1 else max(ATTEMPT_SECONDS_MIN, left)
+    return AttemptTimeout(left - left % 0.25 if left > 1 else max(ATTEMPT_SECONDS_MIN, left))
 
 
 class Attempts(Retry):

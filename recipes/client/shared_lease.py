@@ -20,11 +20,13 @@ from typing import TYPE_CHECKING, Protocol
 from weakref import WeakKeyDictionary
 
 from kvserver.errors import Code, LeaseExistsError
+from recipes._base.arguments import in_seconds
 from recipes.client.event_loops.loop_bypass import on_calling_thread, to_loop
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
+from recipes.client.retry import AttemptTimeout
 from recipes.client.types import LeaseLike
-from recipes.errors import ClientError, DeadlineExceededError, LeaseNotFoundError
+from recipes.errors import ClientError, DeadlineExceededError, LeaseNotFoundError, OutcomeUnknownError
 
 if TYPE_CHECKING:
     from recipes.client.core import Core
@@ -152,6 +154,8 @@ class SharedLease:
     async def _find(self, salt: str, timeout: float | timedelta | None) -> tuple[int, float]:
         """Return the first lease from the current slot on that has enough TTL, and the deadline for using it."""
         slot = int(time.time() // self._slot_seconds)
+        seconds = self._client._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
+        began = now()
         while True:
             digest = blake2b(to_bytes(f"{self._scope}{salt}{slot}"), digest_size=8).digest()
             lease_id = (int.from_bytes(digest, "big") >> 2) + 1
@@ -161,7 +165,11 @@ class SharedLease:
             except LeaseNotFoundError:
                 ttl = self._seconds + self._slot_seconds + 1  # servers round the remaining TTL down
                 try:
-                    await self._client.grant_lease(ttl, lease_id=lease_id, timeout=timeout)
+                    await self._client.grant_lease(ttl, lease_id=lease_id, timeout=AttemptTimeout(seconds))
+                except OutcomeUnknownError:
+                    if now() - began >= seconds:
+                        raise
+                    continue  # the lookup tells whether it was granted
                 except ClientError as error:
                     if error.message != LeaseExistsError.message:
                         raise

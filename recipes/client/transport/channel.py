@@ -10,7 +10,9 @@ The retry rule (the *unknown outcome* rule):
 - a request known to have had no effect (it never reached a server, or :mod:`recipes._base.error_classification` marks
   the error as retryable) is retried until its deadline;
 - a read-only request is retried after any UNAVAILABLE error, until its deadline;
-- a write that was sent but got no response is never retried: :class:`~recipes.errors.OutcomeUnknownError`.
+- a write that was sent but got no response is never retried: :class:`~recipes.errors.OutcomeUnknownError`. A caller
+  that can resend it passes an :class:`~recipes.client.retry.AttemptTimeout`, and gets that error at a failover instead
+  of at the deadline.
 
 The delays come from :mod:`recipes.client.retry`, but the loop is not a ``Retry``: it works on gRPC failures, which say
 whether the request was sent, and it fails immediately if the next backoff would pass the deadline.
@@ -48,14 +50,14 @@ from recipes.client.event_loops.loop_bypass import on_error, running_loop, to_lo
 from recipes.client.event_loops.loop_shutdown import sweep_at_end
 from recipes.client.event_loops.write_order import WriteOrder
 from recipes.client.lease_clock import now
-from recipes.client.retry import BACKOFF_SECONDS_MAX, StreamBackoff, backoff_seconds
+from recipes.client.retry import BACKOFF_SECONDS_MAX, AttemptTimeout, StreamBackoff, backoff_seconds
 from recipes.client.transport.connection_pool import Pool
 from recipes.client.transport.direct_connection import DirectCalls, DirectWrite
 from recipes.client.transport.embedded import RestartError
 from recipes.client.transport.endpoints import Endpoint
-from recipes.client.transport.health_check import ServerHealthCheck
+from recipes.client.transport.health_check import ServerHealthCheck, resend_time
 from recipes.client.transport.permission_errors import missing_permission
-from recipes.client.transport.settings import ChannelConfig
+from recipes.client.transport.settings import SILENCE_SECONDS, ChannelConfig
 from recipes.errors import (
     ClientError,
     DeadlineExceededError,
@@ -251,6 +253,7 @@ class Channel:
         connection = self._connection
         if timeout is None:
             timeout = self._timeout
+        resends = self._several and type(timeout) is AttemptTimeout
         metadata = self._local_metadata if local else self._metadata
         call = None
         if running_loop() is None:  # a blocking caller
@@ -274,13 +277,13 @@ class Channel:
             metadata = self._local_metadata if local else self._metadata
         # The slow path connects, or reports a call from another loop. A direct call has already been sent.
         if connection is None or (call is None and (connection.closed or running_loop() is not self._loop)):
-            return await self._unary_with_retries(path, message, timeout, read_only, local, None)
+            return await self._unary_with_retries(path, message, timeout, read_only, local, resends, None)
         if call is None:
             call = connection.unary(path, message, timeout_seconds=timeout, metadata=metadata)
         if read_only:
             self._note_read(call, path, message)
-        elif self._in_background:
-            self._write_order.add(call, path)
+        elif resends or self._in_background:
+            self._note_write(call, path, message, resends)
         try:
             return await call
         except GrpcError as error:
@@ -289,10 +292,17 @@ class Channel:
         await self._after_failure(connection, failed, metadata, timeout, read_only, (path, message))
         if call.deadline is not None:
             timeout = call.deadline - call.get_loop().time()
-        return await self._unary_with_retries(path, message, timeout, read_only, local, failed)
+        return await self._unary_with_retries(path, message, timeout, read_only, local, resends, failed)
 
     async def _unary_with_retries(
-        self, path: bytes, message: bytes, timeout: float, read_only: bool, local: bool, failed: GrpcError | None
+        self,
+        path: bytes,
+        message: bytes,
+        timeout: float,
+        read_only: bool,
+        local: bool,
+        resends: bool,
+        failed: GrpcError | None,
     ) -> bytes:
         """The slow path: connect, fail over and back off until the deadline."""
         deadline = now() + timeout
@@ -320,8 +330,8 @@ class Channel:
                 call = connection.unary(path, message, timeout_seconds=remaining, metadata=metadata)
                 if read_only:
                     self._note_read(call, path, message)
-                elif self._in_background:
-                    self._write_order.add(call, path)
+                else:
+                    self._note_write(call, path, message, resends)
                 return await call
             except GrpcError as error:
                 failed = error
@@ -337,6 +347,12 @@ class Channel:
         if self._several:
             call.request = (path, message)
         call.runs_to_end = path == _TXN  # early etcd 3.5 releases crash when a read-only txn is cancelled (etcd #14110)
+
+    def _note_write(self, call: UnaryFuture, path: bytes, message: bytes, resends: bool) -> None:
+        if resends:
+            call.resend_at = resend_time(call.get_loop().time(), len(message))
+        if self._in_background:
+            self._write_order.add(call, path)
 
     async def stream(self, path: bytes, *, timeout: float | None = None, local: bool = False) -> ClientStream:
         """Open a stream. It is bound to one connection and ends with it.
@@ -548,6 +564,8 @@ class Channel:
             self._rounds_failed = 0
             self._last_failure = ""
             self._connection = connection
+            if self.config.keepalive is None:  # otherwise the caller's ping timeout applies
+                connection.on_silence(SILENCE_SECONDS, self._on_unresponsive)
             if self._several:
                 self._health_check.follow(connection)
             if self._in_background:
@@ -582,13 +600,13 @@ class Channel:
             endpoint = self.connected_to
             logger.info("failing over from %s: %s", endpoint, reason)
             self._connection = None
-            self._health_check.stop()
+            self._health_check.on_failover()
         self._pool.leave(connection, silent=silent)
-        if endpoint is not None and self._several and self._on_failover is not None:
+        if endpoint is not None and (self._several or silent) and self._on_failover is not None:
             self._on_failover(connection, endpoint)
 
     def on_failover(self, listener: Callable[[GrpcConnection, Endpoint], None]) -> None:
-        """Set the function that is called on the loop when the channel leaves one of several endpoints."""
+        """Set the function that is called on the loop when the channel leaves a server for a new connection."""
         self._on_failover = listener
 
     def suspect(self, endpoint: Endpoint) -> None:

@@ -132,6 +132,7 @@ class Pool:
         self._servers = [Server(endpoint) for endpoint in config.endpoints[start:] + config.endpoints[:start]]
         self._spares: set[GrpcConnection] = set()
         self._closing: set[asyncio.Task[None]] = set()
+        self._ping_seconds_min = 0.0
         self.in_use: Server | None = None
         first = config.endpoints[0]
         self.embedded = EmbeddedDialer(first.data_dir) if isinstance(first, EmbeddedEndpoint) else None
@@ -230,7 +231,7 @@ class Pool:
                 ssl=context,
                 server_name=config.server_name,
                 timeout_seconds=config.dial_timeout_seconds,
-                keepalive_seconds=ping_seconds,
+                keepalive_seconds=max(ping_seconds, self._ping_seconds_min),
                 keepalive_timeout_seconds=ping_timeout_seconds,
                 limits=WireLimits(message_bytes_max=config.response_bytes_max) if config.response_bytes_max else None,
             )
@@ -238,6 +239,7 @@ class Pool:
             if context is not None and not isinstance(error.__cause__, ConnectionRefusedError):
                 offer_http2(context)  # a program may share its context with a library that sets another protocol
             raise
+        connection.on_close(self._adapt_pings)
         if isinstance(connection, _LimitedConnection):
             connection.request_bytes_max = config.request_bytes_max
         try:
@@ -248,6 +250,14 @@ class Pool:
         if server.connection is not None:
             self._spare(server.connection)  # it accepts no new calls, but some may be in flight
         server.connection = connection
+
+    def _adapt_pings(self, connection: GrpcConnection) -> None:
+        """Double the ping interval if a server has rejected it, as gRPC's keepalive specification requires."""
+        if connection.pinged_too_often and (seconds := connection.options.keepalive_seconds) is not None:
+            self._ping_seconds_min = 2 * seconds
+            logger.warning(
+                "a server has rejected pings every %g s, so a silent connection will be noticed later", seconds
+            )
 
     def leave(self, connection: GrpcConnection, *, silent: bool) -> None:
         """Stop using a connection after a failure, and avoid its endpoint for a while.

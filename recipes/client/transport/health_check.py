@@ -1,19 +1,24 @@
-"""Detects an unresponsive server long before calls reach their deadlines.
+"""Detects an unresponsive server long before calls reach their deadlines, and moves the calls that can be moved.
 
 Used only with several endpoints. Once per second the check scans the calls pending on the active connection. It keeps
-no per-call state, so it adds no cost to calls.
+no state for calls that finish in time, so it adds no cost to them.
 
 - A read that has been pending since the last check is hedged: it is also sent to a second server, and the first
   response wins. This covers a hung server, and one that is partitioned from its cluster but has not noticed yet.
+- While a response is arriving, nothing is hedged. The link is the bottleneck then, and a second copy would share it.
 - If the second server responds first, or the first misses a ping, the client fails over and later calls go to another
-  server. Writes in flight keep waiting on the old connection, since they must not be sent twice.
-- A client that only waits for events has no pending call. It pings its server once its lease renewals have left that.
+  server. Reads in flight are hedged. A write that its caller can resend is given up. Other writes keep waiting on the
+  old connection, since they must not be sent twice.
+- A client that only waits for events has no pending call. It relies on the connection's periodic pings, and pings
+  early if its lease renewals have left the server. It also pings once when the server falls silent after a call: a
+  lock's waiter has just joined the queue then, and would hold up all others if it missed its turn.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from kvserver.wire.client import GrpcConnection, GrpcError, UnaryFuture
 from recipes._base.loggers import get_logger
@@ -26,6 +31,17 @@ CHECK_SECONDS = 1.0
 
 HEDGED_READS_MAX = 128
 """The maximum hedged reads per check, so that a cluster that is merely slow does not get double the load."""
+
+SLOW_LINK_BYTES_PER_SECOND = 50_000
+"""A large write gets the time to cross such a link before it is resent. A ping waits behind it, so a server that is
+still receiving it looks silent."""
+
+_FAILED_OVER = "the client failed over before the server responded"
+
+
+def resend_time(sent_at: float, request_bytes: int) -> float:
+    """Return until when a write waits for its response even if the client fails over."""
+    return sent_at + CHECK_SECONDS + request_bytes / SLOW_LINK_BYTES_PER_SECOND
 
 
 class ServerHealthCheck:
@@ -56,6 +72,8 @@ class ServerHealthCheck:
         self._pinged = False
         self._is_suspected = False
         self._included: dict[UnaryFuture, bool] = {}  # whether the call was pending at the last check
+        self._response_bytes: dict[UnaryFuture, int] = {}  # of the overdue calls, at the last check
+        self._hedges: dict[UnaryFuture, UnaryFuture] = {}  # each hedged read's copy
         self._hedged_reads: set[asyncio.Task[None]] = set()
 
     def follow(self, connection: GrpcConnection) -> None:
@@ -76,10 +94,29 @@ class ServerHealthCheck:
         """Ping the server even without a pending call, until it responds. Safe on any thread."""
         self._is_suspected = True
 
+    def on_failover(self) -> None:
+        """Stop monitoring, and move the calls in flight away from the server that the channel has left."""
+        connection = self._connection
+        if connection is None:
+            return
+        calls = [*connection.unanswered(connection.last_call), *self._included]
+        is_arriving = self._is_arriving(calls)
+        self.stop()
+        for call in calls:
+            if call.resend_at is not None and not call.done():
+                call.get_loop().call_at(call.resend_at, self._give_up, call)
+        if not is_arriving:
+            self._start_hedging(connection, calls)
+
+    def _give_up(self, write: UnaryFuture) -> None:
+        if write.connection is not self._connection:  # otherwise the channel has returned to that server
+            write.give_up(_FAILED_OVER)
+
     def stop(self) -> None:
         """Stop monitoring."""
         self._is_suspected = False
         self._included = {}
+        self._response_bytes = {}
         self._connection = None
         if self._timer is not None:
             self._timer.cancel()
@@ -103,26 +140,43 @@ class ServerHealthCheck:
         included = [call for call, is_old in self._included.items() if is_old and not call.done()]
         self._included = {call: True for call in self._included if not call.done()}
         waiting = connection.unanswered(self._last_call) + included
+        has_called = connection.last_call != self._last_call
         self._last_call = connection.last_call
         is_silent = connection.bytes_received == self._bytes_received
         self._bytes_received = connection.bytes_received
         was_pinged = self._pinged
         self._pinged = False
         if not is_silent:
-            self._is_suspected = False
-        if not waiting and not self._is_suspected:
+            self._is_suspected = has_called and connection.stream_count > 0
+        is_arriving = self._is_arriving(waiting)
+        self._response_bytes = {call: call.response_bytes for call in waiting}
+        if is_arriving:
+            for read, second in self._hedges.items():
+                if read.response_bytes > second.response_bytes:  # the first server has responded after all
+                    second.cancel()
+            return
+        if not waiting and not (self._is_suspected and is_silent):
             return
         if is_silent and was_pinged:
-            waiting = [*connection.unanswered(connection.last_call), *self._included]
-            self.stop()
             self._leave_silent(connection)
-        elif is_silent:
+            return
+        if is_silent:
             self._pinged = connection.probe()
-        reads = [call for call in waiting if call.request is not None]
+        self._start_hedging(connection, waiting)
+
+    def _is_arriving(self, calls: Sequence[UnaryFuture]) -> bool:
+        """Return whether the response to one of these calls has made progress since the last check."""
+        return any(call.response_bytes > self._response_bytes.get(call, 0) for call in calls)
+
+    def _start_hedging(self, slow: GrpcConnection, calls: Sequence[UnaryFuture]) -> None:
+        reads = [call for call in calls if self._can_hedge(call)]
         if reads:
-            task = asyncio.get_running_loop().create_task(self._hedge(connection, reads[:HEDGED_READS_MAX]))
+            task = asyncio.get_running_loop().create_task(self._hedge(slow, reads[:HEDGED_READS_MAX]))
             self._hedged_reads.add(task)
             task.add_done_callback(self._hedged_reads.discard)
+
+    def _can_hedge(self, call: UnaryFuture) -> bool:
+        return call.request is not None and not call.done() and call not in self._hedges
 
     async def _hedge(self, slow: GrpcConnection, reads: Sequence[UnaryFuture]) -> None:
         try:
@@ -131,28 +185,27 @@ class ServerHealthCheck:
             logger.debug("no second server for hedged reads: %s", error)
             return
         now = asyncio.get_running_loop().time()
-        for read in reads:
-            request = read.request
-            deadline = read.deadline
-            if read.done() or request is None or deadline is None or deadline <= now:
+        for read in filter(self._can_hedge, reads):
+            if read.request is None or read.deadline is None or read.deadline <= now:
                 continue
-            read.request = None  # hedge each read only once
-            second = other.unary(*request, timeout_seconds=deadline - now, metadata=self._metadata())
-            second.add_done_callback(_HedgedRead(read, slow, self._leave))
+            second = other.unary(*read.request, timeout_seconds=read.deadline - now, metadata=self._metadata())
+            second.runs_to_end = read.runs_to_end
+            self._hedges[read] = second
+            second.add_done_callback(partial(self._end_hedge, read, slow))
+            read.add_done_callback(partial(_cancel, second))
 
-
-class _HedgedRead:
-    """Completes a read with the hedged response if that arrives first."""
-
-    __slots__ = ("_leave", "_read", "_slow")
-
-    def __init__(self, read: UnaryFuture, slow: GrpcConnection, leave: Callable[[GrpcConnection, str], None]) -> None:
-        self._read = read
-        self._slow = slow
-        self._leave = leave
-
-    def __call__(self, second: asyncio.Future[bytes]) -> None:
-        if second.cancelled() or second.exception() is not None or self._read.done():
+    def _end_hedge(self, read: UnaryFuture, slow: GrpcConnection, second: asyncio.Future[bytes]) -> None:
+        """Complete a read with the hedged response, if that has arrived first."""
+        del self._hedges[read]
+        if second.cancelled():
             return
-        self._read.answer(second.result())
-        self._leave(self._slow, "another server responded first")
+        if second.exception() is not None:
+            if slow is not self._connection:  # no later check will hedge it again, so let the channel retry it
+                read.give_up(_FAILED_OVER)
+        elif not read.done():
+            read.answer(second.result())
+            self._leave(slow, "another server responded first")
+
+
+def _cancel(second: UnaryFuture, _: object) -> None:
+    second.cancel()

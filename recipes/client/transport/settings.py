@@ -10,12 +10,20 @@ from recipes._base.environment import EMBEDDED, split_endpoints
 from recipes.client.transport.endpoints import Endpoint, parse_endpoints
 from recipes.client.transport.tls import Tls, offer_http2, reloading_context
 
-PING_SECONDS = 10.0
-PING_TIMEOUT_SECONDS = 10.0
+PING_SECONDS = 5.1
+"""A connection with open calls or watches is pinged after this much silence. etcd allows a ping every 5 s."""
+
+SILENCE_SECONDS = 2.0
+"""When a ping has been unanswered for this long, watches and later calls move to a new connection."""
+
+PING_TIMEOUT_SECONDS = 15.0
 PING_TIMEOUT_SECONDS_WITH_OTHERS = 5.0
-"""Keep-alive pings for a server that is silent while calls are open; etcd allows one every 5 s. A ping that times out
-drops the connection. The timeout is shorter if there are other endpoints to fail over to.
+"""When it has been unanswered for this long, the connection is dropped and its calls in flight fail. The timeout is
+shorter if there are other endpoints to fail over to.
 """
+
+RENEWAL_KEEPALIVE = (10.0, 10.0)
+"""The ping interval and timeout for lease renewals, which notice a silent server by becoming overdue."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -193,6 +193,8 @@ class WatchHub:
         self._task: asyncio.Task[None] | None = None
         self._checking: set[asyncio.Task[None]] = set()
         self._was_interrupted = False
+        self.silent_seconds = 0.0
+        """During ``on_interrupted``: how long the stream had already been silent when that was noticed."""
         self.unread_bytes = 0
         """Bytes buffered by all of the client's watchers, which update this count."""
 
@@ -413,7 +415,9 @@ class WatchHub:
         self._stream = None
         stream.cancel()
         self._forget_ids()
+        self.silent_seconds = stream.machine.silent_seconds
         self._interrupt()
+        self.silent_seconds = 0.0
 
     def _interrupt(self) -> None:
         """Notify the watches that were running, and those that the outage keeps from starting."""
