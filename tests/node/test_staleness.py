@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from kvserver import limits
+from kvserver import errors, limits
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.raft import Message, MessageType
 from tests.node.cluster import Cluster, running
-from tests.node.shell import Shell, Ticket
+from tests.node.shell import Shell, Ticket, failed
 
 ELECTION_TICKS = 10
 
@@ -65,6 +65,18 @@ def test_member_that_cannot_reach_its_peers_is_stale_even_if_nothing_is_written(
     assert member.service.healthy(False, frozenset()) == (True, "")
     assert not member.service.is_leaderless
     assert caplog.text.count("cannot keep up") == 1
+
+
+def test_requests_fail_as_soon_as_their_member_is_stale() -> None:
+    cluster, leader = running()
+    member = cluster.followers()[0]
+    cluster.cut = {(member.member_id, leader.member_id)}
+    write = member.put(b"k")
+    read = Ticket(member)
+    member.service.confirm_read(read)
+    cluster.until(lambda: member.service.is_leaderless)
+    assert failed(write, errors.TimeoutConnectionLostError)
+    assert failed(read, errors.NoLeaderError)
 
 
 def test_member_that_gets_only_heartbeats_is_stale_once_it_misses_a_write(monkeypatch: pytest.MonkeyPatch) -> None:

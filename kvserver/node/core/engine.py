@@ -74,7 +74,7 @@ from kvserver.node.core.lease_checkpoints import LeaseCheckpoints
 from kvserver.node.core.log_bounds import LogBounds, segment_bytes
 from kvserver.node.core.member_changes import MemberChanges
 from kvserver.node.core.persistence import GroupCommit, LogWrite, Output, SnapshotOrder, SnapshotSchedule
-from kvserver.node.core.proposals import PendingProposals, ProposalForwarding
+from kvserver.node.core.proposals import PendingProposals, Proposal, ProposalForwarding
 from kvserver.node.core.quota.admission import Admission
 from kvserver.node.core.quota.manager import SpaceManager
 from kvserver.node.core.read_index import LinearizableReads, Reader
@@ -413,9 +413,7 @@ class Engine:
         self._snapshot_transfer.tick()
         self._group_commit.tick()
         self._watch_disk()
-        is_busy_applying = self.is_mid_entry or self._installs > 0
-        if self.raft.leader_id and not is_busy_applying:
-            self.staleness.tick(self.machine.applied_index, is_disk_full=self.is_disk_full)
+        self._watch_staleness()
         self.leader.tick(self._ticks, is_stale=bool(self.staleness.reason))
         self._expire_requests()
         self.machine.watchable.tick(self._ticks)
@@ -780,6 +778,22 @@ class Engine:
                 log.warning("the log has been waiting for the disk for %d ticks", ticks)
             self.step_down(lambda result: None)
 
+    def _watch_staleness(self) -> None:
+        """Check whether this member keeps up. When it stops doing so, fail its requests, so that clients move on."""
+        is_busy_applying = self.is_mid_entry or self._installs > 0
+        if not self.raft.leader_id or is_busy_applying:
+            return
+        was_stale = bool(self.staleness.reason)
+        self.staleness.tick(self.machine.applied_index, is_disk_full=self.is_disk_full)
+        if self.staleness.reason and not was_stale:
+            # Not "no leader", which would promise that the writes have not been executed.
+            self._fail_proposals(self._proposals.expire(self._ticks), errors.TimeoutConnectionLostError())
+            self._reads.expire(self._ticks, errors.NoLeaderError())
+
+    def _fail_proposals(self, proposals: Sequence[Proposal], error: KvError) -> None:
+        for _, _, done, _ in proposals:
+            self._reject(done, error)
+
     def _advance_applied(self, applied: int, term: int) -> None:
         """Record that the state includes all entries up to ``applied``, after an apply or a snapshot install."""
         machine = self.machine
@@ -883,10 +897,6 @@ class Engine:
         oldest = self._ticks - self.settings.request_timeout_ticks
         late = self._proposals.expire(oldest)
         if late:
-            self._rejected += len(late)
-            error = self.leader.timeout(oldest, self.machine.conf_state.voters)
-            for _, _, done, _ in late:
-                if done is not None:
-                    done(error)
+            self._fail_proposals(late, self.leader.timeout(oldest, self.machine.conf_state.voters))
         self._reads.expire(oldest, errors.RequestTimeoutError())
         self._leader_calls.expire(oldest, errors.RequestTimeoutError())
