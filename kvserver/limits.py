@@ -133,7 +133,8 @@ two or three window updates per message, and grpc-go's server one ping per reque
 and empty-frame floods (CVE-2019-9511, -9512, -9518) exhaust it. One frame per second is always allowed."""
 
 WIRE_STREAM_WINDOW_BYTES = 1024 * 1024
-"""Receive window of a client's stream; the server uses ``REQUEST_STREAM_WINDOW_BYTES``."""
+"""Initial receive window of a client's stream, which grows for large messages. The server uses
+``REQUEST_STREAM_WINDOW_BYTES``."""
 
 WIRE_CONNECTION_WINDOW_BYTES = 16 * 1024 * 1024
 """Receive window of a connection. It is replenished on receipt, so streams never block each other."""
@@ -277,9 +278,12 @@ REQUEST_WINDOWS = 64
 REQUEST_WINDOW_BYTES_MIN = 1024 * 1024
 """How many connection windows fit in the unadmitted share, and their minimum."""
 
-REQUEST_STREAM_WINDOW_BYTES = 64 * 1024
-"""What a stream may send before its request is admitted. It also holds back etcd's Go client, which repeats unanswered
-renewals twice a second: with a larger window, a member resumes from a pause behind seconds of duplicates."""
+REQUEST_BUFFER_BYTES_MAX = 96 * 1024 * 1024
+"""How much of that share waiting requests may fill before senders are held back: a second or two of writes."""
+
+REQUEST_STREAM_WINDOW_BYTES = 128 * 1024
+"""What a stream may send without waiting a round trip. It also holds back etcd's Go client, which repeats unanswered
+renewals twice a second: with a much larger window, a member resumes from a pause behind seconds of duplicates."""
 
 REQUEST_UNRESERVED_BYTES = 1024
 """A request up to this size never waits for the request budget: renewals, locks and nearly all reads."""

@@ -1,15 +1,23 @@
 """One memory budget for the requests of all connections, from their first bytes until they are answered.
 
-A request that does not arrive in one piece has a :class:`Reservation` for its declared length. It is admitted whole, so
-partial requests cannot deadlock. Until then its transport withholds flow control window, or stops reading::
+A request that does not arrive in one piece has a :class:`Reservation` for its declared length::
 
-    waiting --(fits)--> receiving --(complete)--> handled --(response)--> released
-                            '--(no progress)--> stalled --^
+    buffering <--> held back --(fits)--> receiving --(arrived)--> queued --(fits)--> handled --> released
+      |   |                                  '--(no progress)--> stalled --^
+      |   '--(arrived)--> queued
+      '--(silent)--> idle --(data)--> buffering
+
+A request that fits its lane is *receiving*: room for all of it is reserved, so partial requests cannot deadlock. One
+that does not fit is still *buffering*, one flow control window at a time, as long as the buffer has room. Only when the
+buffer is full is it *held back*: its transport withholds window, or stops reading. That is the last resort, because a
+proxy such as haproxy stops reading a client's whole connection while one stream lacks window.
 
 - Small and large requests wait in separate lanes. Within a lane, senders take turns.
-- A sender that stalls while others wait loses its share, but may still finish its requests.
-- Waiting and stalled requests hold the bytes that were already on their way. If these exceed their own limit, requests
-  are rejected, stalled ones first. So are the waiters of a lane that has stopped moving.
+- A request that has arrived waits only for those that are being handled, never for an upload, which may be frozen.
+- A sender that stalls while others wait loses its share, but may still finish its requests. If it sends nothing at all,
+  it may be blocked by one of its own requests that are held back, so those may finish too.
+- Requests without reserved room hold the bytes that have arrived. If these exceed their own limit, requests are
+  rejected, stalled and idle ones first. So are the waiters of a lane that has stopped moving.
 - Requests that arrive in one piece, and writes whose caller has given up, have no reservation. They are counted by
   sampling the node's backlog, which keeps the budget off the hot path. While that is too large, each lane admits one
   request at a time, and only when the backlog shrinks: writes through other members must not starve this one.
@@ -20,9 +28,10 @@ Waiters are admitted from a timer callback, never inside another request's call.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from enum import Enum
+from enum import Enum, auto
+from itertools import chain
 from typing import NamedTuple
 
 from kvserver import limits
@@ -51,6 +60,11 @@ class RequestShares(NamedTuple):
         return cls(admitted, int(usable * limits.MEMORY_UNADMITTED_SHARE))
 
     @property
+    def buffer_bytes(self) -> int:
+        """The part of ``unadmitted_bytes`` that waiting requests may fill. The rest is for data already in flight."""
+        return min(self.unadmitted_bytes // 2, limits.REQUEST_BUFFER_BYTES_MAX)
+
+    @property
     def window_bytes(self) -> int:
         """The HTTP/2 connection window, which is what a client can send before it learns that it must slow down."""
         share = self.unadmitted_bytes // limits.REQUEST_WINDOWS
@@ -58,11 +72,20 @@ class RequestShares(NamedTuple):
 
 
 class _State(Enum):
-    RELEASED = 0
-    WAITING = 1
-    RECEIVING = 2
-    STALLED = 3
-    HANDLED = 4
+    RELEASED = auto()
+    BUFFERING = auto()
+    HELD_BACK = auto()
+    IDLE = auto()
+    RECEIVING = auto()
+    STALLED = auto()
+    QUEUED = auto()
+    HANDLED = auto()
+
+
+_INCOMPLETE = (_State.BUFFERING, _State.HELD_BACK)
+_WAITING = (*_INCOMPLETE, _State.QUEUED)
+_ABANDONED = (_State.IDLE, _State.STALLED)
+_ADMITTED = (_State.RECEIVING, _State.HANDLED)
 
 
 @dataclass(slots=True, eq=False)
@@ -71,10 +94,11 @@ class Reservation:
 
     Attributes:
         sender: identifies the connection.
-        on_admitted: resumes the request after it had to wait.
+        on_admitted: resumes the request when it may receive more, or may be handled, after it had to wait.
         on_rejected: fails the request, which has not been handled and is already released.
         size: the declared length.
         held_bytes: how much of it has arrived.
+        active_tick: when data last arrived, or the state last changed.
     """
 
     sender: object
@@ -83,11 +107,22 @@ class Reservation:
     size: int = 0
     held_bytes: int = 0
     state: _State = _State.RELEASED
+    active_tick: int = 0
 
     @property
     def is_waiting(self) -> bool:
+        """Whether the request must not be handled yet, and may get at most one window of data at a time."""
+        return self.state in _WAITING or self.state is _State.IDLE
+
+    @property
+    def is_held_back(self) -> bool:
         """Whether the sender must not be asked for more."""
-        return self.state is _State.WAITING
+        return self.state is _State.HELD_BACK
+
+
+def _next_window_bytes(reservation: Reservation) -> int:
+    """Return how much a buffering request can grow before the budget decides again."""
+    return min(max(reservation.size - reservation.held_bytes, 0), limits.REQUEST_STREAM_WINDOW_BYTES)
 
 
 @dataclass(slots=True)
@@ -100,19 +135,57 @@ class _Uploads:
     reservations: dict[Reservation, None] = field(default_factory=dict)
 
 
+class _Turns:
+    """Requests by sender. The senders are in the order of their turns."""
+
+    __slots__ = ("by_sender",)
+
+    def __init__(self) -> None:
+        self.by_sender: dict[object, dict[Reservation, None]] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self.by_sender)
+
+    def __iter__(self) -> Iterator[Reservation]:
+        return chain.from_iterable(self.by_sender.values())
+
+    def add(self, reservation: Reservation) -> None:
+        self.by_sender.setdefault(reservation.sender, {})[reservation] = None
+
+    def remove(self, reservation: Reservation) -> None:
+        requests = self.by_sender[reservation.sender]
+        del requests[reservation]
+        if not requests:
+            del self.by_sender[reservation.sender]
+
+    def end_turn(self, sender: object) -> None:
+        """Make a sender's next request go last."""
+        self.by_sender[sender] = self.by_sender.pop(sender)
+
+
 @dataclass(slots=True)
 class _Lane:
-    """The requests of one size class. Both dicts are by sender, ``waiting`` in the order of their turns."""
+    """The requests of one size class. ``used_bytes`` includes ``handled_bytes``, and ``uploads`` is by sender."""
 
     limit_bytes: int
     used_bytes: int = 0
+    handled_bytes: int = 0
     moved_tick: int = 0
-    waiting: dict[object, dict[Reservation, None]] = field(default_factory=dict)
+    incomplete: _Turns = field(default_factory=_Turns)
+    queued: _Turns = field(default_factory=_Turns)
     uploads: dict[object, _Uploads] = field(default_factory=dict)
 
-    def fits(self, size: int) -> bool:
+    @property
+    def has_waiters(self) -> bool:
+        return bool(self.incomplete or self.queued)
+
+    def occupied_bytes(self, reservation: Reservation) -> int:
+        """Return the size of the requests that a waiting request competes with."""
+        return self.handled_bytes if reservation.state is _State.QUEUED else self.used_bytes
+
+    def fits(self, size: int, occupied_bytes: int) -> bool:
         """Return whether there is room. A request larger than the lane is admitted alone."""
-        return not self.used_bytes or self.used_bytes + size <= self.limit_bytes
+        return not occupied_bytes or occupied_bytes + size <= self.limit_bytes
 
     def is_within_share(self, sender: object) -> bool:
         """Return whether a sender may begin another upload."""
@@ -121,9 +194,11 @@ class _Lane:
 
     def next_waiter(self) -> Reservation | None:
         """Return the request whose turn it is."""
-        for sender, queue in self.waiting.items():
+        if self.queued:
+            return next(iter(self.queued))
+        for sender, requests in self.incomplete.by_sender.items():
             if self.is_within_share(sender):
-                return next(iter(queue))
+                return next(iter(requests))
         return None
 
 
@@ -151,8 +226,11 @@ class RequestBudget:
         self._backlog_bytes = backlog_bytes
         self._large = _Lane(self._shares.admitted_bytes)
         self._small = _Lane(self._shares.admitted_bytes // 2)
-        self._stalled: dict[Reservation, None] = {}
+        self._held_back = _Turns()
+        self._abandoned: dict[Reservation, None] = {}
         self._unadmitted_bytes = 0
+        self._buffered_bytes = 0
+        """What the waiting requests hold, and the windows of those that are buffering."""
         self._unsampled_bytes = 0
         self._sampled_backlog = 0
         self._is_congested = False
@@ -189,18 +267,38 @@ class RequestBudget:
             reservation.size = size
             self._enter(reservation)
         growth = held_bytes - reservation.held_bytes
+        lane = self._lane(reservation)
+        self._count(reservation, lane, -1)
         reservation.held_bytes = held_bytes
+        reservation.active_tick = self._ticks
+        self._count(reservation, lane, +1)
         if reservation.state is _State.RECEIVING:
-            lane = self._lane(reservation)
             uploads = lane.uploads[reservation.sender]
             uploads.progress_bytes += growth
             if uploads.progress_bytes >= limits.REQUEST_PROGRESS_BYTES:
                 uploads.progress_bytes = 0
                 uploads.progress_tick = self._ticks
                 lane.moved_tick = self._ticks
-        elif reservation.state in (_State.WAITING, _State.STALLED):
-            self._unadmitted_bytes += growth
-            self._shed(reservation)
+            return
+        if reservation.state is _State.IDLE:
+            self._enter(reservation)
+        if reservation.state is _State.BUFFERING and self._buffered_bytes > self._shares.buffer_bytes:
+            self._move(reservation, _State.HELD_BACK)
+        self._shed(reservation)
+
+    def submit(self, reservation: Reservation) -> None:
+        """Record that all of a request has arrived. Unless it then waits, it may be handled."""
+        if not reservation.size:
+            return
+        lane = self._lane(reservation)
+        is_next = reservation.state is _State.RECEIVING or not (lane.queued or self._is_congested)
+        if is_next and lane.fits(reservation.size, lane.handled_bytes):
+            lane.moved_tick = self._ticks
+            self._move(reservation, _State.HANDLED)
+            return
+        if not lane.has_waiters:
+            lane.moved_tick = self._ticks
+        self._move(reservation, _State.QUEUED)
 
     def complete(self, reservation: Reservation) -> None:
         """Record that a request is passed to its handler. It counts until its release, whether or not it fits."""
@@ -221,77 +319,101 @@ class RequestBudget:
 
     def _move(self, reservation: Reservation, state: _State) -> None:
         lane = self._lane(reservation)
-        self._remove(reservation, lane)
+        keeps_turn = reservation.state in _INCOMPLETE and state in _INCOMPLETE
+        self._count(reservation, lane, -1)
+        if not keeps_turn:
+            self._remove(reservation, lane)
+        if reservation.is_held_back:
+            self._held_back.remove(reservation)
         reservation.state = state
-        self._add(reservation, lane)
+        reservation.active_tick = self._ticks
+        if reservation.is_held_back:
+            self._held_back.add(reservation)
+        if not keeps_turn:
+            self._add(reservation, lane)
+        self._count(reservation, lane, +1)
         if self.waiting:
             self._schedule(0, self._admit)
             self._schedule(limits.REQUEST_TICK_SECONDS, self._tick)
 
     def _add(self, reservation: Reservation, lane: _Lane) -> None:
         state = reservation.state
-        if state is _State.WAITING:
-            lane.waiting.setdefault(reservation.sender, {})[reservation] = None
-        elif state is _State.STALLED:
-            self._stalled[reservation] = None
+        if state in _INCOMPLETE:
+            lane.incomplete.add(reservation)
+        elif state is _State.QUEUED:
+            lane.queued.add(reservation)
+        elif state in _ABANDONED:
+            self._abandoned[reservation] = None
         elif state is _State.RECEIVING:
             uploads = lane.uploads.setdefault(reservation.sender, _Uploads(self._ticks))
             uploads.reservations[reservation] = None
             uploads.size += reservation.size
-        self._count(reservation, lane, +1)
 
     def _remove(self, reservation: Reservation, lane: _Lane) -> None:
         state = reservation.state
-        sender = reservation.sender
-        if state is _State.WAITING:
-            del lane.waiting[sender][reservation]
-            if not lane.waiting[sender]:
-                del lane.waiting[sender]
-        elif state is _State.STALLED:
-            del self._stalled[reservation]
+        if state in _INCOMPLETE:
+            lane.incomplete.remove(reservation)
+        elif state is _State.QUEUED:
+            lane.queued.remove(reservation)
+        elif state in _ABANDONED:
+            del self._abandoned[reservation]
         elif state is _State.RECEIVING:
-            uploads = lane.uploads[sender]
+            uploads = lane.uploads[reservation.sender]
             del uploads.reservations[reservation]
             uploads.size -= reservation.size
             if not uploads.reservations:
-                del lane.uploads[sender]
-        self._count(reservation, lane, -1)
+                del lane.uploads[reservation.sender]
 
     def _count(self, reservation: Reservation, lane: _Lane, sign: int) -> None:
-        if reservation.state in (_State.RECEIVING, _State.HANDLED):
+        state = reservation.state
+        if state in _ADMITTED:
             lane.used_bytes += sign * reservation.size
-        elif reservation.state in (_State.WAITING, _State.STALLED):
+            if state is _State.HANDLED:
+                lane.handled_bytes += sign * reservation.size
+        elif state is not _State.RELEASED:
             self._unadmitted_bytes += sign * reservation.held_bytes
-        if reservation.is_waiting:
+        if state in _WAITING:
             self.waiting += sign
+            self._buffered_bytes += sign * reservation.held_bytes
+            if state is _State.BUFFERING:
+                self._buffered_bytes += sign * _next_window_bytes(reservation)
 
     # -- admission ----------------------------------------------------------------------------------------------------
 
     def _enter(self, reservation: Reservation) -> None:
         lane = self._lane(reservation)
-        if not lane.waiting:
+        if not lane.has_waiters:
             lane.moved_tick = self._ticks
-        is_next = not lane.waiting and lane.is_within_share(reservation.sender)
-        has_room = not self._is_congested and lane.fits(reservation.size)
-        self._move(reservation, _State.RECEIVING if is_next and has_room else _State.WAITING)
+        is_next = not lane.has_waiters and lane.is_within_share(reservation.sender)
+        if is_next and not self._is_congested and lane.fits(reservation.size, lane.used_bytes):
+            self._move(reservation, _State.RECEIVING)
+        else:
+            self._move(reservation, _State.HELD_BACK if self._held_back else _State.BUFFERING)
 
     def _admit(self) -> None:
-        if self._is_congested:
-            return
-        for lane in (self._small, self._large):
-            while (waiter := lane.next_waiter()) and lane.fits(waiter.size):
+        for lane in () if self._is_congested else (self._small, self._large):
+            while (waiter := lane.next_waiter()) and lane.fits(waiter.size, lane.occupied_bytes(waiter)):
                 self._admit_one(lane, waiter)
+        while waiter := next(iter(self._held_back), None):
+            if self._buffered_bytes + _next_window_bytes(waiter) > self._shares.buffer_bytes:
+                break
+            self._held_back.end_turn(waiter.sender)
+            self._resume(waiter, _State.BUFFERING)
 
     def _admit_one(self, lane: _Lane, waiter: Reservation) -> None:
-        lane.waiting[waiter.sender] = lane.waiting.pop(waiter.sender)  # its next request goes last
+        has_arrived = waiter.state is _State.QUEUED
+        (lane.queued if has_arrived else lane.incomplete).end_turn(waiter.sender)
         lane.moved_tick = self._ticks
-        self._move(waiter, _State.RECEIVING)
+        self._resume(waiter, _State.HANDLED if has_arrived else _State.RECEIVING)
+
+    def _resume(self, waiter: Reservation, state: _State) -> None:
+        self._move(waiter, state)
         waiter.on_admitted()
 
     def _shed(self, newest: Reservation | None = None) -> None:
-        """Reject stalled requests, and then the one that has just grown, while too many bytes are not admitted."""
+        """Reject stalled and idle requests, then the one that has just grown, while too many bytes are not admitted."""
         while self._unadmitted_bytes > self._shares.unadmitted_bytes:
-            victim = next(iter(self._stalled), newest)
+            victim = next(iter(self._abandoned), newest)
             if victim is None or not victim.size:
                 return
             self._reject(victim)
@@ -315,25 +437,40 @@ class RequestBudget:
         self._sample_backlog()
         if self._sampled_backlog < before:
             for lane in (self._small, self._large):
-                if not lane.used_bytes and (waiter := lane.next_waiter()):
+                if (waiter := lane.next_waiter()) and not lane.occupied_bytes(waiter):
                     self._admit_one(lane, waiter)
 
     def _tick(self) -> None:
         """Enforce the deadlines. They count ticks, so that a pause of the server is not blamed on its clients."""
         self._ticks += 1
         for lane in (self._small, self._large):
-            if not lane.waiting:
+            if not lane.has_waiters:
                 continue
-            for uploads in list(lane.uploads.values()):
+            for sender, uploads in list(lane.uploads.items()):
                 if self._ticks - uploads.progress_tick >= _STALL_TICKS:
-                    for reservation in list(uploads.reservations):
-                        self._move(reservation, _State.STALLED)
+                    self._stall(sender, list(uploads.reservations))
+            if self._held_back:  # they need the part of the buffer that silent requests take
+                for waiter in list(lane.incomplete):
+                    if waiter.state is _State.BUFFERING and self._is_silent(waiter):
+                        self._move(waiter, _State.IDLE)
             if self._ticks - lane.moved_tick >= _STUCK_TICKS:
-                for waiter in [waiter for queue in lane.waiting.values() for waiter in queue]:
+                for waiter in [*lane.incomplete, *lane.queued]:
                     self._reject(waiter)
         self._shed()
         if self.waiting:
             self._schedule(limits.REQUEST_TICK_SECONDS, self._tick)
+
+    def _is_silent(self, reservation: Reservation) -> bool:
+        return self._ticks - reservation.active_tick >= _STALL_TICKS
+
+    def _stall(self, sender: object, uploads: list[Reservation]) -> None:
+        """Take a slow sender's share away. If a proxy may have blocked it, hold none of its requests back."""
+        may_be_blocked = sender in self._held_back.by_sender and all(map(self._is_silent, uploads))
+        for upload in uploads:
+            self._move(upload, _State.STALLED)
+        for lane in (self._small, self._large) if may_be_blocked else ():
+            for waiter in list(lane.incomplete.by_sender.get(sender, ())):
+                self._resume(waiter, _State.STALLED)
 
     def _schedule(self, seconds: float, callback: Callable[[], None]) -> None:
         """Run a callback later, unless it is already scheduled."""

@@ -67,6 +67,44 @@ def test_stalled_sender_loses_its_share_but_may_finish() -> None:
     assert requests.timer.is_idle
 
 
+def test_request_that_has_arrived_waits_only_for_those_being_handled() -> None:
+    requests = Requests()
+    requests.begin("frozen", 4 * MB)
+    arrived = [requests.begin(name, 3 * MB, 200) for name in ("a", "b")]
+    for reservation in arrived:
+        requests.budget.submit(reservation)
+    assert [reservation.is_waiting for reservation in arrived] == [False, True]
+    requests.budget.release(arrived[0])
+    requests.timer.advance(0)
+    assert requests.admitted == ["b"]
+
+
+def test_frozen_uploads_that_fill_the_buffer_give_it_up_together() -> None:
+    requests = Requests()
+    requests.fill()
+    frozen = [requests.begin(name) for name in "abcdefghijk"]
+    healthy = requests.begin("z")
+    assert healthy.is_held_back
+    requests.timer.advance(limits.REQUEST_STALL_SECONDS + limits.REQUEST_TICK_SECONDS)
+    assert not healthy.is_held_back
+    requests.budget.update(frozen[0], MB, MB)  # it may still finish
+    requests.budget.submit(frozen[0])
+    assert not requests.rejected
+
+
+def test_sender_that_a_held_back_request_may_block_is_not_held_back_any_longer() -> None:
+    requests = Requests()
+    requests.begin("a admitted")
+    requests.begin("b admitted", 3 * MB)
+    blocking = requests.begin("a blocking", 2 * MB, 3 * MB // 2)
+    other = requests.begin("c other", 4 * MB)
+    assert blocking.is_held_back
+    assert other.is_held_back
+    requests.timer.advance(limits.REQUEST_STALL_SECONDS)
+    assert not blocking.is_waiting
+    assert requests.admitted[0] == "a blocking"
+
+
 def test_excess_unadmitted_bytes_reject_stalled_requests_before_new_ones() -> None:
     requests = Requests()
     requests.begin("stalled", 4 * MB, 2 * MB)

@@ -18,7 +18,7 @@ from tornado.iostream import StreamClosedError
 from kvserver import limits
 from kvserver.request_budget import Reservation
 from kvserver.response_budget import Charge
-from kvserver.web.exchange import REASONS, ParsedHeaders, Router, StreamingExchange, date_line, take_write
+from kvserver.web.exchange import REASONS, ParsedHeaders, Phase, Router, StreamingExchange, date_line, take_write
 
 log = logging.getLogger(__name__)
 
@@ -32,19 +32,27 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
         self._charge: Charge | None = None
         self._content_length: int | None = None
         self._reservation: Reservation | None = None
+        self._is_queued = False
+        """Whether the whole body has arrived, and waits for the request budget."""
         self.admission: asyncio.Event | None = None
-        """Present while the body waits for the request budget. Nothing more is read until it is set."""
+        """Present while the request budget holds the body back. Nothing more is read until it is set."""
 
     # -- the request budget -------------------------------------------------------------------------------------------
 
     def _reserve(self, size: int) -> None:
-        reservation = self._reservation or Reservation(self, self._resume_reading, self.reject)
+        reservation = self._reservation or Reservation(self, self._admitted, self.reject)
         self._reservation = reservation
         self._site.requests.update(reservation, size, self.held_bytes)
-        if not reservation.is_waiting:
+        if not reservation.is_held_back:
             self._resume_reading()
         elif self.admission is None:  # Tornado may deliver buffered chunks while its next read already waits
             self.admission = asyncio.Event()
+
+    def _admitted(self) -> None:
+        self._resume_reading()
+        if self._is_queued:
+            self._is_queued = False
+            self.on_body(b"", True)
 
     def _resume_reading(self) -> None:
         if self.admission is not None:
@@ -56,6 +64,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
         if self._reservation is not None:
             self._site.requests.release(self._reservation)
             self._reservation = None
+            self._is_queued = False
             self._resume_reading()
 
     # -- Tornado's calls ----------------------------------------------------------------------------------------------
@@ -90,8 +99,13 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
         if self.is_stream:  # its response may never end
             self.release()
         elif self._reservation is not None:
-            self._site.requests.complete(self._reservation)
-        self.on_body(b"", True)
+            self._site.requests.submit(self._reservation)
+            self._resume_reading()
+            self._is_queued = self._reservation.is_waiting
+        if self._is_queued:
+            self.phase = Phase.RESPONSE  # the deadlines for sending the body no longer apply
+        else:
+            self.on_body(b"", True)
 
     def on_connection_close(self) -> None:
         """Handle a client disconnect."""

@@ -76,7 +76,7 @@ class HttpCall(InboundStream):
         handler = self._handler
         if handler is None or self.closed:
             return
-        if end_stream and not self.is_waiting:
+        if end_stream and not self.is_reserved:
             self._finish_body(handler, payload)
             return
         self._guard(partial(handler.on_body, payload, False))
@@ -85,13 +85,15 @@ class HttpCall(InboundStream):
         if payload:
             self._quiet_since = None
         self.expect(handler.expected_bytes(self._body_bytes), handler.held_bytes)
-        if end_stream and self.is_waiting:
-            self.when_admitted = partial(self._finish_body, handler, b"")
-        elif end_stream and not self.closed:
+        if not end_stream or self.closed:
+            return
+        if self.submit():
             self._finish_body(handler, b"")
+        else:
+            self.when_admitted = partial(self._finish_body, handler, b"")
 
     def _finish_body(self, handler: HttpHandler, payload: bytes) -> None:
-        if self.complete() and handler.is_stream:  # its response may never end
+        if handler.is_stream:  # its response may never end
             self.release()
         try:
             handler.on_body(payload, True)
@@ -112,7 +114,7 @@ class HttpCall(InboundStream):
         """Reset a unary request whose body has stalled."""
         if self._half_closed or self._handler is None or self._handler.is_stream:
             return
-        if self._quiet_since is None or self._conn._paused or self.is_waiting:  # the server is what it waits for
+        if self._quiet_since is None or self._conn._paused or self.is_held_back:  # the server is what it waits for
             self._quiet_since = now
         elif now - self._quiet_since > HTTP_BODY_PAUSE_SECONDS:
             self._conn._reset_stream(self.stream_id, ErrorCode.CANCEL)

@@ -1,7 +1,7 @@
-"""Inbound flow control on a server connection: a stream gets more window once the request budget admits its request.
+"""Inbound flow control on a server connection: a stream gets more window unless the request budget holds it back.
 
 The connection's window is always replenished and its socket is still read, so renewals and small calls pass the
-requests that wait. But each new stream brings its own initial window. So a connection that has to wait is also
+requests that wait. But each new stream brings its own initial window. So a connection that is held back is also
 *throttled*: a SETTINGS frame shrinks that window until little more than a request's declared length can arrive.
 
 ``recv_window`` ignores throttling, because data for the full window may be in flight. The client's view of it is
@@ -48,6 +48,11 @@ class InboundStream(OutStream):
         """Whether the request waits for the budget."""
         return self._reservation is not None and self._reservation.is_waiting
 
+    @property
+    def is_held_back(self) -> bool:
+        """Whether the client must not get more window."""
+        return self._reservation is not None and self._reservation.is_held_back
+
     def consume_window(self, size: int) -> None:
         """Count a DATA frame.
 
@@ -65,18 +70,19 @@ class InboundStream(OutStream):
             self._reservation = Reservation(conn, self._admitted, self.reject)
         if self._reservation is not None:
             conn._requests.update(self._reservation, size, held_bytes)
-        if self.is_waiting:
+        if self.is_held_back:
             conn.throttle()
         else:
             self.grant_window()
 
     def grant_window(self) -> None:
-        """Let the client send the rest of an admitted request, and the start of another."""
-        if self.is_waiting or not self.is_receiving:
+        """Let the client send one window, and also the rest of its request if that is admitted."""
+        if self.is_held_back or not self.is_receiving:
             return
         conn = self._inbound
         initial = conn.limits.stream_window_bytes
-        missing = 0 if self._reservation is None else self._reservation.size - self._reservation.held_bytes
+        reservation = self._reservation
+        missing = 0 if reservation is None or reservation.is_waiting else reservation.size - reservation.held_bytes
         window = self.recv_window - conn._window_cut
         if window <= max(missing, initial // 2):
             increment = missing + initial - window
@@ -87,12 +93,16 @@ class InboundStream(OutStream):
     def _admitted(self) -> None:
         (self.when_admitted or self.grant_window)()
 
-    def complete(self) -> bool:
-        """Record that the request is passed to its handler; return whether it needs a :meth:`release`."""
-        if self._reservation is None:
-            return False
-        self._inbound._requests.complete(self._reservation)
-        return True
+    def submit(self) -> bool:
+        """Record that all of the request has arrived; return whether it may be handled now."""
+        if self._reservation is not None:
+            self._inbound._requests.submit(self._reservation)
+        return not self.is_waiting
+
+    @property
+    def is_reserved(self) -> bool:
+        """Whether the request needs a :meth:`release`."""
+        return self._reservation is not None
 
     def release(self) -> None:
         """Return the request's bytes to the budget. Idempotent."""

@@ -475,10 +475,10 @@ class ServerConnection(RespondingConnection):
         call.expect(message_bytes, message_bytes)
         if not end_stream or call.responded:
             return
-        if call.is_waiting:
-            call.when_admitted = partial(self._dispatch, call, may_defer=False)
-        else:
+        if call.submit():
             self._dispatch(call, may_defer=True)
+        else:
+            call.when_admitted = partial(self._dispatch, call, may_defer=False)
 
     def _dispatch(self, call: UnaryCall, *, may_defer: bool) -> None:
         """Handle a unary call that is complete and admitted. The shell notices deferred calls only after a read."""
@@ -487,8 +487,7 @@ class ServerConnection(RespondingConnection):
         assert request is not None and head is not None  # noqa: PT018
         call.message = None
         call.head = None
-        is_reserved = call.complete()
-        if not is_reserved and call.send_window == self._peer_window:
+        if not call.is_reserved and call.send_window == self._peer_window:
             self._streams[call.stream_id] = call.route
         if self._fail_if_expired(call.stream_id, call.deadline):
             return

@@ -6,6 +6,7 @@ from random import Random
 
 import pytest
 
+from kvserver import limits
 from kvserver.errors import Code
 from kvserver.request_budget import RequestBudget, RequestShares
 from kvserver.wire import client_connection
@@ -22,7 +23,8 @@ LIMITS = WireLimits(stream_window_bytes=65_536, connection_window_bytes=MIB)
 class Network:
     """Clients of one server, whose calls are answered when the test says so."""
 
-    def __init__(self, shares: RequestShares) -> None:
+    def __init__(self, shares: RequestShares, wire_limits: WireLimits = LIMITS) -> None:
+        self.limits = wire_limits
         self.timer = ManualTimer()
         self.budget = RequestBudget(shares, self.timer.call_later)
         self.server = Server()
@@ -34,7 +36,7 @@ class Network:
         client = client_connection.ClientConnection(
             "test", scheme="http", user_agent="tests", limits=WireLimits(), clock=clock, completion_type=Outcome
         )
-        self.links[client] = ServerConnection(self.server.routes, LIMITS, clock, requests=self.budget)
+        self.links[client] = ServerConnection(self.server.routes, self.limits, clock, requests=self.budget)
         self.settle()
         return client
 
@@ -119,11 +121,43 @@ def test_streams_and_small_calls_pass_the_waiting_requests_of_their_connection()
     assert len(opened_before.messages) == len(opened_after.messages) == 500
 
 
+def test_request_of_100_kb_is_sent_without_waiting_for_window() -> None:
+    network = Network(RequestShares.of(0), WireLimits(stream_window_bytes=limits.REQUEST_STREAM_WINDOW_BYTES))
+    client = network.connect()
+    call(client, 100_000)
+    network.links[client].receive(client.data_to_send())
+    assert len(network.server.calls) == 1
+
+
+@pytest.mark.usefixtures("interleaving")
+def test_no_stream_lacks_window_while_the_buffer_has_room() -> None:
+    network = Network(RequestShares(MIB, 32 * MIB))
+    client = network.connect()
+    for _ in range(12):
+        call(client, 900_000)
+    network.settle()
+    assert client._queued_bytes == 0
+    assert client._peer_window == LIMITS.stream_window_bytes
+    assert len(network.server.calls) == 1
+
+
+@pytest.mark.parametrize("frozen", [10, 100])
+def test_frozen_uploads_do_not_delay_a_healthy_one(frozen: int) -> None:
+    network = Network(RequestShares(2 * MIB, 64 * MIB))
+    for _ in range(frozen):
+        client = network.connect()
+        call(client, 900_000)
+        network.links.pop(client).receive(client.data_to_send())
+    healthy = call(network.connect(), 900_000)
+    network.finish()  # no time passes
+    assert healthy.result == b"900000"
+
+
 def test_initial_window_is_restored_once_nothing_waits() -> None:
     network = Network(RequestShares(MIB, 4 * MIB))
     client = network.connect()
     windows = []
-    for _ in range(2):
+    for _ in range(5):  # more than the lane and the buffer hold
         call(client, 900_000)
     for proceed in (network.settle, network.finish):
         proceed()
