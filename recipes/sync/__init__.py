@@ -144,7 +144,8 @@ if TYPE_CHECKING:
     from recipes.sync.primitives.rate_limiter.limit import Limit
     from recipes.sync.primitives.rate_limiter.rate_limiter import RateLimiter
     from recipes.sync.primitives.stm import STM, Transaction
-    from recipes.sync.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber
+    from recipes.sync.pubsub.consumer_group._delivery import Delivery
+    from recipes.sync.pubsub.consumer_group.group_subscriber import GroupSubscriber
     from recipes.sync.pubsub.subscriber import Subscriber
     from recipes.sync.pubsub.topic import Topic
     from recipes.sync.service import Service
@@ -303,7 +304,7 @@ _MODULES = {
     "CountDownLatch": "recipes.sync.primitives.latch",
     "Counter": "recipes.sync.primitives.counter",
     "Cron": "recipes.sync.jobs.cron.cron",
-    "Delivery": "recipes.sync.pubsub.consumer_group.group_subscriber",
+    "Delivery": "recipes.sync.pubsub.consumer_group._delivery",
     "Discovery": "recipes.sync.discovery.discovery",
     "DoubleBarrier": "recipes.sync.primitives.double_barrier",
     "Election": "recipes.sync.locks.election",

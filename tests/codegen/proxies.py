@@ -52,7 +52,13 @@ SERIALIZERS = {
 SERIALIZES_ITSELF = frozenset({"ConfigStore"})
 """Classes that serialize models in the document's format instead of JSON, through ``call_user_code``."""
 
-REEXPORTED = frozenset({("recipes.discovery.registry", "Registration"), ("recipes.jobs.queue.consumer", "Job")})
+REEXPORTED = frozenset(
+    {
+        ("recipes.discovery.registry", "Registration"),
+        ("recipes.jobs.queue.consumer", "Job"),
+        ("recipes.pubsub.consumer_group.group_subscriber", "Delivery"),
+    }
+)
 """Proxies that earlier releases defined in these modules, and that must stay importable from them."""
 
 HELD_VARIABLE = ("recipes.locks.acquirable", "H")

@@ -28,38 +28,36 @@ from contextvars import Context
 from datetime import timedelta
 from functools import partial
 from operator import attrgetter
-from types import TracebackType
 from typing import Self, TypeVar
 
-from recipes._base.arguments import TimeLimit, duration, plain_name, whole_number
-from recipes._base.lifecycle import Condition, Openable, any_thread, first_of, start_detached, undone_by
+from recipes._base.arguments import TimeLimit, duration, whole_number
+from recipes._base.lifecycle import Condition, Openable, first_of, start_detached, undone_by
 from recipes._base.loggers import get_logger
-from recipes._core.attempt import Attempt, Handler
-from recipes._core.deletion import delete_unless_in_use
+from recipes._core.attempt import Handler
 from recipes._core.first_write import create_key
 from recipes._core.handler_runner import Runner, Stoppable
 from recipes._core.host import Host
-from recipes._core.stop_signal import AttemptStoppedError
-from recipes._core.telemetry import AttemptTrace
-from recipes._core.tracebacks import format_traceback, without_frames
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import Origin
 from recipes.client.retry import Retry
-from recipes.client.txn import Compare, CreateRevision, Delete, Get, Put
+from recipes.client.txn import CreateRevision, Get, Put
 from recipes.client.types import TxnResult
-from recipes.errors import ClientError, RecipeError, SessionLostError
+from recipes.errors import ClientError
 from recipes.jobs.queue.dead_letter_hook import DeadLetterHook
-from recipes.primitives.keys import MEMBERS
 from recipes.primitives.partitioner.partitioner import HostedPartitioner, Partition
+from recipes.pubsub.consumer_group._delivery import Delivery, DeliveryAttempt, conflict
 from recipes.pubsub.consumer_group._failure_report import FailureReport
-from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
+from recipes.pubsub.consumer_group._group_admin import _GroupAdmin
+from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.layout import start_offset
 from recipes.pubsub.consumer_group.loss_report import LossReport
 from recipes.pubsub.consumer_group.shard import Shard, ShardSettings, load_shard
 from recipes.pubsub.consumer_group.shard_count import FixedShardCount
 from recipes.pubsub.keys import BEGIN, TopicKeys
 from recipes.pubsub.subscriber import Message, Resync
+
+__all__ = ["DEFAULT_TRIES", "DRAIN_SECONDS", "Delivery", "GroupSubscriber", "run_on_host"]
 
 logger = get_logger("recipes.groupsubscriber")
 
@@ -85,165 +83,11 @@ def _max_tries(max_tries: int | None, tries: int) -> int | None:
     if tries is DEFAULT_TRIES:
         return None if max_tries is None else int(whole_number("max_tries", max_tries))
     if max_tries is not DEFAULT_TRIES and max_tries != tries:
-        raise _conflict("max_tries", max_tries, "tries", tries)
+        raise conflict("max_tries", max_tries, "tries", tries)
     return whole_number("tries", tries)
 
 
-def _conflict(name: str, value: object, alias: str, other: object) -> ValueError:
-    return ValueError(f"{name}={value!r} conflicts with its alias {alias}={other!r}: pass only {name}")
-
-
-def _text(show: Callable[[object], str], reason: object) -> str:
-    """Format a failure reason. A broken ``__repr__`` or ``__str__`` must not prevent settling the message."""
-    try:
-        return show(reason)
-    except Exception as error:
-        return f"{type(reason).__name__} ({show.__name__}() raised {type(error).__name__})"
-
-
-class Delivery:
-    """A message delivered to this member. Created by :class:`GroupSubscriber`.
-
-    ``async with delivery:`` acknowledges the message when the body succeeds, and commits that in the background. If the
-    body raises, the message is redelivered. Or call :meth:`ack` or :meth:`nack`, which wait for the commit.
-
-    Attributes:
-        message: The message.
-        tries: The number of earlier failed attempts.
-        group: The consumer group's name.
-    """
-
-    def __init__(self, shard: Shard, message: Message, tries: int) -> None:
-        self.message = message
-        self.tries = tries
-        self.group: str = shard.fields["group"]
-        self._shard = shard
-        self._trace = AttemptTrace({**shard.fields, "message_id": message.id, "attempt": tries + 1}, message)
-        self._settled = False
-
-    @any_thread
-    def guard(self) -> Compare:
-        """Return the txn condition that this member still owns the message's shard."""
-        return self._shard.partition.guard()
-
-    async def ack(self) -> None:
-        """Acknowledge the message and wait for the commit.
-
-        Raises:
-            SessionLostError: the shard was lost; the message is redelivered to another member.
-            ClientError: the commit failed; it is retried in the background.
-        """
-        if not self._settled:
-            self._settled = True
-            self._shard.done(self.message)
-            await self._shard.stored()
-
-    async def nack(self, error: str = "", *, delay: float | timedelta | None = None) -> None:
-        """Report a failed attempt. The message is redelivered, or dead-lettered after ``max_tries`` attempts.
-
-        Args:
-            error: A description of the failure, stored with the dead letter.
-            delay: Seconds before the message is redelivered, by any member. Defaults to the group's backoff.
-
-        Raises:
-            SessionLostError: the shard was lost. See :meth:`ack` for other errors.
-        """
-        await self._fail(error, delay=None if delay is None else duration("delay", delay, zero=True))
-
-    async def reject(self, reason: str = "", *, error: str = "") -> None:
-        """Dead-letter the message immediately, without further retries.
-
-        Args:
-            error: A description of the failure, stored with the dead letter.
-
-        Raises:
-            SessionLostError: the shard was lost. See :meth:`ack` for other errors.
-        """
-        if reason and error and reason != error:
-            raise _conflict("error", error, "reason", reason)
-        await self._fail(error or reason, final=True)
-
-    async def done(self) -> None:
-        """Alias of :meth:`ack`."""
-        await self.ack()
-
-    async def failed(self, reason: str = "") -> None:
-        """Alias of :meth:`nack`."""
-        await self.nack(reason)
-
-    async def _fail(self, error: str, *, delay: float | None = None, final: bool = False, traceback: str = "") -> None:
-        if not self._settled:
-            self._settled = True
-            self._trace.failed("reject" if final else "nack")
-            self._shard.failed(self.message, _text(str, error), delay=delay, final=final, traceback=traceback)
-            await self._shard.stored()
-
-    async def release(self) -> None:
-        """Return the message for redelivery without counting this attempt."""
-        if not self._settled:
-            self._settled = True
-            self._shard.requeue(self.message)
-
-    async def __aenter__(self) -> Message:
-        self._trace.begin()
-        return self.message
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        with self._trace.failed(error):
-            await self._exit(error)
-
-    def _succeed(self) -> None:
-        if not self._settled:
-            self._settled = True
-            self._shard.done(self.message)
-
-    async def _exit(self, error: BaseException | None, *, is_retried: bool = True) -> None:
-        if error is None:
-            self._succeed()
-        elif isinstance(error, Exception):
-            try:
-                if isinstance(error, AttemptStoppedError):  # by a drain: the next owner need not wait
-                    await closing(self._shard.partition.session.client, self._fail(str(error), delay=0))
-                else:
-                    await self._fail(_text(repr, error), final=not is_retried, traceback=format_traceback(error))
-            except RecipeError as failure:  # the body's exception is more useful
-                logger.info("%s", without_frames(failure), extra=self._trace.fields)
-        else:  # cancelled: it neither succeeded nor failed
-            await self.release()
-
-    def __repr__(self) -> str:
-        return f"Delivery({self.message.topic}/{self.message.id}, tries={self.tries})"
-
-
-class _DeliveryAttempt(Attempt[T]):
-    """An attempt at a message. Its shard takes care of crash isolation, which iterators need too."""
-
-    def __init__(self, runner: Runner[_DeliveryAttempt[T]], handler: Handler[T], item: T, delivery: Delivery) -> None:
-        super().__init__(runner, handler, item, delivery._trace)
-        self._delivery = delivery
-        delivery._shard.add_attempt(self)
-
-    async def _settle(self, failure: BaseException | None) -> None:
-        await self._delivery._exit(failure)
-
-    def _ack_later(self) -> bool:
-        try:
-            self._delivery._succeed()
-        except SessionLostError as error:
-            self._report(repr(self), error)
-        return True
-
-    def _finish(self) -> None:
-        self._delivery._shard.remove_attempt(self)
-        super()._finish()
-
-    def __repr__(self) -> str:
-        return repr(self._delivery)
-
-
-class GroupSubscriber(Openable):
+class GroupSubscriber(_GroupAdmin, Openable):
     """A member of a consumer group. Created by ``Topic.consume``.
 
     An async iterator of :class:`Delivery`. Several tasks may iterate over it to process messages concurrently.
@@ -275,16 +119,10 @@ class GroupSubscriber(Openable):
         retry_delay: float | timedelta | None = None,
         keep: float | timedelta | None = None,
     ) -> None:
-        if "@" in group:
-            raise ValueError(f"group name {group!r}: must not contain @")
-        self.group = plain_name("group", group)
+        super().__init__(client, keys, group, keep)
         self.last_gap: Resync | None = None
-        self._client = client
-        self._keys = keys
         self._fields = {"topic": keys.name, "group": group}
-        self._base = keys.group(group)
         self._keep = keep
-        self._letters = DeadLetters(client, keys, group, keep=keep)
         self._shards = whole_number("shards", shards)
         self.max_tries: int | None = _max_tries(max_tries, tries)
         self._failures = FailureReport(client, keys.name, group)
@@ -468,11 +306,11 @@ class GroupSubscriber(Openable):
         self, host: Host, handler: Handler[T], argument: Callable[[Delivery], T], concurrency: int, drain: float
     ) -> None:
         """Join the group if necessary, and start an attempt for each delivery. An idle member holds no slot."""
-        runner: Runner[_DeliveryAttempt[T]] = Runner(host.dispatcher, concurrency)
+        runner: Runner[DeliveryAttempt[T]] = Runner(host.dispatcher, concurrency)
 
-        def take() -> _DeliveryAttempt[T] | None:
+        def take() -> DeliveryAttempt[T] | None:
             delivery = None if self._closed else self._take()
-            return None if delivery is None else _DeliveryAttempt(runner, handler, argument(delivery), delivery)
+            return None if delivery is None else DeliveryAttempt(runner, handler, argument(delivery), delivery)
 
         self._consumers += 1
         try:
@@ -483,7 +321,7 @@ class GroupSubscriber(Openable):
             while True:
                 await runner.reserve_spare(take)
                 if (delivery := self._next_if_ready()) is not None:
-                    runner.lane.start(_DeliveryAttempt(runner, handler, argument(delivery), delivery))
+                    runner.lane.start(DeliveryAttempt(runner, handler, argument(delivery), delivery))
                 else:
                     runner.lane.unreserve()
                     await self._condition.wait()
@@ -519,53 +357,6 @@ class GroupSubscriber(Openable):
                 return
             except ClientError as error:
                 await retry.after(error)
-
-    async def dead_letters(self, *, limit: int = 100, timeout: float | timedelta | None = None) -> list[DeadLetter]:
-        """Return the group's dead letters, oldest first.
-
-        Args:
-            limit: The maximum number to return.
-            timeout: Deadline in seconds.
-        """
-        return await self._letters.read(limit=limit, timeout=timeout)
-
-    async def retry(self, *ids: str, timeout: float | timedelta | None = None) -> int:
-        """Redeliver dead letters to the group, and reset their attempt counts.
-
-        This does not require joining the group. The messages of one key arrive in the order in which they were
-        published, but after any later ones that the group has handled meanwhile.
-
-        Args:
-            ids: The messages' ids. Defaults to all dead letters.
-            timeout: Deadline of each request in seconds.
-
-        Returns:
-            The number of messages requeued.
-        """
-        return await self._letters.revive(ids, timeout)
-
-    async def delete(self, *, force: bool = False, timeout: float | timedelta | None = None) -> int:
-        """Atomically delete the group's offsets and dead letters. Return the number of keys removed.
-
-        The topic's messages are kept. This does not require joining the group.
-
-        Args:
-            force: Delete even if members are running. They keep running, and restart from the oldest message.
-            timeout: Deadline in seconds. Defaults to the client's timeout.
-
-        Raises:
-            InUseError: members are running; nothing was deleted.
-        """
-        partitions = self._keys.partitions(self.group)
-        return await delete_unless_in_use(
-            self._client,
-            f"group {self.group!r} of topic {self._keys.name!r}",
-            [Delete(prefix, prefix=True) for prefix in (self._base, partitions, *self._keys.dead_letters(self.group))],
-            if_permitted=[self._keys.hook_queue(self.group)],
-            in_use=[partitions + MEMBERS],
-            force=force,
-            timeout=timeout,
-        )
 
     # lifecycle
 
@@ -714,8 +505,3 @@ async def run_on_host(
 ) -> None:
     """Like :meth:`GroupSubscriber.run`, with the session and the slots of ``host``. The handler takes the delivery."""
     await subscriber._run_on(host, handler, lambda delivery: delivery, concurrency, drain, on_dead_letter)
-
-
-async def fail_delivery(delivery: Delivery, error: Exception) -> None:
-    """Dead-letter a message whose handler has raised, without further retries."""
-    await delivery._exit(error, is_retried=False)

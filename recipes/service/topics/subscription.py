@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import validation_summary
 from recipes.jobs.queue.retry_filter import RetryFilter
-from recipes.pubsub.consumer_group.group_subscriber import Delivery, fail_delivery
+from recipes.pubsub.consumer_group._delivery import Delivery, fail_delivery
 from recipes.pubsub.subscriber import Message
 from recipes.service.handlers.handler_signature import HandlerSignature, InvalidPayloadError, UnresolvedAnnotationError
 from recipes.service.topics.ambiguous_unions import ambiguous_members

@@ -4,113 +4,19 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-from recipes._core.with_statement import watched
 from recipes.pubsub.consumer_group import group_subscriber as source
 from recipes.pubsub.consumer_group.group_subscriber import DRAIN_SECONDS
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import BlockingProxy, Call, acquiring, as_handler, call, entering, finish, leave, run
+from recipes.sync.bridge import Call, acquiring, as_handler, call, finish, run
+from recipes.sync.pubsub.consumer_group._delivery import Delivery
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from datetime import timedelta
-    from types import TracebackType
     from typing import Self
 
-    from recipes.client.txn import Compare
     from recipes.pubsub.consumer_group.dead_letters import DeadLetter
     from recipes.pubsub.subscriber import Message, Resync
-
-
-class Delivery(BlockingProxy):
-    """A message delivered to this member. Created by :class:`GroupSubscriber`.
-
-    ``with delivery:`` acknowledges the message when the body succeeds, and commits that in the background. If the
-    body raises, the message is redelivered. Or call :meth:`ack` or :meth:`nack`, which wait for the commit.
-
-    Attributes:
-        message: The message.
-        tries: The number of earlier failed attempts.
-        group: The consumer group's name.
-    """
-
-    _inner: source.Delivery
-
-    @property
-    def message(self) -> Message:
-        """The message."""
-        return self._inner.message
-
-    @property
-    def tries(self) -> int:
-        """The number of earlier failed attempts."""
-        return self._inner.tries
-
-    @property
-    def group(self) -> str:
-        """The consumer group's name."""
-        return self._inner.group
-
-    def guard(self) -> Compare:
-        """Return the txn condition that this member still owns the message's shard."""
-        return self._inner.guard()
-
-    def ack(self) -> None:
-        """Acknowledge the message and wait for the commit.
-
-        Raises:
-            SessionLostError: the shard was lost; the message is redelivered to another member.
-            ClientError: the commit failed; it is retried in the background.
-        """
-        finish(self._inner.ack())
-
-    def nack(self, error: str = "", *, delay: float | timedelta | None = None) -> None:
-        """Report a failed attempt. The message is redelivered, or dead-lettered after ``max_tries`` attempts.
-
-        Args:
-            error: A description of the failure, stored with the dead letter.
-            delay: Seconds before the message is redelivered, by any member. Defaults to the group's backoff.
-
-        Raises:
-            SessionLostError: the shard was lost. See :meth:`ack` for other errors.
-        """
-        finish(self._inner.nack(error, delay=delay))
-
-    def reject(self, reason: str = "", *, error: str = "") -> None:
-        """Dead-letter the message immediately, without further retries.
-
-        Args:
-            error: A description of the failure, stored with the dead letter.
-
-        Raises:
-            SessionLostError: the shard was lost. See :meth:`ack` for other errors.
-        """
-        finish(self._inner.reject(reason, error=error))
-
-    def done(self) -> None:
-        """Alias of :meth:`ack`."""
-        run(self._inner.done())
-
-    def failed(self, reason: str = "") -> None:
-        """Alias of :meth:`nack`."""
-        run(self._inner.failed(reason))
-
-    def release(self) -> None:
-        """Return the message for redelivery without counting this attempt."""
-        finish(self._inner.release())
-
-    def __enter__(self) -> Message:
-        undoable = entering(self, self._inner)
-        try:
-            return undoable.run()
-        except BaseException:
-            undoable.abandon()
-            raise
-
-    @watched
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        leave(self._inner, kind, error, traceback)
 
 
 class GroupSubscriber(Openable):
@@ -132,11 +38,6 @@ class GroupSubscriber(Openable):
     """
 
     _inner: source.GroupSubscriber
-
-    @property
-    def group(self) -> str:
-        """The group's name."""
-        return self._inner.group
 
     @property
     def last_gap(self) -> Resync | None:
@@ -234,6 +135,33 @@ class GroupSubscriber(Openable):
         """
         call(self._inner.stop)
 
+    def open(self) -> Self:
+        """Join the group.
+
+        Raises:
+            SizeConflictError: the other members use a different number of shards.
+            ClientError: a request was rejected or the cluster is unreachable.
+        """
+        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        try:
+            return cast("Self", self._wrap(undoable.run()))
+        except BaseException:
+            undoable.abandon()
+            raise
+
+    def close(self) -> None:
+        """Leave the group. Unacknowledged messages are redelivered to other members. Idempotent.
+
+        If the cluster is unreachable, this returns after the client's timeout, or soon after cancellation, and
+        continues in the background. The most recently processed messages may then be redelivered.
+        """
+        finish(self._inner.close())
+
+    @property
+    def group(self) -> str:
+        """The group's name."""
+        return self._inner.group
+
     def dead_letters(self, *, limit: int = 100, timeout: float | timedelta | None = None) -> list[DeadLetter]:
         """Return the group's dead letters, oldest first.
 
@@ -271,25 +199,3 @@ class GroupSubscriber(Openable):
             InUseError: members are running; nothing was deleted.
         """
         return run(self._inner.delete(force=force, timeout=timeout))
-
-    def open(self) -> Self:
-        """Join the group.
-
-        Raises:
-            SizeConflictError: the other members use a different number of shards.
-            ClientError: a request was rejected or the cluster is unreachable.
-        """
-        undoable = Call(self._inner.open(), lambda _: self._inner.close())
-        try:
-            return cast("Self", self._wrap(undoable.run()))
-        except BaseException:
-            undoable.abandon()
-            raise
-
-    def close(self) -> None:
-        """Leave the group. Unacknowledged messages are redelivered to other members. Idempotent.
-
-        If the cluster is unreachable, this returns after the client's timeout, or soon after cancellation, and
-        continues in the background. The most recently processed messages may then be redelivered.
-        """
-        finish(self._inner.close())

@@ -1,0 +1,186 @@
+"""A message in a member's hands: how a handler or an iterator's caller settles it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from types import TracebackType
+from typing import TypeVar
+
+from recipes._base.arguments import duration
+from recipes._base.lifecycle import any_thread
+from recipes._base.loggers import get_logger
+from recipes._core.attempt import Attempt, Handler
+from recipes._core.handler_runner import Runner
+from recipes._core.stop_signal import AttemptStoppedError
+from recipes._core.telemetry import AttemptTrace
+from recipes._core.tracebacks import format_traceback, without_frames
+from recipes.client.cancellation import closing
+from recipes.client.txn import Compare
+from recipes.errors import RecipeError, SessionLostError
+from recipes.pubsub.consumer_group.shard import Shard
+from recipes.pubsub.subscriber import Message
+
+logger = get_logger("recipes.groupsubscriber")
+
+T = TypeVar("T")
+
+
+def conflict(name: str, value: object, alias: str, other: object) -> ValueError:
+    """Return the error for an argument that was also passed, with another value, under its alias."""
+    return ValueError(f"{name}={value!r} conflicts with its alias {alias}={other!r}: pass only {name}")
+
+
+def _text(show: Callable[[object], str], reason: object) -> str:
+    """Format a failure reason. A broken ``__repr__`` or ``__str__`` must not prevent settling the message."""
+    try:
+        return show(reason)
+    except Exception as error:
+        return f"{type(reason).__name__} ({show.__name__}() raised {type(error).__name__})"
+
+
+class Delivery:
+    """A message delivered to this member. Created by :class:`GroupSubscriber`.
+
+    ``async with delivery:`` acknowledges the message when the body succeeds, and commits that in the background. If the
+    body raises, the message is redelivered. Or call :meth:`ack` or :meth:`nack`, which wait for the commit.
+
+    Attributes:
+        message: The message.
+        tries: The number of earlier failed attempts.
+        group: The consumer group's name.
+    """
+
+    def __init__(self, shard: Shard, message: Message, tries: int) -> None:
+        self.message = message
+        self.tries = tries
+        self.group: str = shard.fields["group"]
+        self._shard = shard
+        self._trace = AttemptTrace({**shard.fields, "message_id": message.id, "attempt": tries + 1}, message)
+        self._settled = False
+
+    @any_thread
+    def guard(self) -> Compare:
+        """Return the txn condition that this member still owns the message's shard."""
+        return self._shard.partition.guard()
+
+    async def ack(self) -> None:
+        """Acknowledge the message and wait for the commit.
+
+        Raises:
+            SessionLostError: the shard was lost; the message is redelivered to another member.
+            ClientError: the commit failed; it is retried in the background.
+        """
+        if not self._settled:
+            self._settled = True
+            self._shard.done(self.message)
+            await self._shard.stored()
+
+    async def nack(self, error: str = "", *, delay: float | timedelta | None = None) -> None:
+        """Report a failed attempt. The message is redelivered, or dead-lettered after ``max_tries`` attempts.
+
+        Args:
+            error: A description of the failure, stored with the dead letter.
+            delay: Seconds before the message is redelivered, by any member. Defaults to the group's backoff.
+
+        Raises:
+            SessionLostError: the shard was lost. See :meth:`ack` for other errors.
+        """
+        await self._fail(error, delay=None if delay is None else duration("delay", delay, zero=True))
+
+    async def reject(self, reason: str = "", *, error: str = "") -> None:
+        """Dead-letter the message immediately, without further retries.
+
+        Args:
+            error: A description of the failure, stored with the dead letter.
+
+        Raises:
+            SessionLostError: the shard was lost. See :meth:`ack` for other errors.
+        """
+        if reason and error and reason != error:
+            raise conflict("error", error, "reason", reason)
+        await self._fail(error or reason, final=True)
+
+    async def done(self) -> None:
+        """Alias of :meth:`ack`."""
+        await self.ack()
+
+    async def failed(self, reason: str = "") -> None:
+        """Alias of :meth:`nack`."""
+        await self.nack(reason)
+
+    async def _fail(self, error: str, *, delay: float | None = None, final: bool = False, traceback: str = "") -> None:
+        if not self._settled:
+            self._settled = True
+            self._trace.failed("reject" if final else "nack")
+            self._shard.failed(self.message, _text(str, error), delay=delay, final=final, traceback=traceback)
+            await self._shard.stored()
+
+    async def release(self) -> None:
+        """Return the message for redelivery without counting this attempt."""
+        if not self._settled:
+            self._settled = True
+            self._shard.requeue(self.message)
+
+    async def __aenter__(self) -> Message:
+        self._trace.begin()
+        return self.message
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        with self._trace.failed(error):
+            await self._exit(error)
+
+    def _succeed(self) -> None:
+        if not self._settled:
+            self._settled = True
+            self._shard.done(self.message)
+
+    async def _exit(self, error: BaseException | None, *, is_retried: bool = True) -> None:
+        if error is None:
+            self._succeed()
+        elif isinstance(error, Exception):
+            try:
+                if isinstance(error, AttemptStoppedError):  # by a drain: the next owner need not wait
+                    await closing(self._shard.partition.session.client, self._fail(str(error), delay=0))
+                else:
+                    await self._fail(_text(repr, error), final=not is_retried, traceback=format_traceback(error))
+            except RecipeError as failure:  # the body's exception is more useful
+                logger.info("%s", without_frames(failure), extra=self._trace.fields)
+        else:  # cancelled: it neither succeeded nor failed
+            await self.release()
+
+    def __repr__(self) -> str:
+        return f"Delivery({self.message.topic}/{self.message.id}, tries={self.tries})"
+
+
+class DeliveryAttempt(Attempt[T]):
+    """An attempt at a message. Its shard takes care of crash isolation, which iterators need too."""
+
+    def __init__(self, runner: Runner[DeliveryAttempt[T]], handler: Handler[T], item: T, delivery: Delivery) -> None:
+        super().__init__(runner, handler, item, delivery._trace)
+        self._delivery = delivery
+        delivery._shard.add_attempt(self)
+
+    async def _settle(self, failure: BaseException | None) -> None:
+        await self._delivery._exit(failure)
+
+    def _ack_later(self) -> bool:
+        try:
+            self._delivery._succeed()
+        except SessionLostError as error:
+            self._report(repr(self), error)
+        return True
+
+    def _finish(self) -> None:
+        self._delivery._shard.remove_attempt(self)
+        super()._finish()
+
+    def __repr__(self) -> str:
+        return repr(self._delivery)
+
+
+async def fail_delivery(delivery: Delivery, error: Exception) -> None:
+    """Dead-letter a message whose handler has raised, without further retries."""
+    await delivery._exit(error, is_retried=False)
