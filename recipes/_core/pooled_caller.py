@@ -3,7 +3,7 @@
 FastAPI enters a plain dependency, runs the endpoint and leaves the dependency in three calls, each on any thread of
 that pool. In between, those threads serve other requests. So the request's task owns their locks, not the thread.
 
-AnyIO has no API for this. If its internals change, no task is found, and the thread is the owner.
+AnyIO has no API for this. If its internals change, no task is found: the thread is the owner, and a warning says so.
 """
 
 from __future__ import annotations
@@ -12,10 +12,16 @@ import asyncio
 import sys
 import threading
 import time
+from functools import cache
 from types import FrameType
 from typing import Any
 from weakref import WeakKeyDictionary, ref
 
+from recipes._base.loggers import get_logger
+
+logger = get_logger("recipes.sync.bridge")
+
+_FUTURE_VARIABLE = "future"
 _POLL_SECONDS = 0.001
 _POLLS_MAX = 5000
 
@@ -52,6 +58,8 @@ def pooled_caller(thread: threading.Thread) -> PooledCaller | None:
         return None
     if call not in _callers:
         if (task := _awaiting_task(call)) is None:
+            if not call.done():  # otherwise the task has stopped waiting
+                _warn_of_unknown_pool()
             return None
         caller = _callers.get(task)
         if caller is None or caller.is_abandoned:
@@ -64,13 +72,38 @@ def pooled_caller(thread: threading.Thread) -> PooledCaller | None:
 
 def _current_call(thread: threading.Thread) -> asyncio.Future[Any] | None:
     """Return the future that receives the result of the function that the thread is running."""
+    frame = _worker_frame(thread)
+    if frame is None or _FUTURE_VARIABLE not in frame.f_code.co_varnames:
+        _warn_of_unknown_pool()
+        return None
+    variables = frame.f_locals
+    future = variables.get(_FUTURE_VARIABLE)  # unset between two calls, where only a finalizer can run
+    if sys.version_info < (3, 13):
+        # This is a snapshot that the frame keeps. While the thread is idle, it would keep the last call's arguments
+        # alive, such as the generator of a cancelled download, and so the locks that this holds.
+        variables.clear()
+    if future is None or isinstance(future, asyncio.Future):
+        return future
+    _warn_of_unknown_pool()
+    return None
+
+
+def _worker_frame(thread: threading.Thread) -> FrameType | None:
+    """Return the frame of the thread's ``run`` method."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         if frame.f_code.co_name == "run" and frame.f_globals.get("__name__") == type(thread).__module__:
-            future = frame.f_locals.get("future")
-            return future if isinstance(future, asyncio.Future) else None
+            break
         frame = frame.f_back
-    return None
+    return frame
+
+
+@cache
+def _warn_of_unknown_pool() -> None:
+    logger.warning(
+        "this version of AnyIO does not show which request a pooled thread serves, so a lock in a plain FastAPI "
+        "dependency belongs to that thread; use an async dependency, or upgrade this library"
+    )
 
 
 def _awaiting_task(call: asyncio.Future[Any]) -> asyncio.Task[Any] | None:

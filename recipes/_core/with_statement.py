@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Callable
 from functools import partial, update_wrapper
 from opcode import opmap
-from types import FrameType, MethodType
+from types import MethodType
 from typing import Any, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -88,11 +88,16 @@ class _WatchedExit:
 
 
 def watched(method: F) -> F:
-    """Decorate an ``__exit__`` method, so that ``__enter__`` can find its statement with :func:`statement_in`."""
+    """Decorate an ``__exit__`` method, so that ``__enter__`` finds its statement with :func:`calling_statement`."""
     return cast(F, _WatchedExit(method))
 
 
-def statement_in(frame: FrameType | None, manager: object) -> WithStatement | None:
-    """Return the statement in ``frame`` that is entering ``manager``, or None if ``__enter__`` was called directly."""
-    statement = _beginning.pop(id(frame), None)
+def calling_statement(manager: object, depth: int = 1) -> WithStatement | None:
+    """Return the statement that is entering ``manager``, or None if ``__enter__`` was called directly.
+
+    Args:
+        manager: The context manager.
+        depth: The position of its ``__enter__`` on the stack; 1 is the caller of this function.
+    """
+    statement = _beginning.pop(id(sys._getframe(depth).f_back), None)
     return statement if statement is not None and statement.manager is manager else None

@@ -24,7 +24,7 @@ from recipes.pubsub.arguments import Publishable
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.declarations.service_lock import WOULD_BLOCK, ServiceLock
-from recipes.service.handlers.blocking_view import BlockingView
+from recipes.service.handlers._dual_view import DualView, has_blocked, settle
 from recipes.service.handlers.nested_locks import with_callers_locks
 from recipes.service.handlers.workload import Workload
 from recipes.service.shutdown import coordinator
@@ -265,8 +265,8 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         Raises:
             RuntimeError: It would block the loop that has to run the coroutine.
         """
-        if isinstance(cast(object, call), int | None):  # the result of a job's or leadership's method that has blocked
-            return cast(T, call)
+        if has_blocked(call):  # `svc.from_thread(job.ack())`
+            return cast(T, settle(call))
         loop = self._connection.service_loop
         caller = asyncio._get_running_loop()
         if caller is not None and loop in (caller, None):
@@ -285,4 +285,4 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
     def _expose(self, context: object) -> object:
         loop = self._connection.service_loop
         is_plain_value = context is None or isinstance(context, Fire)
-        return context if is_plain_value or loop is None else BlockingView(context, loop)
+        return context if is_plain_value or loop is None else DualView(context, loop)

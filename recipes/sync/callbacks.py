@@ -5,7 +5,7 @@ concurrently with itself. Each busy listener uses one pooled thread, up to :data
 wait for a thread.
 
 This applies only to listeners. A handler, such as a queue's, gets its own thread, and an inline callback runs on the
-background loop (:mod:`recipes.sync.bridge`).
+background loop (:mod:`recipes.sync._user_functions`).
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Self, Unpack, cast
 from uuid import UUID
 
 from recipes._core.handoff import Handoff
-from recipes._core.with_statement import WithStatement, statement_in, watched
+from recipes._core.with_statement import WithStatement, calling_statement, watched
 from recipes.client.event_loops.concurrency import in_gevent_hub
 from recipes.client.event_loops.forking import Origin
 from recipes.config.binding import Model
@@ -198,7 +198,7 @@ class Service(BaseService[str]):
             thread.join(STOPPER_SECONDS_MAX)
 
     def __enter__(self) -> Self:
-        statement = statement_in(sys._getframe().f_back, self)
+        statement = calling_statement(self)
         has_started = False
         try:
             self.start()

@@ -206,6 +206,13 @@ def on_background_thread() -> bool:
     return started is not None and started[0] is asyncio._get_running_loop() and not is_fork_unnoticed()
 
 
+def on_library_thread() -> bool:
+    """Return whether the caller runs on the background loop or on the lease loop. Neither may wait for a recipe."""
+    started = _leases.started
+    is_lease_loop = started is not None and started[0] is asyncio._get_running_loop() and not is_fork_unnoticed()
+    return is_lease_loop or on_background_thread()
+
+
 async def call_user_code(function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Call a function that runs application code, such as a model's validators.
 

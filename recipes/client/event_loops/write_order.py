@@ -25,10 +25,17 @@ _KEY_VALUE_SERVICE = b"/etcdserverpb.KV/"
 
 @dataclass(slots=True, eq=False)
 class BlockingCall:
-    """One call of the blocking API, and the id of the thread that made it."""
+    """One call of the blocking API.
+
+    Attributes:
+        thread: The id of the thread that made it.
+        is_interrupted: Whether that thread has stopped waiting for it.
+        blocked_task: The asyncio task that made it, until it returns. That task's whole event loop is blocked.
+    """
 
     thread: int
     is_interrupted: bool = False
+    blocked_task: asyncio.Task[Any] | None = None
 
 
 blocking_call: ContextVar[BlockingCall | None] = ContextVar("recipes_blocking_call", default=None)

@@ -15,6 +15,7 @@ from recipes._base.django_connections import own_connections, reset_connections,
 from recipes._base.loggers import get_logger
 from recipes._core.stop_signal import current_stop
 from recipes._core.threads import OnThread
+from recipes.service.handlers._dual_view import ContextAdapter, settle
 from recipes.service.handlers.around_hooks import CallKind, HandlerCall
 from recipes.service.handlers.deferred_code import check_has_run
 from recipes.service.handlers.handler_scope import HandlerScope
@@ -52,6 +53,7 @@ class Invoker:
             runtime.hooks.admit(signature)
         self._function = function
         self._signature = signature
+        self._context_adapter = ContextAdapter(signature)
         self._runtime = runtime
         self._kind = kind
         self._name = name
@@ -88,10 +90,10 @@ class Invoker:
             try:
                 with HandlerScope(runtime):
                     arguments = parse(item)
-                    context = runtime.expose(item) if is_context else None
+                    context = self._context_adapter.adapt(runtime.expose(item)) if is_context else None
                     result = None
                     with runtime.hooks.on_thread(self._for_hooks(context, arguments)):
-                        result = call_checked(self._bind(context, arguments), ())
+                        result = settle(call_checked(self._bind(context, arguments), ()))
                         if runtime.is_blocking and inspect.iscoroutine(result):
                             result = self._run_on_own_loop(result)
                 return self._await_result(context, arguments, result) if inspect.iscoroutine(result) else result

@@ -16,6 +16,7 @@ from recipes._base.loggers import get_logger
 from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.errors import AcquireTimeoutError, is_outage
 from recipes.service.declarations.service_lock import LockSpec
+from recipes.service.handlers._dual_view import ContextAdapter, settle
 from recipes.service.handlers.deferred_code import check_has_run
 from recipes.service.handlers.handler_signature import F, HandlerSignature
 from recipes.service.handlers.lock_name import LockNameTemplate
@@ -118,7 +119,8 @@ class _LockedFunction:
         spec.create()  # validates the arguments now
         self._function = function
         self._signature = signature
-        self._spec = replace(spec, label=signature.label)
+        self._context_adapter = ContextAdapter(signature)
+        self._spec = replace(spec, label=signature.label, is_function=True)
         self._lock_type = lock_type
         self._has_warned = False
 
@@ -128,7 +130,8 @@ class _LockedFunction:
         def call(*args: object, **kwargs: object) -> object:
             lock, body = self._prepare(args, kwargs)
             try:
-                result = lock.run(body)
+                with lock as held:
+                    result = body(held)
             except AcquireTimeoutError as error:
                 if self._is_skipped(body, error):
                     return None
@@ -179,8 +182,8 @@ class _LockedFunction:
         def run(held: object) -> object:
             if self._signature.context is None:  # unchanged: a wrapper may look for a keyword
                 return self._function(*args, **kwargs)
-            bound = self._signature.bind(held, values)
-            return self._function(*bound.args, **bound.kwargs)
+            bound = self._signature.bind(self._context_adapter.adapt(held), values)
+            return settle(self._function(*bound.args, **bound.kwargs))
 
         return self._lock_type(replace(self._spec, name=self._template.fill(given.arguments))), _Body(run)
 

@@ -3,31 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import sys
-from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from recipes._base.arguments import whole_number
-from recipes._base.callables import run_in_background
+from recipes._core.blocking_block import entering, leave
 from recipes._core.owner import current_caller
 from recipes._core.stop_signal import unless_stopped
-from recipes._core.with_statement import WithStatement, statement_in, watched
-from recipes.client.event_loops.background import background_loop, post
-from recipes.client.event_loops.cross_thread import run_blocking
+from recipes._core.with_statement import watched
+from recipes.client.event_loops.background import background_loop
 from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.locks.acquirable import Acquirable
 from recipes.locks.declared_semaphore import DeclaredSemaphore
 from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
-from recipes.service.handlers.blocking_view import BlockingView
+from recipes.service.handlers._dual_view import DualView
 from recipes.service.handlers.nested_locks import LockedCall
 from recipes.service.runtime import Runtime
-
-T = TypeVar("T")
 
 WOULD_BLOCK = "this call would block the service's event loop: use an async def, and await it"
 
@@ -42,6 +36,7 @@ class LockSpec:
     timeout: float | timedelta | None
     limit: int
     skips: bool = False
+    is_function: bool = False
 
     def create(self) -> Acquirable[Any]:
         """Return the recipe, which validates the arguments."""
@@ -74,7 +69,6 @@ class LockEntry:
         self.outer_held: Any = self.call.reenter()
         self._lock = spec.create()
         self._entered = entered
-        self._waiter: asyncio.Task[Any] | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
 
     async def __aenter__(self) -> object:
@@ -83,12 +77,8 @@ class LockEntry:
             self.outer_held = None
         held = self.outer_held
         if held is None:
-            self._waiter = asyncio.current_task()
-            try:
-                enter = self._lock.__aenter__
-                held = await (unless_stopped(enter) if self.call.is_blocking else enter())
-            finally:
-                self._waiter = None
+            enter = self._lock.__aenter__
+            held = await (unless_stopped(enter) if self.call.is_blocking else enter())
         self._entered.append(self)
         self.call.sharers.append(self)
         return held
@@ -113,20 +103,44 @@ class LockEntry:
         self.outer_held = None
         return True
 
-    async def abandon(self, error: BaseException) -> None:
-        """Give up the wait or the lock, wherever a blocking caller was interrupted. Idempotent."""
-        if self._waiter is not None and self._waiter.cancel():
-            await asyncio.wait({self._waiter})
-        if self in self._entered:
-            await self.__aexit__(type(error), error, None)
-
 
 class BaseServiceLock:
-    """What ``svc.lock`` returns. Tasks and threads may share it: each block acquires the lock separately."""
+    """What ``svc.lock`` returns. Tasks and threads may share it: each block acquires the lock separately.
+
+    A ``with`` block holds it on the background loop on either kind of service, since an async service's own loop may be
+    missing, or end in the meantime.
+    """
 
     def __init__(self, spec: LockSpec) -> None:
         self._spec = spec
         self._entered: list[LockEntry] = []
+
+    def __enter__(self) -> Any:
+        entry = self._entry_for_thread()
+        undoable = entering(self, entry)
+        try:
+            held = undoable.run()
+            if entry.outer_held is None:
+                held = self._expose(held)
+            entry.call.begin(held)
+            return held
+        except BaseException:
+            undoable.abandon()
+            raise
+
+    @watched
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        leave(self._callers_entry(), kind, error, traceback)
+
+    def _entry_for_thread(self) -> LockEntry:
+        """Return the entry of a ``with`` block, or raise if this thread must not block."""
+        return LockEntry(self._spec, self._entered)
+
+    def _expose(self, held: object) -> object:
+        """Return a handle on the background loop as blocking code sees it."""
+        raise NotImplementedError
 
     def _callers_entry(self) -> LockEntry:
         """Return the caller's innermost entry, or else its context's: another task closes a dropped generator."""
@@ -144,10 +158,11 @@ class BaseServiceLock:
 
 
 class ServiceLock(BaseServiceLock):
-    """The lock of an async service: ``async with`` on any event loop, and ``with`` on a thread.
+    """The lock of an async service: ``async with`` on any event loop, and ``with`` on a thread."""
 
-    A thread holds it on the background loop, since the service's loop may be missing, or end in the meantime.
-    """
+    if TYPE_CHECKING:
+
+        def __enter__(self) -> Held: ...
 
     async def __aenter__(self) -> Held:
         entry = LockEntry(self._spec, self._entered)
@@ -160,59 +175,16 @@ class ServiceLock(BaseServiceLock):
     ) -> None:
         await self._callers_entry().__aexit__(kind, error, traceback)
 
-    def __enter__(self) -> Held:
-        if running_loop() is not None:
+    def _entry_for_thread(self) -> LockEntry:
+        loop = running_loop()
+        if loop is not None and not self._spec.is_function:
             raise RuntimeError(f"`with {self!r}` would block the event loop: write `async with`")
-        statement = statement_in(sys._getframe().f_back, self)
-        entry = LockEntry(self._spec, self._entered)
-        try:
-            held = _enter_from_thread(entry)
-            if statement is not None:
-                _end_with_statement(entry, statement)
-            return held
-        except BaseException as error:
-            run_blocking(entry.abandon(error), background_loop())
-            raise
-
-    @watched
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        run_blocking(self._callers_entry().__aexit__(kind, error, traceback), background_loop())
-
-    def run(self, body: Callable[[object], T]) -> T:
-        """Call ``body(held)`` on this thread. Unlike ``with``, it may block a loop other than the service's."""
-        entry = LockEntry(self._spec, self._entered)
-        is_on_service_loop = running_loop() is not None and running_loop() is self._spec.runtime.connection.service_loop
+        entry = super()._entry_for_thread()
+        # A plain locked function may block other loops, and may reenter on this one.
+        is_on_service_loop = loop is not None and loop is self._spec.runtime.connection.service_loop
         if is_on_service_loop and entry.outer_held is None:
             raise RuntimeError(WOULD_BLOCK)
-        try:
-            result = body(_enter_from_thread(entry))
-            # Not in a finally, whose own first instructions may be interrupted.
-            run_blocking(entry.__aexit__(None, None, None), background_loop())
-            return result
-        except BaseException as error:
-            run_blocking(entry.abandon(error), background_loop())
-            raise
+        return entry
 
-
-def _enter_from_thread(entry: LockEntry) -> Held:
-    held = run_blocking(entry.__aenter__(), background_loop())
-    if entry.outer_held is None:
-        held = BlockingView(held, background_loop())
-    entry.call.begin(held)
-    return cast(Held, held)
-
-
-def _end_with_statement(entry: LockEntry, statement: WithStatement) -> None:
-    """Exit the entry when the statement ends, on whichever thread, and even if an interrupt skips ``__exit__``."""
-
-    def leave(*exception: Any) -> None:
-        run_blocking(entry.__aexit__(*exception), background_loop())
-        statement.unwatch()
-
-    def abandon(_: object) -> None:
-        if entry.call.pid == os.getpid():  # a forked child drops the frames of its parent's other threads
-            post(lambda error: run_in_background(asyncio.create_task(entry.abandon(error))), asyncio.CancelledError())
-
-    statement.watch(leave, abandon)
+    def _expose(self, held: object) -> object:
+        return DualView(held, background_loop())

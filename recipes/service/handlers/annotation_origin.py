@@ -19,7 +19,7 @@ SOURCES_MAX = 32
 
 
 def library_name(dotted: str, namespace: dict[str, Any]) -> str | None:
-    """Return the library's name for what a module calls ``dotted``, or None if that is not the library's.
+    """Return the library's dotted name for what a module calls ``dotted``, or None if that is not the library's.
 
     If the source is unavailable or does not bind the name, the name is taken at face value.
     """
@@ -27,7 +27,7 @@ def library_name(dotted: str, namespace: dict[str, Any]) -> str | None:
     source = "".join(linecache.getlines(namespace.get("__file__") or "", namespace))
     origin = _origins(source).get(first)
     if origin is None:
-        return dotted.rpartition(".")[2]
+        return dotted
     if origin.startswith("."):
         if not namespace.get("__package__"):
             return None
@@ -35,7 +35,7 @@ def library_name(dotted: str, namespace: dict[str, Any]) -> str | None:
     module, _, name = f"{origin}{dot}{rest}".rpartition(".")
     # The application may re-export the library's class from a module of its own.
     module = getattr(getattr(sys.modules.get(module), name, None), "__module__", module)
-    return name if module.partition(".")[0] == "recipes" else None
+    return f"{module}.{name}" if module.partition(".")[0] == "recipes" else None
 
 
 @lru_cache(maxsize=SOURCES_MAX)

@@ -71,6 +71,8 @@ class HandlerSignature:
         label: The decorator and the function, for error messages.
         is_context_manager: Whether it was made by ``contextmanager`` or ``asynccontextmanager``.
         context: The parameter that receives the context, if there is one.
+        context_class: Its type, unless only a type checker imports that.
+        wants_blocking_context: Whether its type is from ``recipes.sync``.
         public: The signature without that parameter. Annotations are resolved where that is possible already.
 
     Raises:
@@ -109,6 +111,9 @@ class HandlerSignature:
         if len(contexts) > 1:
             raise TypeError(f"{self.label}: {' and '.join(contexts)} ask for the same object; remove one")
         self.context = contexts[0] if contexts else None
+        context_type = None if self.context is None else _bare_type(self._full.parameters[self.context].annotation)
+        self.context_class = context_type if isinstance(context_type, type) else None
+        self.wants_blocking_context = "sync" in _library_path(context_type, namespace).split(".")
         self._has_positional_only = any(one.kind is one.POSITIONAL_ONLY for one in parameters)
         self._var_positional = next((one.name for one in parameters if one.kind is one.VAR_POSITIONAL), None)
         is_plain = self.context is None and all(one.kind is one.POSITIONAL_OR_KEYWORD for one in parameters)
@@ -258,15 +263,25 @@ def _resolve_if_possible(annotation: object, namespace: dict[str, Any]) -> objec
 
 def _provider(annotation: object, namespace: dict[str, Any]) -> str | None:
     """Return the decorator that provides a parameter of this type, or None for an ordinary one."""
+    return _PROVIDERS.get(_library_path(annotation, namespace).rpartition(".")[2])
+
+
+def _library_path(annotation: object, namespace: dict[str, Any]) -> str:
+    """Return the dotted name of an annotation's type if that is the library's, or else an empty string."""
+    kind = _bare_type(annotation)
+    if isinstance(kind, str):  # imported under TYPE_CHECKING
+        dotted = re.sub(r"(\w+\.)?Optional\[|\]|\| None|None \||[ '\"]", "", kind)
+        return library_name(dotted, namespace) or ""
+    if isinstance(kind, type) and kind.__module__.startswith("recipes."):
+        return f"{kind.__module__}.{kind.__name__}"
+    return ""
+
+
+def _bare_type(annotation: object) -> object:
+    """Return an annotation without ``Annotated`` and ``| None``. A forward reference becomes its text."""
     if get_origin(annotation) is Annotated:
-        return _provider(get_args(annotation)[0], namespace)
+        return _bare_type(get_args(annotation)[0])
     if get_origin(annotation) in (Union, UnionType):
         kinds = [kind for kind in get_args(annotation) if kind is not NoneType]
-        return _provider(kinds[0], namespace) if len(kinds) == 1 else None
-    annotation = getattr(annotation, "__forward_arg__", annotation)
-    if isinstance(annotation, str):  # imported under TYPE_CHECKING
-        dotted = re.sub(r"(\w+\.)?Optional\[|\]|\| None|None \||[ '\"]", "", annotation)
-        return _PROVIDERS.get(library_name(dotted, namespace) or "")
-    if isinstance(annotation, type) and annotation.__module__.startswith("recipes."):
-        return _PROVIDERS.get(annotation.__name__)
-    return None
+        return _bare_type(kinds[0]) if len(kinds) == 1 else None
+    return getattr(annotation, "__forward_arg__", annotation)

@@ -215,7 +215,7 @@ def test_blocking_http_calls_do_not_use_the_background_loop(
     with httpx.Client(transport=Transport(cluster), timeout=60) as http:
         http.get("http://payments/")
         with monkeypatch.context() as patch:
-            patch.setattr("recipes.sync.bridge.background_loop", None)
+            patch.setattr("recipes._core.blocking_call.background_loop", None)
             assert http.get("http://payments/").status_code == 200
 
 

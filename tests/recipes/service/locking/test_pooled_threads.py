@@ -10,6 +10,7 @@ from typing import Annotated
 import pytest
 
 from recipes import AcquireTimeoutError, Service, sync
+from recipes._core import pooled_caller
 from tests.support.waiting import eventually
 
 fastapi = pytest.importorskip("fastapi")
@@ -123,8 +124,18 @@ async def test_task_does_not_reenter_the_lock_of_a_call_that_it_abandoned(store)
 
 
 @pytest.mark.asyncio
-async def test_thread_owns_the_lock_if_anyio_hides_the_task(store, monkeypatch):
-    monkeypatch.setattr("recipes._core.pooled_caller._current_call", lambda thread: None)
+@pytest.mark.parametrize(
+    ("name", "replacement"),
+    [
+        ("_worker_frame", lambda thread: None),
+        ("_FUTURE_VARIABLE", "renamed"),
+        ("_FUTURE_VARIABLE", "func"),
+        ("_awaiting_task", lambda call: None),
+    ],
+)
+async def test_thread_owns_the_lock_with_a_warning_if_anyio_changes(store, monkeypatch, caplog, name, replacement):
+    monkeypatch.setattr(pooled_caller, name, replacement)
+    pooled_caller._warn_of_unknown_pool.cache_clear()
     lock = sync.Lock(store, "exports", reentrant=True)
 
     def export():
@@ -132,6 +143,7 @@ async def test_thread_owns_the_lock_if_anyio_hides_the_task(store, monkeypatch):
             return inner == outer
 
     assert await to_thread.run_sync(export)
+    assert caplog.text.count("this version of AnyIO") == 1
 
 
 def test_unidentified_caller_of_another_pool_gets_the_remedy(store):

@@ -1,0 +1,120 @@
+"""Blocking forms of asynchronous context managers and iterators."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine, Iterator
+from contextlib import AbstractAsyncContextManager
+from types import TracebackType
+from typing import Any, Generic, TypeVar, cast
+
+from recipes._core.blocking_block import entering, leave
+from recipes._core.blocking_call import finish, run, start_task
+from recipes._core.with_statement import watched
+from recipes.client.event_loops.background import post
+from recipes.client.event_loops.forking import Origin
+from recipes.sync._proxy import wrap
+
+T = TypeVar("T")
+
+
+class Within(Generic[T]):
+    """A blocking adapter for an asynchronous context manager."""
+
+    def __init__(self, manager: AbstractAsyncContextManager[T]) -> None:
+        self._manager = manager
+
+    def __enter__(self) -> T:
+        entry = entering(self, self._manager)
+        try:
+            return cast(T, wrap(entry.run()))
+        except BaseException:
+            entry.abandon()
+            raise
+
+    @watched
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        leave(self._manager, kind, error, traceback)
+
+
+class WithinHere(Within[T]):
+    """Like :class:`Within`, on the calling thread, for a context manager that never waits."""
+
+    def __enter__(self) -> T:
+        return _without_waiting(self._manager.__aenter__())
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        _without_waiting(self._manager.__aexit__(kind, error, traceback))
+
+
+def _without_waiting(work: Coroutine[Any, Any, T]) -> T:
+    try:
+        work.send(None)
+    except StopIteration as done:
+        return cast(T, done.value)
+    raise AssertionError(f"{work!r} is marked any_thread, but it waits")
+
+
+def advance(items: AsyncIterator[T]) -> T:
+    """Return the next item of an asynchronous iterator.
+
+    Raises:
+        StopIteration: there is none.
+    """
+
+    async def work() -> T:
+        return await anext(items)
+
+    return run(work())
+
+
+class Stream(Iterator[T]):
+    """A blocking iterator over an asynchronous one. If you stop early, close it or drop the reference.
+
+    Threads may share a stream; each item is delivered to one of them.
+    """
+
+    def __init__(self, items: AsyncIterator[T]) -> None:
+        self._items = items
+        self._turn = asyncio.Lock()
+        self._origin = Origin()
+
+    def _is_stuck(self) -> bool:
+        """Return whether a parent thread was reading during the fork; that read never finishes in the child."""
+        return self._origin.is_parent and self._turn.locked()
+
+    def __next__(self) -> T:
+        async def work() -> T:
+            if self._is_stuck():
+                self._origin.check("the iterator")
+            if self._origin.is_parent:
+                self._turn = asyncio.Lock()  # a thread of the parent may have held it during the fork
+                self._origin = Origin()
+            async with self._turn:
+                return await anext(self._items)
+
+        return cast(T, wrap(run(work())))
+
+    def close(self) -> None:
+        """Close the stream and release its resources."""
+        if not self._is_stuck():
+            finish(_close(self._items))
+
+    def __del__(self) -> None:
+        items = getattr(self, "_items", None)
+        if items is not None and not self._is_stuck():
+            post(_close_soon, items)
+
+
+async def _close(items: AsyncIterator[object]) -> None:
+    close = getattr(items, "aclose", None)
+    if close is not None:
+        await close()
+
+
+def _close_soon(items: AsyncIterator[object]) -> None:
+    start_task(_close(items))
