@@ -88,6 +88,7 @@ class Locker:
         else:
             locked = self._lock(function)
         for declaration in below:
+            assert declaration.invoke is not None, "it declares a function of the application"
             declaration.invoke.wrap(self._lock)
             declaration.applied_wrappers.append(getattr(locked, "__func__", locked))
         return locked

@@ -14,7 +14,7 @@ from recipes.jobs.schedules.store import ScheduleStore
 from recipes.service.handlers.declaration_site import DeclarationSite
 from recipes.service.handlers.handler_signature import Invoke
 
-Kind = Literal["task", "subscription", "broadcast", "cron", "leader"]
+Kind = Literal["task", "subscription", "broadcast", "cron", "leader", "relay"]
 
 DEFAULT_POOL = "default"
 
@@ -27,27 +27,29 @@ _DUPLICATE_FIXES: dict[Kind, str] = {
     "broadcast": "give one of the functions another name",
     "cron": "give one of them another name=",
     "leader": "give one of them another name",
+    "relay": "create one Outbox for each table, and import it where it is needed",
 }
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
 class Declaration:
-    """A function that a service runs as a task, a subscription, a broadcast subscription, a cron job or a leader.
+    """A task, a subscription, a broadcast subscription, a cron job, a leader, or the relay of an outbox.
 
     Attributes:
         kind: Which of them it is.
         name: The name of its queue, topic, cron job or election.
         function: The function that was decorated.
-        invoke: Calls the function once.
+        invoke: Calls the function once. None for a relay, which calls no function of the application.
         run: Handles work until it is cancelled.
         resolve: Resolves the annotations of its arguments, or raises ``TypeError``.
         concurrency: How many calls one process runs concurrently. None for a cron job whose runs may overlap.
         pool: The pool that it belongs to.
-        group: A subscription's consumer group, or the function's name for a broadcast.
+        group: A subscription's consumer group, the function's name for a broadcast, or a relay's database.
         is_prefix: Whether a broadcast receives all topics whose names start with ``name``.
         schedule: A cron job's expression or interval, as it was declared.
         zone: A cron job's time zone, as it was declared.
         schedules: A task's stored schedules.
+        relay_now: For the test harness: relays an outbox's rows, and returns why some are left, or "".
         site: Where it was declared.
         applied_wrappers: The wrappers above the declaration that workers apply too.
     """
@@ -55,7 +57,7 @@ class Declaration:
     kind: Kind
     name: str
     function: Callable[..., object]
-    invoke: Invoke
+    invoke: Invoke | None
     run: Callable[[], Awaitable[None]]
     resolve: Callable[[], object] | None = None
     concurrency: int | None = 1
@@ -65,6 +67,7 @@ class Declaration:
     schedule: str | int | timedelta | None = None
     zone: str | tzinfo | None = None
     schedules: ScheduleStore | None = None
+    relay_now: Callable[[], Awaitable[str]] | None = None
     site: DeclarationSite = field(default_factory=DeclarationSite.current)
     applied_wrappers: list[object] = field(default_factory=list)
 
@@ -73,6 +76,8 @@ class Declaration:
         """What logs and errors call it. Unique within a service."""
         if self.kind == "subscription":
             return f"subscription to {self.name!r} in group {self.group!r}"
+        if self.kind == "relay":
+            return f"relay {self.name!r} of {self.group}"
         if self.kind == "broadcast":
             return f"broadcast subscription to {'prefix ' if self.is_prefix else ''}{self.name!r} by {self.group}"
         return f"{'cron job' if self.kind == 'cron' else self.kind} {self.name!r}"
