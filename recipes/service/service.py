@@ -161,7 +161,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         value: Publishable,
         *,
         key: str | int | UUID | None = None,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> int:
         """Publish a message and return its offset; see :meth:`recipes.Topic.publish`."""
@@ -173,7 +173,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         value: Publishable,
         *,
         key: str | int | UUID | None = None,
-        id: str | None = None,
+        id: str | int | UUID | None = None,
         headers: Mapping[str, str] | None = None,
     ) -> Handoff:
         """Return an operation that publishes as part of a txn; see :meth:`recipes.Topic.prepare_publish`."""
