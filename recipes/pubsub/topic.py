@@ -44,6 +44,7 @@ from recipes.client.client import Client
 from recipes.client.idempotent_writes import commit_once, seconds_until
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
+from recipes.client.retry import AttemptTimeout
 from recipes.client.txn import CreateRevision, Delete, Put
 from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError
 from recipes.primitives.keys import MEMBERS
@@ -222,8 +223,9 @@ class Topic:
         client = self._client
         deadline = now() + seconds
         failed = None
+        request = self._first_attempt(batch, variants, lease_id)
         try:
-            response = await client._core.rpc.kv.txn(self._first_attempt(batch, variants, lease_id), timeout=seconds)
+            response = await client._core.rpc.kv.txn(request, timeout=AttemptTimeout(seconds))
             if response.succeeded:
                 return response.header.revision
         except ClientError as error:
