@@ -276,7 +276,11 @@ class ClassWriter:
         returns = self.translate(member, node.returns)
         if (how := self.decorator_adapter(member)) is not None:
             self.module.bridge |= {how, "decorating"}
-            work = f"decorating(self._inner.{key}, {node.args.args[1].arg}, {how})"
+            method = f"self._inner.{key}"
+            if options := ", ".join(f"{one.arg}={one.arg}" for one in node.args.kwonlyargs):
+                self.module.runtime.add(("functools", "partial"))
+                method = f"partial({method}, {options})"
+            work = f"decorating({method}, {node.args.args[1].arg}, {how})"
             return self.signatures(key, member) + self.method(key, parameters, "object", text, work, None)
         if member.overloads and not isinstance(node, ast.AsyncFunctionDef):
             head = f"def {key}({parameters}) -> {returns}:\n{text}"

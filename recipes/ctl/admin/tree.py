@@ -34,6 +34,13 @@ A canary rollout delivers a document to some instances first:
 $ kvctl config stage config/app new.json --percent 10
 $ kvctl config promote config/app"""
 
+_CONFIG_DIFF_LONG = """With versions, prints a unified diff; the second version defaults to the active one. With a
+file, or - for standard input, prints the fields that publishing it would change, and exits with 6
+if there are any. Order, formatting and comments are ignored. Write a file named 128 as ./128.
+
+$ kvctl config diff config/app 128
+$ kvctl config diff config/app settings.json"""
+
 _DRAIN_LONG = """Marks an instance as draining, so that clients stop choosing it, until 'services undrain'.
 The instance's ID is in 'kvctl services SERVICE'. Its tasks and other handlers keep running.
 
@@ -454,7 +461,10 @@ def _config() -> Command:
                 "get <key> [field]",
                 "Prints the active document, or one field",
                 "recipes.ctl.admin.config:get",
-                flags=(Flag("show-secrets", False, "print secrets instead of redacting them"),),
+                flags=(
+                    Flag("show-secrets", False, "print secrets instead of redacting them"),
+                    Flag("merged", False, "merge the document over its bases, and show each field's source"),
+                ),
             ),
             Command(
                 "set <key> <field=value>...",
@@ -468,14 +478,26 @@ def _config() -> Command:
                 "recipes.ctl.admin.config:unset_fields",
                 flags=(_WHY, _WHO, _UNCHECKED, _WAIT, dry_run),
             ),
-            Command("status <key>", "Shows the version that each process uses", "recipes.ctl.admin.config:status"),
+            Command(
+                "status <key>",
+                "Shows the version that each process uses",
+                "recipes.ctl.admin.config:status",
+                flags=(
+                    Flag("wait", 0, "fail unless every listed process has applied it in this time", kind="duration"),
+                ),
+            ),
             Command(
                 "history <key>",
                 "Lists the versions of a configuration, newest first",
                 "recipes.ctl.admin.config:history",
                 flags=(Flag("limit", 20, "maximum number of versions"),),
             ),
-            Command("diff <key> <version> [version]", "Compares two versions", "recipes.ctl.admin.config:diff"),
+            Command(
+                "diff <key> <version|file> [version]",
+                "Compares two versions, or the active version with a file",
+                "recipes.ctl.admin.config:diff",
+                long=_CONFIG_DIFF_LONG,
+            ),
             Command(
                 "publish <key> [file] (default: standard input)",
                 "Stores a new version",
@@ -484,6 +506,7 @@ def _config() -> Command:
                     _WHY,
                     _WHO,
                     Flag("expect", -1, "fail unless this is the active version"),
+                    Flag("if-changed", False, "store nothing if the active version has the same fields and values"),
                     _UNCHECKED,
                     _WAIT,
                     dry_run,
