@@ -41,6 +41,9 @@ _problem_lists: set[ref[ProblemList]] = set()
 _problem_kinds: set[str] = set()
 """Those that have occurred. A kind's series returns to 0 instead of going stale."""
 
+_outboxes: dict[object, tuple[str, int, float]] = {}
+"""By reporter, an outbox's name, its number of rows and the age of the oldest one, as last measured."""
+
 
 class Instruments:
     """The recipes' metrics on one provider."""
@@ -66,6 +69,8 @@ class Instruments:
         meter.create_observable_gauge(
             "recipes.view.staleness", [_staleness], "s", "Time since a view lost contact with the cluster."
         )
+        meter.create_observable_gauge("recipes.outbox.backlog", [_outbox_rows], "{row}", "Rows that wait in an outbox.")
+        meter.create_observable_gauge("recipes.outbox.age", [_outbox_ages], "s", "Age of an outbox's oldest row.")
         meter.create_observable_gauge("recipes.problems", [_problems], "{problem}", "Current problems of the recipes.")
 
 
@@ -134,3 +139,26 @@ def _problems(_: object) -> list[Observation]:
         if (problems := reference()) is not None:
             counts.update(report.problem.kind for report in problems.current(continuous_time()))
     return [Observation(count, {"recipes.problem.kind": kind}) for kind, count in counts.items()]
+
+
+def report_outbox(reporter: object, name: str, rows: int, age_seconds: float) -> None:
+    """Report an outbox's backlog until the next call, or until :func:`forget_outbox`."""
+    _outboxes[reporter] = name, rows, age_seconds
+    instruments()
+
+
+def forget_outbox(reporter: object) -> None:
+    """Stop reporting an outbox's backlog."""
+    _outboxes.pop(reporter, None)
+
+
+def _outbox_rows(_: object) -> list[Observation]:
+    from opentelemetry.metrics import Observation
+
+    return [Observation(rows, {"recipes.outbox.name": name}) for name, rows, _ in _outboxes.copy().values()]
+
+
+def _outbox_ages(_: object) -> list[Observation]:
+    from opentelemetry.metrics import Observation
+
+    return [Observation(age, {"recipes.outbox.name": name}) for name, _, age in _outboxes.copy().values()]

@@ -48,11 +48,12 @@ class ProblemList:
 
     def __init__(self) -> None:
         self._reports: dict[object, Report] = {}
-        self._listener: Callable[[], None] | None = None
+        self._listeners: set[Callable[[], None]] = set()
 
-    def listen(self, listener: Callable[[], None] | None) -> None:
-        """Call ``listener()`` after each change, on the thread that makes it."""
-        self._listener = listener
+    def listen(self, listener: Callable[[], None]) -> Callable[[], None]:
+        """Call ``listener()`` after each change, on the thread that makes it. Return a function that ends this."""
+        self._listeners.add(listener)
+        return lambda: self._listeners.discard(listener)
 
     def current(self, now: float) -> list[Report]:
         """Return the reports that have not expired, oldest first."""
@@ -77,7 +78,7 @@ class ProblemList:
 
     def after_fork(self) -> None:
         """Forget the problems of what runs only in the parent."""
-        self._listener = None
+        self._listeners = set()
         self._drop(lambda report: not report.is_inherited)
 
     def _drop(self, matches: Callable[[Report], bool]) -> None:
@@ -86,5 +87,5 @@ class ProblemList:
                 self._reports.pop(reporter, None)
 
     def _notify(self) -> None:
-        if (listener := self._listener) is not None:
+        for listener in self._listeners.copy():
             listener()

@@ -1,11 +1,27 @@
-"""The internal API of a service: what ``kvctl`` needs, and applications do not."""
+"""The internal API of a service: what ``kvctl`` and the integrations need, and applications do not."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
+from recipes.jobs.queue.queue import Queue
+from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
 from recipes.service.recipe_use import RecipeUse
+from recipes.service.tasks.task import Task
+
+
+def publisher_of(service: BaseService[Any], topic: str) -> Topic:
+    """Return the publisher that applies the service's declarations to a topic."""
+    return service._topics.publisher(topic)
+
+
+def encode_call(
+    task: Task[Any, Any, Any], args: tuple[object, ...], kwargs: Mapping[str, object]
+) -> tuple[Queue, bytes, Mapping[str, Any]]:
+    """Validate a task's call without sending it. Return its queue, its item, and what ``options()`` has set."""
+    return task._queue(), task._arguments.encode(args, kwargs), task._options
 
 
 def recipe_uses(service: BaseService[Any]) -> list[RecipeUse]:

@@ -71,12 +71,13 @@ class ProblemRecord:
         self._problems = client._problems
         self._changed = asyncio.Event()
         self._closed = asyncio.Event()
-        self._problems.listen(partial(post_unless_closed, asyncio.get_running_loop(), self._changed.set))
+        on_change = partial(post_unless_closed, asyncio.get_running_loop(), self._changed.set)
+        self._stop_listening = self._problems.listen(on_change)
         self._task = supervisor.start("problem record", self._maintain, self._closed, vital=False)
 
     async def close(self) -> None:
         """Delete the record. During an outage it expires instead."""
-        self._problems.listen(None)
+        self._stop_listening()
         self._closed.set()
         self._task.cancel()
         await asyncio.wait({self._task})

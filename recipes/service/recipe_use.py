@@ -12,6 +12,7 @@ _HANDLER_KINDS = {
     "broadcast": "broadcast",
     "cron": "cron",
     "leader": "election",
+    "relay": "election",
 }
 
 

@@ -55,7 +55,7 @@ def _report_workload(service: str, declarations: Declarations, workload: Workloa
     if others := sorted({one.pool for one in declarations if one.kind != "broadcast" and not workload.includes(one)}):
         logger.info("service %s leaves these pools to other processes: %s", service, ", ".join(others))
     # Elsewhere this option is the number of threads. Here it only limits what the handlers' own options allow.
-    limits = [one.concurrency or math.inf for one in selected if one.kind != "leader"]
+    limits = [one.concurrency or math.inf for one in selected if one.kind not in ("leader", "relay")]
     if workload.concurrency is not None and 0 < sum(limits) < workload.concurrency:
         logger.info(
             "service %s runs at most %d calls at a time, not %d: each handler also has its own concurrency=",

@@ -30,7 +30,7 @@ class HandlerInfo:
     """A handler that a worker runs.
 
     Attributes:
-        kind: ``"task"``, ``"subscription"``, ``"broadcast"``, ``"cron"`` or ``"leader"``.
+        kind: ``"task"``, ``"subscription"``, ``"broadcast"``, ``"cron"``, ``"leader"`` or an outbox's ``"relay"``.
         name: The name of its queue, topic, cron job or election.
         pool: Its pool. Empty for a broadcast subscription, which runs in every pool.
         concurrency: How many calls the worker runs concurrently. None for a cron job whose runs may overlap.

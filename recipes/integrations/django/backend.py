@@ -21,6 +21,7 @@ from recipes._base.loggers import get_logger
 from recipes._base.time_zones import with_standard_zone
 from recipes._core.stop_signal import AttemptStoppedError, current_stop
 from recipes.client.shared_lease import KEEP_SECONDS_MAX
+from recipes.integrations._outbox.rows import new_id
 from recipes.integrations.django.calls import as_json, call_task, find_task, matching_task
 from recipes.integrations.django.results import ENQUEUED_AT_HEADER, Record, ResultStore, enqueued_at
 from recipes.integrations.django.tasks_api import (
@@ -33,6 +34,7 @@ from recipes.integrations.django.tasks_api import (
 )
 from recipes.integrations.django.transactions import after_commit, transactions_to_await
 from recipes.jobs.queue.retry_filter import RetryFilter
+from recipes.service.handlers.declaration_record import DEFAULT_POOL
 from recipes.service.tasks.task_arguments import SignatureMismatchError
 from recipes.sync import Job, Service, Task
 from recipes.sync.bridge import run
@@ -41,6 +43,8 @@ from recipes.sync.bridge import run
 # Only now: tasks_api names the extra if Django is missing.
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+
+from recipes.integrations.django._job_outbox import job_outbox
 
 logger = get_logger("recipes.django")
 
@@ -56,6 +60,7 @@ DEFAULT_OPTIONS: Mapping[str, Any] = {
     "timeout": None,
     "keep_results": timedelta(days=1),
     "on_commit": None,
+    "outbox": False,
 }
 
 _QUEUE_NAME = re.compile(r"[\w.-]{1,38}")
@@ -70,9 +75,10 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
     """Runs ``django.tasks`` on the cluster's queues, at least once. ``manage.py kvworker`` is its worker.
 
     Its ``OPTIONS`` are ``name``, ``endpoints``, ``namespace``, ``ttl`` and ``drain``, as for a ``Service``;
-    ``retry_on``, ``max_tries``, ``retry_delay`` and ``timeout``, as for ``@svc.task``; ``keep_results``; and
-    ``on_commit``, which holds a job back until the surrounding database transaction commits. By default, an exception
-    is not retried, a result is kept for a day, and a job is enqueued immediately.
+    ``retry_on``, ``max_tries``, ``retry_delay`` and ``timeout``, as for ``@svc.task``; ``keep_results``;
+    ``on_commit``, which holds a job back until the surrounding database transaction commits; and ``outbox``, which
+    makes the job part of that transaction. By default, an exception is not retried, a result is kept for a day, and a
+    job is enqueued immediately.
     """
 
     supports_defer = True
@@ -97,7 +103,7 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
             raise InvalidTask(f"queue {task.queue_name!r}: expected at most 38 letters, digits, '_', '.' and '-'")
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Queue a call, and return its ``TaskResult``. With ``on_commit``, the job waits for open transactions."""
+        """Queue a call, and return its ``TaskResult``. With ``on_commit`` or ``outbox``, it waits for the commit."""
         self.validate_task(task)
         find_task(task.module_path)
         run_after = task.run_after
@@ -110,7 +116,8 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
             "priority": int(task.priority),
             "run_after": run_after,
         }
-        job_id = f"{task.queue_name}.{secrets.token_hex(12)}"
+        outbox = self._queues.outbox
+        job_id = f"{task.queue_name}.{secrets.token_hex(12) if outbox is None else new_id(24)}"
         priority = base.TASK_MAX_PRIORITY - int(task.priority)
         now = datetime.now(UTC)
         queue = self._queues.task(task.queue_name).options(
@@ -118,6 +125,9 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
         )
         record = Record(**call, enqueued_at=now)
         result = replace(self._queues.result(task.queue_name, job_id, record), task=task)
+
+        def send_signal() -> None:
+            signals.task_enqueued.send(type(self), task_result=result)
 
         def send_held() -> None:
             try:
@@ -127,14 +137,16 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
                 return
             finally:
                 self._queues.held.pop(job_id, None)
-            signals.task_enqueued.send(type(self), task_result=result)
+            send_signal()
 
-        if transactions := transactions_to_await(self.alias, on_commit=self.options.get("on_commit")):
+        if outbox is not None:
+            outbox.enqueue(queue, job_id, call, send_signal)
+        elif transactions := transactions_to_await(self.alias, on_commit=self.options.get("on_commit")):
             self._queues.held[job_id] = record
             after_commit(transactions, send_held)
         else:
             queue.enqueue(**call)
-            signals.task_enqueued.send(type(self), task_result=result)
+            send_signal()
         return result
 
     def get_result(self, result_id: str) -> Any:
@@ -142,7 +154,10 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
         parts = _RESULT_ID.fullmatch(str(result_id))
         if parts is None:
             raise TaskResultDoesNotExist(result_id)
-        record = self._queues.held.get(result_id) or run(self._queues.results(parts[1]).current(result_id))
+        # The outbox is read first, because the relay deletes a row only after it has stored the job.
+        outbox = self._queues.outbox
+        record = self._queues.held.get(result_id) if outbox is None else outbox.waiting(result_id)
+        record = record or run(self._queues.results(parts[1]).current(result_id))
         if record is None:
             raise TaskResultDoesNotExist(result_id)
         return self._queues.result(parts[1], result_id, record)
@@ -150,8 +165,10 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
 
 def worker_service(backend: TaskBackend, queues: Iterable[str], concurrency: int) -> Service:
     """Return the service of a worker. It has a pool for each of ``queues``, and for the backend's other queues."""
-    worker = _Queues(backend, concurrency)
-    for queue in queues:
+    names = list(queues)
+    # Every worker is a candidate for the relay, whichever queues it runs.
+    worker = _Queues(backend, concurrency, relay_pool=names[0] if names else DEFAULT_POOL)
+    for queue in names:
         worker.task(queue)
     return worker.service
 
@@ -161,9 +178,10 @@ class _Queues:
 
     Attributes:
         held: The calls that wait for a commit, by job id. Only its commit hook keeps one alive, until a rollback.
+        outbox: The outbox through which jobs are enqueued, if the options ask for one.
     """
 
-    def __init__(self, backend: TaskBackend, concurrency: int = 1) -> None:
+    def __init__(self, backend: TaskBackend, concurrency: int = 1, relay_pool: str = DEFAULT_POOL) -> None:
         options = {**DEFAULT_OPTIONS, **backend.options}
         if not isinstance(options["on_commit"], bool | None):
             raise TypeError(f"on_commit={options['on_commit']!r}: expected True or False")
@@ -180,6 +198,7 @@ class _Queues:
             concurrency=concurrency,
             **{name: options[name] for name in ("endpoints", "namespace", "ttl", "drain")},
         )
+        self.outbox = job_outbox(self.service, options["outbox"], options["on_commit"], relay_pool)
         self._tasks: dict[str, Task[..., Any, str]] = {}
         self._declaring = threading.Lock()
         for queue in sorted(backend.queues):

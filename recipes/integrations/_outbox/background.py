@@ -1,0 +1,73 @@
+"""Work that an outbox or an inbox does in each process that uses it, whether or not the service was started there."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from recipes._base.callables import run_in_background
+from recipes._base.lifecycle import start_detached
+from recipes.client.event_loops.background import background_loop
+from recipes.client.event_loops.cross_thread import post_unless_closed
+from recipes.client.event_loops.forking import keep, register_after_fork
+from recipes.client.event_loops.loop_bypass import running_loop
+from recipes.integrations._outbox.tables import Database
+from recipes.service.runtime import Runtime
+
+
+class BackgroundWork:
+    """A resource of a service, which also starts at its first use.
+
+    It runs on the service's event loop. Without one, an async driver's work runs on the caller's loop, to which its
+    connections belong, and any other on the background loop.
+
+    Args:
+        work: Runs until it is cancelled. Its argument is set by each :meth:`notify`.
+    """
+
+    def __init__(
+        self, runtime: Runtime, database: Database, work: Callable[[asyncio.Event], Coroutine[Any, Any, None]]
+    ) -> None:
+        self._runtime = runtime
+        self._database = database
+        self._work = work
+        self._running: dict[asyncio.AbstractEventLoop, tuple[asyncio.Task[None], asyncio.Event]] = {}
+        runtime.add_resource(self)
+        register_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Leave the parent's tasks to the parent."""
+        keep(self._running)
+        self._running = {}
+
+    def notify(self) -> None:
+        """Start the work if it does not run, and set its event. It never waits, and is safe on any thread."""
+        loop = self._runtime.connection.service_loop
+        if loop is None:
+            loop = background_loop() if self._database.spawn is None else running_loop()
+        if loop is not None:
+            post_unless_closed(loop, lambda: self._start().set())
+
+    def _start(self) -> asyncio.Event:
+        loop = asyncio.get_running_loop()
+        if loop not in self._running:
+            notified = asyncio.Event()
+            task = run_in_background(start_detached(self._work(notified), name="recipes-outbox"))
+            self._running[loop] = task, notified
+            task.add_done_callback(lambda _: self._running.pop(loop, None))
+        return self._running[loop][1]
+
+    async def open(self) -> None:
+        """Move the work to the service's loop."""
+        await self.close()
+        self._start()
+
+    async def close(self) -> None:
+        """Stop the work."""
+        for loop, (task, _) in self._running.copy().items():
+            if loop is asyncio.get_running_loop():
+                task.cancel()
+                await asyncio.wait({task})
+            else:
+                post_unless_closed(loop, task.cancel)

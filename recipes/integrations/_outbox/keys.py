@@ -1,0 +1,33 @@
+"""The keys of an outbox, below ``outboxes/<table>/<identity>/``.
+
+- ``relay/``: the election of its relay;
+- ``stored``: the rows of the last batch that a relay has stored, which may still be in the table;
+- ``wake``: written by other processes when they commit rows.
+
+The identity distinguishes tables of one name in different databases.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+OUTBOXES = "outboxes/"
+
+
+def outbox_base(table: str) -> str:
+    """Return the name below which all outboxes with this table name have their keys."""
+    return OUTBOXES + table
+
+
+class OutboxKeys(NamedTuple):
+    """The keys of the outbox in one table of one database."""
+
+    election: str
+    stored: str
+    wake: str
+
+    @classmethod
+    def of(cls, table: str, identity: str) -> OutboxKeys:
+        """Return the keys for a table's name and identity."""
+        base = f"{outbox_base(table)}/{identity}"
+        return cls(f"{base}/relay", f"{base}/stored", f"{base}/wake")

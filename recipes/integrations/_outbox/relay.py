@@ -1,0 +1,220 @@
+"""The relay of an outbox: a leader that moves the table's rows to the store as soon as they are committed."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from recipes._base.lifecycle import first_of
+from recipes._base.loggers import get_logger
+from recipes._core.problems import ProblemReporter
+from recipes._core.redelivery import is_store_full
+from recipes.client.event_loops.cross_thread import post_unless_closed
+from recipes.client.event_loops.forking import register_after_fork
+from recipes.client.lease_clock import now
+from recipes.client.retry import Retry
+from recipes.errors import ClientError
+from recipes.integrations._outbox.held_rows import HeldRows
+from recipes.integrations._outbox.keys import OutboxKeys
+from recipes.integrations._outbox.tables import Database, DatabaseError, MissingTableError, OutboxTable
+from recipes.integrations._outbox.transfer import BATCH_ROWS_MAX, SupersededError, Transfer
+from recipes.locks.election import Election, Leadership, lead_on_host
+from recipes.service.base import BaseService
+
+logger = get_logger("recipes.outbox")
+
+POLL_SECONDS_MIN = 0.005
+POLL_FACTOR = 3
+POLL_SECONDS_MAX = 1.5
+"""The backoff between reads of an empty table, which each wake-up resets.
+
+The short intervals find a row whose wake-up was faster than its commit. The longest covers a wake-up that was lost, and
+is shorter than the time after which an idle thread closes its Django connection.
+"""
+
+PROBLEM_SECONDS = 5.0
+"""How long a failure lasts before it is a problem."""
+
+
+class Relay:
+    """One process's candidate for the relay of a table.
+
+    Args:
+        name: The table's name.
+        subject: What problems and log messages call the outbox.
+        on_rows: Called when the relay has found rows.
+    """
+
+    def __init__(
+        self,
+        service: BaseService[Any],
+        database: Database,
+        table: OutboxTable,
+        name: str,
+        subject: str,
+        on_rows: Callable[[], None],
+    ) -> None:
+        self._service = service
+        self._runtime = service._runtime
+        self._database = database
+        self._table = table
+        self._name = name
+        self._subject = subject
+        self._on_rows = on_rows
+        self._failing = ProblemReporter(self._runtime.client, logger, "outbox_relay_failing", subject)
+        self._stuck = ProblemReporter(self._runtime.client, logger, "outbox_row_stuck", subject)
+        self._failing_since = math.inf
+        self._wake: Callable[[], None] | None = None
+        register_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Leave the leadership to the parent."""
+        self._wake = None
+
+    @property
+    def is_leading(self) -> bool:
+        """Whether this process is the table's relay. Safe on any thread."""
+        return self._wake is not None
+
+    def wake(self) -> bool:
+        """Have the relay read the table now, and return whether it runs in this process. Safe on any thread."""
+        if (wake := self._wake) is not None:
+            wake()
+        return wake is not None
+
+    async def run(self) -> None:
+        """Campaign and relay until cancelled. A process that cannot use the table leaves the work to the others."""
+        retry = Retry(logger, self._subject)
+        try:
+            while True:
+                try:
+                    keys = await self._database.call(self._probe)
+                    self._clear_failure()
+                    await self._campaign(keys, retry)
+                except DatabaseError as error:
+                    self._note_failure(error)
+                    await retry.backoff(error)
+        finally:
+            self._failing_since = math.inf
+            self._failing.discard()
+
+    def _probe(self) -> OutboxKeys:
+        """Return the table's keys, after checking that this process may read and delete its rows."""
+        identity = self._table.identity()
+        self._table.oldest()
+        self._table.delete([(0, "")])
+        return OutboxKeys.of(self._name, identity)
+
+    async def _campaign(self, keys: OutboxKeys, retry: Retry) -> None:
+        """Relay in each term. If the database fails, resign and raise its error."""
+        failure: asyncio.Future[DatabaseError] = asyncio.get_running_loop().create_future()
+
+        async def lead(leadership: Leadership) -> None:
+            try:
+                await self._lead(keys, leadership, retry)
+            except DatabaseError as error:
+                if not failure.done():
+                    failure.set_result(error)
+
+        election = Election(self._runtime.client, keys.election, ttl=self._runtime.ttl)
+        await first_of(lead_on_host(election, self._runtime.host, lead), failure)
+        raise failure.result()
+
+    async def _lead(self, keys: OutboxKeys, leadership: Leadership, retry: Retry) -> None:
+        transfer = Transfer(self._service, self._database, self._table, keys, [leadership.guard()])
+        woken = asyncio.Event()
+        self._wake = partial(post_unless_closed, asyncio.get_running_loop(), woken.set)
+        try:
+            await first_of(self._relay(transfer, woken, retry), self._watch_wakeups(keys, woken))
+        finally:
+            self._wake = None
+            self._stuck.discard()
+            self._clear_failure()
+
+    async def _relay(self, transfer: Transfer, woken: asyncio.Event, retry: Retry) -> None:
+        interval = POLL_SECONDS_MIN
+        while True:
+            # 1. Move a batch. A commit from now on causes another read.
+            if woken.is_set():
+                interval = POLL_SECONDS_MIN
+            woken.clear()
+            try:
+                moved = await transfer.step()
+            except SupersededError:
+                await retry.backoff()  # if the leadership has ended, this task is cancelled
+                continue
+            except ClientError as error:
+                self._note_failure(error)
+                await retry.backoff(error)
+                continue
+            retry.reset()
+
+            # 2. Report.
+            self._clear_failure()
+            self._report_held_rows(transfer.held)
+            if moved or transfer.held:
+                self._on_rows()
+
+            # 3. Wait for more rows.
+            if moved:
+                interval = POLL_SECONDS_MIN
+            if moved < BATCH_ROWS_MAX:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(interval):
+                        await woken.wait()
+                interval = min(interval * POLL_FACTOR, POLL_SECONDS_MAX)
+
+    async def _watch_wakeups(self, keys: OutboxKeys, woken: asyncio.Event) -> None:
+        retry = Retry(logger, f"{self._subject}: the watch for commits")
+        while True:
+            try:
+                async with self._runtime.client.watch(keys.wake) as events:
+                    await events.started()
+                    woken.set()  # for the commits before the watch
+                    async for _ in events:
+                        woken.set()
+                await retry.backoff()
+            except ClientError as error:  # meanwhile, the polls find the rows
+                await retry.backoff(error)
+
+    async def relay_now(self) -> str:
+        """Move all rows without an election, for the test harness. Return why some are left, or "" if none is."""
+        keys = await self._database.call(self._probe)
+        transfer = Transfer(self._service, self._database, self._table, keys, [])
+        while True:
+            with suppress(SupersededError):  # by the elected relay of a test with workers=True
+                if not await transfer.step():
+                    hold = transfer.held.oldest()
+                    return "" if hold is None else f"{self._subject} ({hold.cause})"
+
+    def _note_failure(self, error: DatabaseError | ClientError) -> None:
+        self._failing_since = min(self._failing_since, now())
+        if isinstance(error, MissingTableError):
+            cause, _, remedy = str(error).partition(": ")
+            self._failing.report(cause, remedy)
+        elif now() - self._failing_since >= PROBLEM_SECONDS:
+            if isinstance(error, DatabaseError):
+                remedy = "restore this process's access to the database"
+            else:
+                remedy = "free space in the store" if is_store_full(error) else "restore the access to the cluster"
+            self._failing.report(f"its rows wait in the table, because this process cannot relay them: {error}", remedy)
+
+    def _clear_failure(self) -> None:
+        self._failing_since = math.inf
+        self._failing.clear()
+
+    def _report_held_rows(self, held: HeldRows) -> None:
+        hold = held.oldest()
+        if hold is None:
+            self._stuck.clear()
+        elif now() - hold.since >= PROBLEM_SECONDS:
+            waiting = "that destination" if hold.destination else "its key"
+            others = f", and {len(held) - 1} more rows are stuck" if len(held) > 1 else ""
+            self._stuck.report(
+                f"{hold.cause}; later rows with {waiting} wait{others}",
+                f"{hold.remedy}, or drop the row: DELETE FROM {self._name} WHERE seq = {hold.seq}",
+            )

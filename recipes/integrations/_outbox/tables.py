@@ -1,0 +1,143 @@
+"""What the outbox and the inbox need from a database, and how their background work calls it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import NamedTuple, Protocol, TypeVar
+
+from recipes._base.callables import ABANDONED
+from recipes._base.lifecycle import start_detached
+from recipes._core.threads import OnThread
+from recipes.client.event_loops.thread_pool import ThreadPool
+from recipes.errors import RecipeError
+from recipes.integrations._outbox.rows import Row, digest
+
+T = TypeVar("T")
+
+OPERATION_SECONDS_MAX = 20.0
+"""After this long a database counts as unreachable. Drivers may wait forever for a server that has gone silent."""
+
+CANCELLED_SECONDS = 2.0
+"""How long a stop lets a running operation finish. A driver that is interrupted has to discard its connection."""
+
+MISSING_TABLE_CODES = ("42P01", 1146)
+"""The error codes of PostgreSQL and of MariaDB for a table that does not exist."""
+
+DATABASE_NAME_QUERIES = {
+    "postgresql": "SELECT current_database()",
+    "mysql": "SELECT DATABASE()",
+    "mariadb": "SELECT DATABASE()",
+    "sqlite": "SELECT file FROM pragma_database_list WHERE name = 'main'",
+}
+"""By supported kind of database: the query for its own name, which a connection pooler's alias does not change."""
+
+_threads = ThreadPool("recipes-database", spare_threads=0)
+"""Apart from the handlers' threads, so that the relay keeps its Django connection between two polls."""
+
+
+class DatabaseError(RecipeError):
+    """An operation on the table of an outbox or an inbox has failed."""
+
+
+class MissingTableError(DatabaseError):
+    """The table has not been created. The message says how to create it."""
+
+
+class Oldest(NamedTuple):
+    """The first row of an outbox."""
+
+    seq: int
+    created_ms: int
+
+
+class OutboxTable(Protocol):
+    """The operations on an outbox's table. They block, and each ends its own transaction before it returns."""
+
+    def identity(self) -> str:
+        """Return the table's :func:`identity_of`. Store its random id first, if it has none."""
+
+    def sizes(self, limit: int, destinations: Collection[str], lanes: Collection[str]) -> Sequence[tuple[int, int]]:
+        """Return ``seq`` and ``size`` of the first rows, in order, except those of the given destinations and lanes."""
+
+    def rows(self, seqs: Sequence[int]) -> list[Row]:
+        """Return those of the rows that exist, in order."""
+
+    def delete(self, rows: Sequence[tuple[int, str]]) -> None:
+        """Delete rows by ``seq`` and ``id``, since a ``seq`` can be reused. It must not wait for uncommitted rows."""
+
+    def oldest(self) -> Oldest | None:
+        """Return the first row, if there is one."""
+
+    def count(self, limit: int | None) -> int:
+        """Count the rows, up to a limit."""
+
+
+class Database(NamedTuple):
+    """How background work calls a database.
+
+    Attributes:
+        label: What messages call it. It contains no credentials.
+        spawn: For an async driver: runs blocking code on the current event loop. Otherwise a thread runs it.
+    """
+
+    label: str
+    spawn: Callable[[Callable[[], object]], Awaitable[object]] | None = None
+
+    async def call(self, operation: Callable[..., T], *args: object) -> T:
+        """Run an operation without blocking the event loop.
+
+        Raises:
+            DatabaseError: It failed or timed out.
+        """
+        results: list[T] = []
+
+        def perform() -> None:
+            results.append(operation(*args))
+
+        async def run() -> None:
+            await (OnThread(perform, pool=_threads)() if self.spawn is None else self.spawn(perform))
+
+        task = start_detached(run(), name="recipes-database")
+        task.add_done_callback(_retrieve_error)
+        try:
+            await asyncio.wait({task}, timeout=OPERATION_SECONDS_MAX)
+        except asyncio.CancelledError:
+            await asyncio.wait({task}, timeout=CANCELLED_SECONDS)
+            raise
+        finally:
+            task.cancel(ABANDONED)
+        if not task.done():
+            raise DatabaseError(f"the database has not responded for {OPERATION_SECONDS_MAX:g} s")
+        error = task.exception()
+        if error is None:
+            return results[0]
+        if isinstance(error, DatabaseError):
+            raise error
+        first_line = str(error).strip().partition("\n")[0]  # the rest may repeat the statement and its parameters
+        raise DatabaseError(f"{type(error).__name__}: {first_line}") from error
+
+
+def _retrieve_error(task: asyncio.Task[None]) -> None:
+    """Keep asyncio from reporting the error of an operation whose caller was cancelled or has timed out."""
+    if not task.cancelled():
+        task.exception()
+
+
+def identity_of(random_id: str, kind: str, database_name: str) -> str:
+    """Return what distinguishes a table from all others with its name.
+
+    The random id is stored beside the table, so it is the same for every process, whichever URL that uses. A copy of
+    the database has the same id, but usually another name. Containers may mount one SQLite file at different paths.
+    """
+    is_file = kind == "sqlite" and os.path.exists(database_name)
+    return digest(random_id, os.stat(database_name).st_ino if is_file else database_name)[:16]
+
+
+def is_missing_table(error: BaseException | None) -> bool:
+    """Return whether a driver's error says that a table does not exist."""
+    if error is None:
+        return False
+    codes = (getattr(error, "sqlstate", None), getattr(error, "pgcode", None), *error.args[:1])
+    return any(code in MISSING_TABLE_CODES for code in codes) or str(error).startswith("no such table")

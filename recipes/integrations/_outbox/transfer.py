@@ -1,0 +1,178 @@
+"""Moves rows from an outbox's table to the store, in order, and each only once.
+
+A batch is one txn. That txn also writes the list of the batch's rows to the key ``stored``, and applies only if that
+key is unchanged since the relay last saw it. Then the relay deletes the rows. A relay that starts, or does not know how
+its last txn ended, reads the key and deletes the rows in it before it reads the table. So a row is not stored a second
+time, whenever a relay dies or resumes, and a txn that arrives late is rejected.
+
+Every read starts at the first row. Rows become visible in the order of their commits, not in that of their sequence
+numbers, so a cursor or a high-water mark would skip some.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from recipes._core.redelivery import is_store_full
+from recipes.client.key_ranges import to_text
+from recipes.client.txn import Compare, ModRevision, Operation, Put, Txn
+from recipes.errors import ClientError, LeaseNotFoundError, QueueFullError, is_transient
+from recipes.integrations._outbox.held_rows import ForeignRowError, HeldRows
+from recipes.integrations._outbox.keys import OutboxKeys
+from recipes.integrations._outbox.rows import Envelope, Row
+from recipes.integrations._outbox.tables import Database, OutboxTable
+from recipes.jobs.queue._txn_writes import QueueWrites
+from recipes.jobs.queue.queue import Queue
+from recipes.pubsub._txn_writes import TopicWrites
+from recipes.service.base import BaseService
+from recipes.service.internals import publisher_of
+
+BATCH_ROWS_MAX = 100
+"""Within the servers' default limit of 128 operations per txn."""
+
+BATCH_BYTES_MAX = 512 * 1024
+"""Bounds the relay's memory and its requests. A larger row is a batch of its own."""
+
+
+class SupersededError(Exception):
+    """A txn was not applied, because the leadership has ended or another txn has stored a batch."""
+
+
+class Transfer:
+    """The transfer of one table's rows by one relay.
+
+    Args:
+        guard: The conditions under which this relay may write.
+
+    Attributes:
+        held: The rows that cannot be stored.
+    """
+
+    def __init__(
+        self,
+        service: BaseService[Any],
+        database: Database,
+        table: OutboxTable,
+        keys: OutboxKeys,
+        guard: Sequence[Compare],
+    ) -> None:
+        self.held = HeldRows()
+        self._service = service
+        self._client = service._runtime.client
+        self._database = database
+        self._table = table
+        self._keys = keys
+        self._guard = guard
+        self._revision: int | None = None  # of the key ``stored``; None while its rows may still be in the table
+
+    async def step(self) -> int:
+        """Move the next batch, and return how many rows it had. After an error, call it again.
+
+        Raises:
+            DatabaseError: The table could not be read or changed.
+            ClientError: The store is unreachable or full.
+            SupersededError: Another relay may be writing.
+        """
+        if self._revision is None:
+            await self._finish_previous_batch()
+        await self._retry_held_rows()
+        rows = await self._database.call(self._read)
+        await self._move(rows)
+        return len(rows)
+
+    async def _finish_previous_batch(self) -> None:
+        stored = await self._client.get(self._keys.stored)
+        if stored is not None:
+            await self._database.call(self._table.delete, [tuple(row) for row in json.loads(stored.value)])
+        self._revision = 0 if stored is None else stored.mod_revision
+
+    def _read(self) -> list[Row]:
+        seqs: list[int] = []
+        total = 0
+        for seq, size in self._table.sizes(BATCH_ROWS_MAX, *self.held.blocked()):
+            total += size
+            if seqs and total > BATCH_BYTES_MAX:
+                break
+            seqs.append(seq)
+        return self._table.rows(seqs) if seqs else []
+
+    async def _retry_held_rows(self) -> None:
+        for hold in self.held.due():
+            rows = await self._database.call(self._table.rows, [hold.seq])
+            if not rows or await self._attempt(rows) is None:  # an operator may have deleted the row
+                self.held.release(hold)
+
+    async def _move(self, rows: Sequence[Row]) -> None:
+        """Store the rows. A rejected batch is split until the rows that cause it are found, and those are held."""
+        rows = [row for row in rows if not self.held.blocks(row)]
+        if not rows or (error := await self._attempt(rows)) is None:
+            return
+        if len(rows) == 1:
+            self.held.add(rows[0], error)
+            return
+        middle = len(rows) // 2
+        await self._move(rows[:middle])
+        await self._move(rows[middle:])
+
+    async def _attempt(self, rows: Sequence[Row]) -> Exception | None:
+        """Store the rows and delete them. Return the error if one of them is the reason why that failed."""
+        try:
+            revision = await self._store(rows)
+        except (ClientError, QueueFullError, ForeignRowError, TypeError, ValueError) as error:
+            if is_transient(error) or isinstance(error, LeaseNotFoundError):
+                self._revision = None
+                raise
+            return error
+        self._revision = None
+        if revision is None:
+            raise SupersededError
+        await self._database.call(self._table.delete, [(row.seq, row.id) for row in rows])
+        self._revision = revision
+        return None
+
+    async def _store(self, rows: Sequence[Row]) -> int | None:
+        """Send one txn, and return its revision if it was applied."""
+        assert self._revision is not None
+        topics: dict[str, TopicWrites] = {}
+        queues: dict[tuple[str, int | None], QueueWrites] = {}
+        writes = [await self._operation(row, topics, queues) for row in rows]
+        bookkeeping = [put for topic in topics.values() for put in topic.bookkeeping()]
+        record = Put(self._keys.stored, json.dumps([(row.seq, row.id) for row in rows]))
+        # The limit on operations applies to each nested txn separately.
+        then: list[Operation] = [record, Txn(then=writes), Txn(then=bookkeeping)]
+        try:
+            result = await self._client.txn([*self._guard, ModRevision(self._keys.stored) == self._revision], then)
+        except ClientError as error:
+            for topic in topics.values():
+                if isinstance(error, LeaseNotFoundError):
+                    await topic.drop_lease()
+                elif is_store_full(error):
+                    await topic.make_room()
+            raise
+        if not result:
+            return None
+        for topic in topics.values():
+            await topic.committed()
+        return result.revision
+
+    async def _operation(
+        self, row: Row, topics: dict[str, TopicWrites], queues: dict[tuple[str, int | None], QueueWrites]
+    ) -> Operation:
+        envelope = Envelope.decode(row.envelope)
+        name = envelope.name
+        if envelope.namespace != to_text(self._client.namespace):
+            raise ForeignRowError(f"it was written by a service in the namespace {envelope.namespace!r}")
+        if envelope.kind == "topic":
+            if name not in topics:
+                topics[name] = await TopicWrites.begin(publisher_of(self._service, name))
+            return topics[name].add(row.payload, envelope.key, row.id, envelope.headers)
+        queue = name, envelope.max_items
+        if queue not in queues:
+            queues[queue] = await QueueWrites.begin(Queue(self._client, name, max_items=envelope.max_items))
+        delay = max(0.0, envelope.due_at - time.time())
+        return await queues[queue].add(
+            row.payload, envelope.job_id or row.id, envelope.headers, envelope.priority, delay
+        )

@@ -1,0 +1,62 @@
+"""The inbox for Django."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from recipes.integrations._outbox.inbox import KEEP_CLAIMS, Claimable, InboxCore
+from recipes.integrations._outbox.outbox import check_service
+from recipes.integrations.django.outbox._tables import INBOX_TABLE, InboxTable, database_of
+from recipes.service.base import BaseService
+
+
+class Inbox:
+    """Lets a message or a job change a database only once, although it may be delivered several times.
+
+    Args:
+        service: The service.
+        using: The alias of the database that the handlers change.
+        keep: How long a claim is kept. It must be longer than the ``keep`` of the handlers' dead letters, and than the
+            age of any message that you may replay.
+
+    ::
+
+        inbox = Inbox(svc)
+
+        @svc.subscribe("orders", max_tries=None)
+        def record(event: OrderPlaced, delivery: Delivery) -> None:
+            with transaction.atomic():
+                if inbox.claim(delivery):
+                    Sale.objects.create(order_id=event.id)
+    """
+
+    def __init__(
+        self, service: BaseService[Any], *, using: str = DEFAULT_DB_ALIAS, keep: float | timedelta = KEEP_CLAIMS
+    ) -> None:
+        check_service(service)
+        self._using = using
+        self._table = InboxTable(using)
+        self._core = InboxCore(service, database_of(using), self._table.delete_expired, INBOX_TABLE, keep)
+
+    def claim(self, item: Claimable) -> bool:
+        """Record a message or a job in the transaction. Return False if a committed transaction has done so before.
+
+        A rollback removes the claim, so the next attempt gets True again. If another transaction has an uncommitted
+        claim for the same item, this call waits for its outcome.
+
+        Args:
+            item: The handler's ``Delivery`` or ``Job``. Each consumer group and each queue has claims of its own.
+
+        Raises:
+            RuntimeError: The call is outside ``atomic()``.
+        """
+        columns = self._core.claim_row(item)
+        if not connections[self._using].in_atomic_block:
+            raise RuntimeError(
+                "claim() needs a transaction, or the claim would stay after the handler has failed: call it inside "
+                f"transaction.atomic(using={self._using!r})"
+            )
+        return self._table.insert(columns)

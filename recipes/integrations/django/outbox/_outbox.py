@@ -1,0 +1,108 @@
+"""The outbox for Django."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, ParamSpec
+from uuid import UUID
+
+from django.db import DEFAULT_DB_ALIAS, connections
+
+from recipes._base.loggers import get_logger
+from recipes.integrations._outbox.outbox import OutboxCore, check_service
+from recipes.integrations._outbox.rows import Row, job_id_of, job_row, message_row
+from recipes.integrations.django.outbox._tables import OUTBOX_TABLE, OutboxTables, database_of
+from recipes.pubsub.arguments import Publishable
+from recipes.service.base import BaseService
+from recipes.service.handlers.declaration_record import DEFAULT_POOL
+from recipes.service.tasks.task import Task
+
+logger = get_logger("recipes.outbox")
+
+P = ParamSpec("P")
+
+
+class Outbox:
+    """Publishes messages and enqueues tasks as part of the current database transaction.
+
+    A call inserts a row, so it takes effect if and only if the transaction commits, and never waits for the cluster.
+    Outside ``atomic()``, the row is committed immediately. The outbox declares a relay, which runs with the service's
+    handlers and moves the committed rows to the store.
+
+    Args:
+        service: The service.
+        using: The alias of the database.
+        pool: Only processes that run this pool are candidates for the relay.
+
+    ::
+
+        outbox = Outbox(svc)
+
+        with transaction.atomic():
+            order = Order.objects.create()
+            outbox.publish("orders", OrderPlaced(id=order.pk), key=order.pk)
+            outbox.enqueue(send_receipt, order.pk)
+    """
+
+    def __init__(self, service: BaseService[Any], *, using: str = DEFAULT_DB_ALIAS, pool: str = DEFAULT_POOL) -> None:
+        check_service(service)
+        self._service = service
+        self._using = using
+        self._tables = OutboxTables(using)
+        self._core = OutboxCore(service, database_of(using), self._tables, OUTBOX_TABLE, pool)
+        self._has_warned = False
+
+    def publish(
+        self,
+        topic: str,
+        value: Publishable,
+        *,
+        key: str | int | UUID | None = None,
+        headers: Mapping[str, str] | None = None,
+    ) -> str:
+        """Publish a message when the transaction commits, and return the ``publish_id`` that consumers will see.
+
+        For the arguments and the errors that they cause, see :meth:`recipes.Topic.publish`.
+        """
+        row = message_row(self._service, topic, value, key, headers)
+        self._insert(row)
+        return row.id
+
+    def enqueue(self, task: Task[P, Any, Any], /, *args: P.args, **kwargs: P.kwargs) -> str:
+        """Enqueue a call of a ``@svc.task`` when the transaction commits, and return its job id.
+
+        Args:
+            task: A task, or the result of its ``options()`` without ``debounce``. A delay counts from this call.
+        """
+        row = job_row(self._service, task, args, kwargs)
+        self._insert(row)
+        return job_id_of(row)
+
+    def _insert(self, row: Row) -> None:
+        self._tables.insert(row)
+        monitor = self._core.monitor
+        if monitor.identity is None:
+            monitor.identity = self._tables.read_identity()
+        connection = connections[self._using]
+        if not connection.in_atomic_block:
+            self._warn_if_other_transaction()
+        if has_commit_hooks(connection):
+            connection.on_commit(self._core.on_commit)
+        else:  # the relay's polls find the row after the caller's commit()
+            self._core.on_commit()
+
+    def _warn_if_other_transaction(self) -> None:
+        others = [other.alias for other in connections.all(initialized_only=True) if other.in_atomic_block]
+        if others and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "the outbox in DATABASES[%r] was used inside a transaction on DATABASES[%r], whose rollback does not "
+                "undo that: use an outbox in the database that you change",
+                self._using,
+                others[0],
+            )
+
+
+def has_commit_hooks(connection: Any) -> bool:
+    """Return whether ``on_commit`` runs its callback now or at the end of ``atomic()``. It needs autocommit."""
+    return bool(connection.commit_on_exit if connection.in_atomic_block else connection.get_autocommit())

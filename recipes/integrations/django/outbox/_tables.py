@@ -1,0 +1,170 @@
+"""The operations on the tables of the outbox and the inbox, with Django's ORM.
+
+Nothing here needs Django to be set up before it is called, since a service's module may be imported earlier. Rows are
+written without ``save()``, so that the ``post_save`` receivers of other apps, which may enqueue tasks, do not run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+from django.apps import apps
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DatabaseError, IntegrityError, connections, transaction
+
+from recipes.integrations._outbox.rows import Row, new_id
+from recipes.integrations._outbox.tables import (
+    DATABASE_NAME_QUERIES,
+    Database,
+    MissingTableError,
+    Oldest,
+    identity_of,
+    is_missing_table,
+)
+
+APP_NAME = "recipes.integrations.django.outbox"
+APP_LABEL = "kvserver_outbox"
+
+OUTBOX_TABLE = "kvserver_outbox"
+INBOX_TABLE = "kvserver_inbox"
+
+
+def database_of(using: str) -> Database:
+    """Return how background work calls the database with this alias."""
+    if not isinstance(using, str):
+        raise TypeError(f'using={using!r}: expected an alias in DATABASES, such as "default"')
+    return Database(f"DATABASES[{using!r}]")
+
+
+@contextmanager
+def _objects(model: str, using: str) -> Iterator[Any]:
+    """Yield a queryset of a model's rows. Replace the error for a missing table by one that says how to create it."""
+    if not apps.is_installed(APP_NAME):
+        raise ImproperlyConfigured(f'add "{APP_NAME}" to INSTALLED_APPS, and run manage.py migrate')
+    if (vendor := connections[using].vendor) not in DATABASE_NAME_QUERIES:
+        raise ImproperlyConfigured(f"the outbox and the inbox support PostgreSQL, MariaDB and SQLite, not {vendor}")
+    model_class = apps.get_model(APP_LABEL, model)
+    try:
+        yield model_class.objects.using(using)
+    except DatabaseError as error:
+        if not is_missing_table(error.__cause__):
+            raise
+        raise MissingTableError(
+            f"the table {model_class._meta.db_table} does not exist: run 'manage.py migrate {APP_LABEL} "
+            f"--database {using}'"
+        ) from error
+
+
+@contextmanager
+def _own_transaction(model: str, using: str) -> Iterator[Any]:
+    """Like :func:`_objects`, for background work. It leaves no transaction open, also with ``AUTOCOMMIT`` off."""
+    with _objects(model, using) as objects:
+        yield objects
+        if not connections[using].get_autocommit():
+            connections[using].commit()
+
+
+class OutboxTables:
+    """An outbox's rows, and the table with its random id. Its operations are those of ``OutboxTable``."""
+
+    def __init__(self, using: str) -> None:
+        self._using = using
+
+    # In the caller's transaction.
+
+    def insert(self, row: Row) -> None:
+        """Insert a row."""
+        with _objects("OutboxRow", self._using) as objects:
+            objects.bulk_create([objects.model(**row.for_insert())])
+
+    def payload_of(self, row_id: str) -> tuple[bytes, str] | None:
+        """Return the payload and the envelope of the row with this id, if it is in the table."""
+        with _objects("OutboxRow", self._using) as objects:
+            found = objects.filter(id=row_id).values_list("payload", "envelope")[:1]
+            return next(((bytes(payload), envelope) for payload, envelope in found), None)
+
+    def read_identity(self) -> str | None:
+        """Return the table's identity, or None if no relay has given it an id yet."""
+        with _objects("OutboxId", self._using) as objects:
+            random_id = objects.values_list("id", flat=True).first()
+        if random_id is None:
+            return None
+        connection = connections[self._using]
+        with connection.cursor() as cursor:
+            cursor.execute(DATABASE_NAME_QUERIES[connection.vendor])
+            return identity_of(random_id, connection.vendor, cursor.fetchone()[0])
+
+    # On a thread of their own.
+
+    def identity(self) -> str:
+        while True:
+            with _own_transaction("OutboxId", self._using) as objects:
+                if (identity := self.read_identity()) is None:
+                    objects.bulk_create([objects.model(slot=1, id=new_id())], ignore_conflicts=True)
+            if identity is not None:
+                return identity
+
+    def sizes(self, limit: int, destinations: Collection[str], lanes: Collection[str]) -> Sequence[tuple[int, int]]:
+        with _own_transaction("OutboxRow", self._using) as objects:
+            free = objects.exclude(destination__in=destinations).exclude(lane__in=lanes)
+            return list(free.order_by("seq").values_list("seq", "size")[:limit])
+
+    def rows(self, seqs: Sequence[int]) -> list[Row]:
+        with _own_transaction("OutboxRow", self._using) as objects:
+            found = map(Row._make, objects.filter(seq__in=seqs).order_by("seq").values_list(*Row._fields))
+            return [row._replace(payload=bytes(row.payload)) for row in found]  # psycopg2 returns a memoryview
+
+    def delete(self, rows: Sequence[tuple[int, str]]) -> None:
+        _delete("OutboxRow", self._using, "seq = %s AND id = %s", rows)
+
+    def oldest(self) -> Oldest | None:
+        with _own_transaction("OutboxRow", self._using) as objects:
+            found = objects.order_by("seq").values_list("seq", "created_ms").first()
+        return None if found is None else Oldest._make(found)
+
+    def count(self, limit: int | None) -> int:
+        with _own_transaction("OutboxRow", self._using) as objects:
+            return int(objects.values("seq")[:limit].count())
+
+
+class InboxTable:
+    """An inbox's claims."""
+
+    def __init__(self, using: str) -> None:
+        self._using = using
+
+    def insert(self, columns: Mapping[str, Any]) -> bool:
+        """Insert a claim in the caller's transaction, and return whether it is the first with its id."""
+        with _objects("InboxClaim", self._using) as objects:
+            try:
+                with transaction.atomic(self._using):
+                    objects.bulk_create([objects.model(**columns)])
+            except IntegrityError:
+                return False
+        return True
+
+    def delete_expired(self, before_ms: int, limit: int) -> int:
+        """Delete up to ``limit`` claims that expired before a time, and return how many there were."""
+        with _own_transaction("InboxClaim", self._using) as objects:
+            ids = list(objects.filter(expires_ms__lt=before_ms).values_list("id")[:limit])
+        _delete("InboxClaim", self._using, "id = %s", ids)
+        return len(ids)
+
+
+def _delete(model: str, using: str, condition: str, rows: Sequence[Sequence[object]]) -> None:
+    """Delete the rows that match a condition with any of these parameters.
+
+    The ORM's ``delete()`` would send ``post_delete`` for each row.
+    """
+    if not rows:
+        return
+    connection = connections[using]
+    with _own_transaction(model, using) as objects, connection.cursor() as cursor:
+        delete = f"DELETE FROM {objects.model._meta.db_table} WHERE "
+        if connection.vendor == "mysql":  # a DELETE of many rows may scan the table, and wait for uncommitted ones
+            with transaction.atomic(using):
+                cursor.executemany(delete + condition, rows)
+        else:
+            cursor.execute(delete + " OR ".join([condition] * len(rows)), [value for row in rows for value in row])

@@ -1,0 +1,162 @@
+"""Checks the engine of an outbox or an inbox, and finds the connection of the caller's transaction."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, TypeAlias, TypeVar
+
+from sqlalchemy import Connection, Engine, Table
+from sqlalchemy.exc import DBAPIError, UnboundExecutionError
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
+from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.pool import SingletonThreadPool, StaticPool
+from sqlalchemy.util import greenlet_spawn
+
+from recipes._base.loggers import get_logger
+from recipes.integrations._outbox.outbox import check_service
+from recipes.integrations._outbox.tables import DATABASE_NAME_QUERIES, Database, MissingTableError, is_missing_table
+from recipes.service.base import BaseService
+
+logger = get_logger("recipes.outbox")
+
+T = TypeVar("T")
+
+Transaction: TypeAlias = Session | scoped_session[Any] | Connection
+AsyncTransaction: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection
+
+_TABLE_NAME = re.compile(r"[a-z_][a-z0-9_]{0,39}")
+"""It needs no quoting, and the names that are derived from it fit every database's limit."""
+
+
+class Binding:
+    """The engine of an outbox or an inbox.
+
+    Args:
+        owner: The name of the class, for errors.
+        is_async: Whether that class is the async one.
+
+    Attributes:
+        engine: The blocking engine, or the one inside an async engine.
+        database: How background work calls it.
+
+    Raises:
+        TypeError: The engine or the service does not fit the class.
+        ValueError: The database is not supported.
+    """
+
+    def __init__(self, owner: str, service: BaseService[Any], engine: Engine | AsyncEngine, *, is_async: bool) -> None:
+        check_service(service)
+        if not isinstance(engine, Engine | AsyncEngine):
+            raise TypeError(f"engine: expected the result of SQLAlchemy's create_engine, not {type(engine).__name__}")
+        if isinstance(engine, AsyncEngine) != is_async:
+            other = owner.removeprefix("Async") if is_async else f"Async{owner}"
+            raise TypeError(f"{owner} does not take an {type(engine).__name__}: use {other}")
+        if is_async and service._runtime.is_blocking:
+            raise TypeError(f"{owner} needs the event loop of an async service: import Service from recipes")
+        self._owner = owner
+        self.engine = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
+        if self.engine.dialect.name not in DATABASE_NAME_QUERIES:
+            raise ValueError(f"{owner} supports PostgreSQL, MariaDB and SQLite, not {self.engine.dialect.name}")
+        is_in_memory = self.engine.dialect.name == "sqlite" and self.engine.url.database in (None, "", ":memory:")
+        if is_in_memory or isinstance(self.engine.pool, StaticPool | SingletonThreadPool):
+            raise ValueError(
+                f"{owner} needs connections of its own to the database: use a SQLite file instead of memory, also in "
+                "tests, and SQLAlchemy's default pool"
+            )
+        self.database = Database(_label(self.engine), greenlet_spawn if is_async else None)
+        self._has_warned = False
+
+    def connection_of(self, transaction: Transaction, table: Table) -> Connection:
+        """Return the connection of the caller's transaction, once the ORM's pending changes have been sent on it.
+
+        Those changes lock the application's rows. A transaction that waits for such a lock thus inserts its outbox row
+        after the other has committed, which puts their events in the order of their changes.
+        """
+        if isinstance(transaction, scoped_session):
+            transaction = transaction()
+        if isinstance(transaction, Session):
+            transaction.flush()
+            try:
+                bind = transaction.get_bind(clause=table)
+            except UnboundExecutionError:  # the session has an engine for each model, but none for this table
+                bind = self.engine
+            transaction = transaction.connection(bind_arguments={"bind": bind})
+        if not isinstance(transaction, Connection):
+            is_async = isinstance(transaction, AsyncSession | async_scoped_session | AsyncConnection)
+            fix = f"use Async{self._owner}" if is_async else "pass the one that makes your other changes"
+            raise TypeError(f"session: expected a Session or a Connection, not {type(transaction).__name__}; {fix}")
+        if transaction.engine is not self.engine:
+            self._warn_if_other_database(transaction.engine)
+        return transaction
+
+    async def run_in(self, transaction: AsyncTransaction, operation: Callable[[Transaction], T]) -> T:
+        """Call a blocking operation with the session or connection inside an async one."""
+        if isinstance(transaction, async_scoped_session):
+            transaction = transaction()
+        if not isinstance(transaction, AsyncSession | AsyncConnection):
+            is_blocking = isinstance(transaction, Session | scoped_session | Connection)
+            blocking = self._owner.removeprefix("Async")
+            fix = f"use {blocking}" if is_blocking else "pass the one that makes your other changes"
+            raise TypeError(
+                f"session: expected an AsyncSession or an AsyncConnection, not {type(transaction).__name__}; {fix}"
+            )
+        return await transaction.run_sync(operation)
+
+    def _warn_if_other_database(self, engine: Engine) -> None:
+        if not self._has_warned and _label(engine) != self.database.label:
+            self._has_warned = True
+            logger.warning(
+                "an %s for %s was used in a transaction on %s, which it does not read: unless both are one database, "
+                "create one for each",
+                self._owner,
+                self.database.label,
+                _label(engine),
+            )
+
+    @contextmanager
+    def own_connection(self, table: Table) -> Iterator[Connection]:
+        """Yield a connection for background work, and commit."""
+        with explain_missing(table), self.engine.connect() as connection:
+            if self.engine.dialect.name == "postgresql":
+                # One statement per poll instead of three, and no part in the application's serialization conflicts.
+                connection.execution_options(isolation_level="AUTOCOMMIT")
+            yield connection
+            connection.commit()
+
+    @property
+    def locks_scanned_rows(self) -> bool:
+        """Whether a DELETE that scans the table waits for uncommitted rows. It must then name one row at a time."""
+        return self.engine.dialect.name in ("mysql", "mariadb")
+
+
+def _label(engine: Engine) -> str:
+    """Return a name for the database that has no credentials, and is the same for a blocking and an async driver."""
+    url = engine.url
+    host = url.host or url.query.get("host") or url.query.get("unix_socket") or ""
+    port = f":{url.port}" if url.port else ""
+    schemas = engine.get_execution_options().get("schema_translate_map")
+    label = f"{url.get_backend_name()}://{host}{port}/{url.database or ''}"
+    return f"{label} with the schemas {schemas}" if schemas else label
+
+
+def table_name(name: str) -> str:
+    """Validate and return the name of a table."""
+    if not isinstance(name, str) or not _TABLE_NAME.fullmatch(name):
+        raise ValueError(f"table={name!r}: expected at most 40 lowercase letters, digits and underscores")
+    return name
+
+
+@contextmanager
+def explain_missing(table: Table) -> Iterator[None]:
+    """Replace the database's error for a missing table by one that says how to create it."""
+    try:
+        yield
+    except DBAPIError as error:
+        if not is_missing_table(error.orig):
+            raise
+        raise MissingTableError(
+            f"the table {table.fullname} does not exist: call create_all(engine) on the metadata= that you passed, or "
+            "run 'alembic revision --autogenerate' with this module imported in env.py, and 'alembic upgrade head'"
+        ) from error

@@ -1,0 +1,115 @@
+"""The inbox for SQLAlchemy."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+from sqlalchemy import Connection, Engine, MetaData
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from recipes.integrations._outbox.inbox import KEEP_CLAIMS, Claimable, InboxCore
+from recipes.integrations.sqlalchemy._engines import AsyncTransaction, Binding, Transaction, table_name
+from recipes.integrations.sqlalchemy._tables import InboxTable
+from recipes.service.base import BaseService
+
+
+class _Claimer:
+    """Inserts claims in the caller's transaction, for both kinds of inbox."""
+
+    def __init__(
+        self, binding: Binding, service: BaseService[Any], metadata: MetaData, table: str, keep: float | timedelta
+    ) -> None:
+        self._binding = binding
+        self._table = InboxTable(binding, metadata, table_name(table))
+        self._core = InboxCore(service, binding.database, self._table.delete_expired, self._table.table.fullname, keep)
+
+    def claim(self, item: Claimable, transaction: Transaction) -> bool:
+        columns = self._core.claim_row(item)
+        connection = self._binding.connection_of(transaction, self._table.table)
+        if _commits_each_statement(connection):
+            raise RuntimeError(
+                "claim() needs a transaction, or the claim would stay after the handler has failed: use a connection "
+                "without AUTOCOMMIT"
+            )
+        return self._table.insert(connection, columns)
+
+
+def _commits_each_statement(connection: Connection) -> bool:
+    if not connection.in_transaction():
+        connection.begin()  # as the insert would; for SQLite, the application's listener may send BEGIN now
+    pooled = connection.connection
+    if connection.dialect.name == "sqlite" and getattr(pooled.driver_connection, "in_transaction", False):
+        return False
+    assert pooled.dbapi_connection is not None
+    return connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
+
+
+class Inbox:
+    """Lets a message or a job change a database only once, although it may be delivered several times.
+
+    Args:
+        service: The service, blocking or async.
+        engine: The database that the handlers change.
+        metadata: The inbox adds its table to this, so that ``create_all`` and Alembic create it.
+        table: The table's name. All consumer groups and tasks can share one.
+        keep: How long a claim is kept. It must be longer than the ``keep`` of the handlers' dead letters, and than the
+            age of any message that you may replay.
+
+    ::
+
+        inbox = Inbox(svc, engine, metadata=Base.metadata)
+
+        @svc.subscribe("orders", max_tries=None)
+        def record(event: OrderPlaced, delivery: Delivery) -> None:
+            with Session(engine) as session, session.begin():
+                if inbox.claim(session, delivery):
+                    session.add(Sale(order_id=event.id))
+    """
+
+    def __init__(
+        self,
+        service: BaseService[Any],
+        engine: Engine,
+        *,
+        metadata: MetaData,
+        table: str = "recipes_inbox",
+        keep: float | timedelta = KEEP_CLAIMS,
+    ) -> None:
+        self._claimer = _Claimer(Binding("Inbox", service, engine, is_async=False), service, metadata, table, keep)
+
+    def claim(self, session: Transaction, item: Claimable) -> bool:
+        """Record a message or a job in the transaction. Return False if a committed transaction has done so before.
+
+        A rollback removes the claim, so the next attempt gets True again. If another transaction has an uncommitted
+        claim for the same item, this call waits for its outcome.
+
+        Args:
+            session: The ``Session`` or ``Connection`` of the transaction that makes the handler's changes.
+            item: The handler's ``Delivery`` or ``Job``. Each consumer group and each queue has claims of its own.
+
+        Raises:
+            RuntimeError: The connection is in autocommit mode.
+        """
+        return self._claimer.claim(item, session)
+
+
+class AsyncInbox:
+    """Like :class:`Inbox`, for an ``AsyncEngine`` and an async service."""
+
+    def __init__(
+        self,
+        service: BaseService[Any],
+        engine: AsyncEngine,
+        *,
+        metadata: MetaData,
+        table: str = "recipes_inbox",
+        keep: float | timedelta = KEEP_CLAIMS,
+    ) -> None:
+        self._binding = Binding("AsyncInbox", service, engine, is_async=True)
+        self._claimer = _Claimer(self._binding, service, metadata, table, keep)
+
+    async def claim(self, session: AsyncTransaction, item: Claimable) -> bool:
+        """Record a message or a job in the transaction; see :meth:`Inbox.claim`."""
+        return await self._binding.run_in(session, partial(self._claimer.claim, item))

@@ -1,0 +1,181 @@
+"""The tables of the outbox and the inbox, and the operations on them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from sqlalchemy import (
+    BigInteger,
+    Column,
+    Connection,
+    Index,
+    Integer,
+    LargeBinary,
+    MetaData,
+    String,
+    Table,
+    Text,
+    bindparam,
+    func,
+    select,
+    text,
+)
+from sqlalchemy.dialects import mysql, postgresql, sqlite
+from sqlalchemy.schema import SchemaItem
+
+from recipes.integrations._outbox.rows import DIGEST_CHARS, ID_CHARS_MAX, Row, new_id
+from recipes.integrations._outbox.tables import DATABASE_NAME_QUERIES, Oldest, identity_of
+from recipes.integrations.sqlalchemy._engines import Binding, explain_missing
+
+_PAYLOAD = LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mysql", "mariadb")
+"""MariaDB's plain BLOB holds 64 KiB."""
+
+
+def _define(metadata: MetaData, name: str, *items: SchemaItem, **options: Any) -> Table:
+    """Add a table to the application's metadata, unless another outbox or inbox has done so."""
+    if not isinstance(metadata, MetaData):
+        raise TypeError(f"metadata: expected a MetaData such as Base.metadata, not {type(metadata).__name__}")
+    existing = metadata.tables.get(f"{metadata.schema}.{name}" if metadata.schema else name)
+    if existing is None:
+        return Table(name, metadata, *items, **options)
+    expected = {item.name for item in items if isinstance(item, Column)}
+    if set(existing.columns.keys()) != expected:
+        raise ValueError(f"the metadata already has another table named {name}: pass table= to choose another name")
+    return existing
+
+
+def _insert_if_absent(connection: Connection, table: Table, columns: Mapping[str, Any]) -> bool:
+    """Insert a row unless its primary key exists, and return whether it was inserted.
+
+    It waits for a transaction that has inserted the same key, and leaves the caller's transaction usable.
+    """
+    statement: Any
+    match connection.dialect.name:
+        case "postgresql":
+            statement = postgresql.insert(table).on_conflict_do_nothing()
+        case "sqlite":
+            statement = sqlite.insert(table).on_conflict_do_nothing()
+        case _:
+            statement = table.insert().prefix_with("IGNORE")
+    return connection.execute(statement, columns, execution_options={"preserve_rowcount": True}).rowcount == 1
+
+
+class OutboxTables:
+    """An outbox's rows, and the table with its random id. Its operations are those of ``OutboxTable``."""
+
+    def __init__(self, binding: Binding, metadata: MetaData, name: str) -> None:
+        self._binding = binding
+        self.table = _define(
+            metadata,
+            name,
+            Column("seq", BigInteger().with_variant(Integer, "sqlite"), primary_key=True, autoincrement=True),
+            Column("id", String(ID_CHARS_MAX), nullable=False),
+            Column("destination", String(DIGEST_CHARS), nullable=False),
+            Column("lane", String(DIGEST_CHARS), nullable=False),
+            Column("envelope", Text, nullable=False),
+            Column("payload", _PAYLOAD, nullable=False),
+            Column("size", Integer, nullable=False),
+            Column("created_ms", BigInteger, nullable=False),
+            sqlite_autoincrement=True,
+        )
+        self._id_table = _define(
+            metadata,
+            f"{name}_id",
+            Column("slot", Integer, primary_key=True, autoincrement=False),
+            Column("id", String(ID_CHARS_MAX), nullable=False),
+        )
+        columns = self.table.c
+        self._insert = self.table.insert().inline()
+        self._sizes = select(columns.seq, columns.size).order_by(columns.seq)
+        self._rows = select(*(columns[field] for field in Row._fields)).order_by(columns.seq)
+
+    # In the caller's transaction.
+
+    def insert(self, connection: Connection, row: Row) -> None:
+        """Insert a row."""
+        with explain_missing(self.table):
+            connection.execute(self._insert, row.for_insert())
+
+    def read_identity(self, connection: Connection) -> str | None:
+        """Return the table's identity, or None if no relay has given it an id yet."""
+        with explain_missing(self._id_table):
+            random_id = connection.scalar(select(self._id_table.c.id))
+        if random_id is None:
+            return None
+        kind = connection.dialect.name
+        return identity_of(random_id, kind, connection.execute(text(DATABASE_NAME_QUERIES[kind])).scalar_one())
+
+    # On connections of their own.
+
+    def identity(self) -> str:
+        while True:
+            with self._binding.own_connection(self._id_table) as connection:
+                if (identity := self.read_identity(connection)) is not None:
+                    return identity
+            with self._binding.own_connection(self._id_table) as connection:
+                _insert_if_absent(connection, self._id_table, {"slot": 1, "id": new_id()})
+
+    def sizes(self, limit: int, destinations: Collection[str], lanes: Collection[str]) -> Sequence[tuple[int, int]]:
+        query = self._sizes.limit(limit)
+        if destinations:
+            query = query.where(self.table.c.destination.not_in(destinations))
+        if lanes:
+            query = query.where(self.table.c.lane.not_in(lanes))
+        with self._binding.own_connection(self.table) as connection:
+            return [(seq, size) for seq, size in connection.execute(query)]
+
+    def rows(self, seqs: Sequence[int]) -> list[Row]:
+        with self._binding.own_connection(self.table) as connection:
+            return list(map(Row._make, connection.execute(self._rows.where(self.table.c.seq.in_(seqs)))))
+
+    def delete(self, rows: Sequence[tuple[int, str]]) -> None:
+        columns = self.table.c
+        with self._binding.own_connection(self.table) as connection:
+            if self._binding.locks_scanned_rows:
+                one = self.table.delete().where(columns.seq == bindparam("row_seq"), columns.id == bindparam("row_id"))
+                connection.execute(one, [{"row_seq": seq, "row_id": row_id} for seq, row_id in rows])
+            else:
+                seqs, ids = zip(*rows, strict=True)
+                connection.execute(self.table.delete().where(columns.seq.in_(seqs), columns.id.in_(ids)))
+
+    def oldest(self) -> Oldest | None:
+        columns = self.table.c
+        with self._binding.own_connection(self.table) as connection:
+            found = connection.execute(select(columns.seq, columns.created_ms).order_by(columns.seq).limit(1)).first()
+        return None if found is None else Oldest._make(found)
+
+    def count(self, limit: int | None) -> int:
+        counted = select(self.table.c.seq).limit(limit).subquery()
+        with self._binding.own_connection(self.table) as connection:
+            return connection.execute(select(func.count()).select_from(counted)).scalar_one()
+
+
+class InboxTable:
+    """An inbox's claims."""
+
+    def __init__(self, binding: Binding, metadata: MetaData, name: str) -> None:
+        self._binding = binding
+        self.table = _define(
+            metadata,
+            name,
+            Column("id", String(DIGEST_CHARS), primary_key=True),
+            Column("expires_ms", BigInteger, nullable=False),
+            Index(f"ix_{name}_expires_ms", "expires_ms"),
+        )
+
+    def insert(self, connection: Connection, columns: Mapping[str, Any]) -> bool:
+        """Insert a claim in the caller's transaction, and return whether it is the first with its id."""
+        with explain_missing(self.table):
+            return _insert_if_absent(connection, self.table, columns)
+
+    def delete_expired(self, before_ms: int, limit: int) -> int:
+        """Delete up to ``limit`` claims that expired before a time, and return how many there were."""
+        columns = self.table.c
+        with self._binding.own_connection(self.table) as connection:
+            ids = connection.scalars(select(columns.id).where(columns.expires_ms < before_ms).limit(limit)).all()
+        if ids:
+            with self._binding.own_connection(self.table) as connection:
+                one = self.table.delete().where(columns.id == bindparam("claim"))
+                connection.execute(one, [{"claim": claim} for claim in ids])
+        return len(ids)

@@ -1,0 +1,54 @@
+"""Enqueueing many jobs in one txn whose sender makes sure that it is applied only once.
+
+Unlike ``Queue.prepare_put``, this writes no receipt and makes no request per job. The outbox's relay uses it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from recipes.client.txn import CreateRevision, Txn
+from recipes.jobs.queue.capacity import Capacity, Usage
+from recipes.jobs.queue.queue import Queue, checked_delay
+from recipes.jobs.queue.store import Origin
+
+
+def check_job(queue: Queue, priority: int, delay: float, id: str | None, headers: Mapping[str, str] | None) -> None:
+    """Raise what enqueueing this job would raise before it sends a request."""
+    checked_delay(priority, delay)
+    queue._enqueue(id, headers, None)
+
+
+class QueueWrites:
+    """The jobs of one queue in one txn. Those with one priority and no delay run in the order of their ids."""
+
+    def __init__(self, queue: Queue, revision: int, bound: tuple[Capacity, Usage] | None) -> None:
+        self._queue = queue
+        self._revision = revision
+        self._bound = bound
+
+    @classmethod
+    async def begin(cls, queue: Queue) -> QueueWrites:
+        """Read the position for new jobs, and how many more a queue with ``max_items`` takes."""
+        client = queue._store.client
+        if (capacity := queue._capacity) is None:
+            return cls(queue, (await client.range(queue._store.base)).revision, None)
+        usage = await capacity.read(client._core.config.timeout_seconds)
+        return cls(queue, usage.revision, (capacity, usage))
+
+    async def add(self, item: bytes, id: str, headers: Mapping[str, str], priority: int, delay: float) -> Txn:
+        """Return the operation that enqueues a job, unless the queue or its dead letters contain this id.
+
+        Raises:
+            QueueFullError: The queue has reached ``max_items``. As for ``prepare_put``, the txn does not check again.
+        """
+        if self._bound is not None:
+            capacity, usage = self._bound
+            if not capacity.admission(usage, 1):
+                raise capacity.full(usage)
+            self._bound = capacity, replace(usage, items=usage.items + 1)
+        due_ms = await self._queue._store.due_ms(delay) if delay else 0
+        enqueue = self._queue._enqueue(id, headers, None)
+        puts = enqueue._compose(Origin(priority, self._revision, due_ms), [item])
+        return Txn([CreateRevision(key) == 0 for key in enqueue._traces], puts)

@@ -1,0 +1,80 @@
+"""An application with an outbox and an inbox, on SQLite in the main suite, and on real servers in the slow one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+
+import pytest
+
+from recipes.integrations._outbox import held_rows, monitor, relay
+from recipes.service import problem_record
+from tests.recipes.outbox.shop import Shop
+from tests.support.databases import DatabaseServer, MariaDB, PostgreSQL
+
+
+@pytest.fixture(scope="module")
+def postgresql() -> Iterator[DatabaseServer]:
+    with PostgreSQL() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def mariadb() -> Iterator[DatabaseServer]:
+    with MariaDB() as server:
+        yield server
+
+
+SERVERS = [pytest.param(name, marks=pytest.mark.slow) for name in ("postgresql", "mariadb")]
+
+
+@pytest.fixture
+def sqlite_url(tmp_path) -> str:
+    return f"sqlite:///{tmp_path / 'shop.db'}?timeout=60"
+
+
+@pytest.fixture(params=["sqlite", *SERVERS])
+def url(request, sqlite_url) -> str:
+    """An empty database of each kind."""
+    return sqlite_url if request.param == "sqlite" else request.getfixturevalue(request.param).create_database()
+
+
+@pytest.fixture(params=SERVERS)
+def server_url(request) -> str:
+    """An empty database of each kind that has concurrent writers."""
+    return request.getfixturevalue(request.param).create_database()
+
+
+@pytest.fixture(autouse=True)
+def _prompt_reports(monkeypatch) -> None:
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
+    monkeypatch.setattr(problem_record, "WRITE_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(relay, "PROBLEM_SECONDS", 0)
+    monkeypatch.setattr(held_rows, "RETRY_SECONDS", 0)
+
+
+@pytest.fixture
+def frequent_checks(monkeypatch) -> None:
+    """Processes poll and measure their outbox many times a second."""
+    monkeypatch.setattr(relay, "POLL_SECONDS_MAX", 0.02)
+    monkeypatch.setattr(monitor, "CHECK_SECONDS", 0.02)
+    monkeypatch.setattr(monitor, "STALLED_SECONDS", 0.02)
+
+
+@pytest.fixture
+def no_polls(monkeypatch) -> None:
+    """Once a relay has backed off, only a wake-up makes it read the table."""
+    monkeypatch.setattr(relay, "POLL_SECONDS_MAX", 3600)
+
+
+@pytest.fixture
+def open_shop(node, namespace) -> Iterator[Callable[..., Shop]]:
+    """Creates the application as a process would. All of a test's applications share a store."""
+    with ExitStack() as stack:
+
+        def create(url: str, **options) -> Shop:
+            shop = Shop(url, **{"endpoints": node.endpoint, "namespace": namespace, **options})
+            stack.callback(shop.close)
+            return shop
+
+        yield create

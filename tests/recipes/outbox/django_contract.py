@@ -1,0 +1,217 @@
+"""The tests that test_django.py runs, on the database in ``DATABASE_URL``."""
+
+from __future__ import annotations
+
+import io
+import os
+import secrets
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+import django
+import pytest
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import call_command
+from django.db import connections, transaction
+from django.db.migrations.loader import MigrationLoader
+from django.db.models.signals import post_delete, post_save
+from django.test import override_settings
+from sqlalchemy import make_url
+
+from recipes.errors import RecipeError
+from recipes.integrations.django.backend import worker_service
+from recipes.integrations.django.outbox import Inbox, Outbox
+from recipes.integrations.django.tasks_api import TaskResultDoesNotExist, backends, base, signals
+from recipes.sync import Delivery, Job, Service, Topic
+from tests.support.processes import refusing_port
+from tests.support.waiting import until
+
+APP = "recipes.integrations.django.outbox"
+BACKEND = "recipes.integrations.django.TaskBackend"
+
+
+def database() -> dict[str, object]:
+    url = make_url(os.environ["DATABASE_URL"])
+    kind = url.get_backend_name()
+    if kind == "sqlite":
+        options = {"transaction_mode": "IMMEDIATE", "timeout": 60}
+        return {"ENGINE": "django.db.backends.sqlite3", "NAME": url.database, "OPTIONS": options}
+    if kind == "mariadb":
+        import pymysql
+
+        pymysql.install_as_MySQLdb()
+    engine = "django.db.backends.mysql" if kind == "mariadb" else "django.db.backends.postgresql"
+    return {"ENGINE": engine, "NAME": url.database, "USER": url.username, "HOST": url.host, "PORT": url.port}
+
+
+settings.configure(
+    INSTALLED_APPS=["recipes.integrations.django", APP],
+    TASKS={"default": {"BACKEND": BACKEND, "OPTIONS": {"outbox": True}}},
+    DATABASES={"default": database(), "unmigrated": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+)
+django.setup()
+call_command("migrate", verbosity=0)
+
+
+@base.task
+def double(number: int) -> int:
+    return 2 * number
+
+
+def rows() -> int:
+    return django.apps.apps.get_model("kvserver_outbox", "OutboxRow").objects.count()
+
+
+@pytest.fixture
+def svc() -> Iterator[Service]:
+    service = Service("shop", namespace=f"{secrets.token_hex(8)}/", ttl=60)
+    yield service
+    service.stop()
+
+
+@contextmanager
+def configured(**options: object) -> Iterator[None]:
+    options = {"outbox": True, "ttl": 60, **options}
+    with override_settings(TASKS={"default": {"BACKEND": BACKEND, "QUEUES": ["default", "mail"], "OPTIONS": options}}):
+        yield
+
+
+@contextmanager
+def worker(queue: str) -> Iterator[None]:
+    service = worker_service(backends["default"], [queue], 1)
+    thread = threading.Thread(target=service.serve, kwargs={"pools": [queue]})
+    thread.start()
+    try:
+        until(lambda: service.health().started)
+        yield
+    finally:
+        service.stop()
+        thread.join()
+
+
+def test_migration_matches_the_models_and_the_task_app_has_none():
+    call_command("makemigrations", check=True, dry_run=True, stdout=io.StringIO())
+    assert list(MigrationLoader(None).disk_migrations) == [("kvserver_outbox", "0001_initial")]
+
+
+def test_committed_events_and_jobs_take_effect_once_without_model_signals(svc):
+    outbox, inbox = Outbox(svc), Inbox(svc)
+    claims, sent = [], []
+    for signal in (post_save, post_delete):
+        signal.connect(lambda sender, **_: sent.append(sender), weak=False)
+
+    @svc.task
+    def ship(job: Job, order: str) -> None:
+        with transaction.atomic():
+            claims.append((f"ship {order}", inbox.claim(job), inbox.claim(job)))
+
+    @svc.subscribe("orders", retry_delay=0)
+    def record(order: str, delivery: Delivery) -> None:
+        with pytest.raises(RuntimeError, match="atomic"):
+            inbox.claim(delivery)
+        with transaction.atomic():
+            claims.append((order, inbox.claim(delivery)))
+            outbox.enqueue(ship, order)
+            if not delivery.tries:
+                raise ConnectionError("before the commit")
+
+    with transaction.atomic():
+        outbox.publish("orders", "1", key=1)
+        with suppress(KeyError), transaction.atomic():
+            outbox.publish("orders", "rolled back", key=1)
+            raise KeyError
+    svc.start()
+    until(lambda: len(claims) == 3 and not rows())
+    assert (claims, sent) == ([("1", True), ("1", True), ("ship 1", True, False)], [])
+
+
+def test_row_that_commits_after_later_ones_is_not_skipped_and_delays_none(svc):
+    if connections["default"].vendor == "sqlite":
+        pytest.skip("SQLite has one writer")
+    outbox = Outbox(svc)
+
+    def publish_others() -> None:
+        with transaction.atomic():
+            for _ in range(30):
+                outbox.publish("orders", "quick")
+        until(lambda: not rows())
+        connections.close_all()
+
+    svc.start()
+    with transaction.atomic():
+        outbox.publish("orders", "slow")
+        other = threading.Thread(target=publish_others)
+        other.start()
+        other.join()
+    until(lambda: not rows())
+    assert [message.text for message in Topic(svc.client, "orders").messages()] == ["quick"] * 30 + ["slow"]
+
+
+def test_backlog_is_measured_and_expired_claims_are_deleted(svc):
+    outbox, inbox = Outbox(svc), Inbox(svc)
+    for _ in range(3):
+        outbox.publish("orders", "x")
+    assert (outbox._tables.count(None), outbox._tables.count(2)) == (3, 2)
+    svc.start()
+    until(lambda: outbox._tables.oldest() is None)
+    with transaction.atomic():
+        assert all(inbox._table.insert({"id": str(time), "expires_ms": time}) for time in (1, 2, 3))
+    assert [inbox._table.delete_expired(3, 500) for _ in range(2)] == [2, 0]
+
+
+def test_missing_table_or_app_is_explained(svc):
+    outbox = Outbox(svc, using="unmigrated")
+    with pytest.raises(RecipeError, match="migrate kvserver_outbox --database unmigrated"):
+        outbox.publish("orders", "1")
+    with override_settings(INSTALLED_APPS=["recipes.integrations.django"]):
+        with pytest.raises(ImproperlyConfigured, match="INSTALLED_APPS"):
+            outbox.publish("orders", "1")
+        with configured(name="without-app"), pytest.raises(ImproperlyConfigured, match="INSTALLED_APPS"):
+            backends["default"]
+
+
+@pytest.mark.parametrize(
+    ("options", "text"), [({"outbox": "absent"}, "an alias in DATABASES"), ({"on_commit": False}, "remove on_commit")]
+)
+def test_contradictory_options_are_refused(options, text):
+    with configured(**options), pytest.raises(ImproperlyConfigured, match=text):
+        backends["default"]
+
+
+def test_job_that_commits_during_an_outage_is_ready_and_then_runs():
+    namespace = f"{secrets.token_hex(8)}/"
+    announced = []
+    signals.task_enqueued.connect(lambda task_result, **_: announced.append(task_result.id), weak=False)
+    with configured(namespace=namespace, endpoints=f"127.0.0.1:{refusing_port()}"):
+        with transaction.atomic():
+            result = double.using(queue_name="mail", priority=5).enqueue(21)
+            with suppress(KeyError), transaction.atomic():
+                dropped = double.enqueue(1)
+                raise KeyError
+            assert announced == []
+        assert announced == [result.id]
+        waiting = double.get_result(result.id)
+        assert (waiting.status, waiting.args, waiting.task.priority) == ("READY", [21], 5)
+        assert waiting.enqueued_at == result.enqueued_at
+    with configured(namespace=namespace), worker("mail"):
+        until(lambda: result.refresh() or result.is_finished)
+        assert result.return_value == 42
+        with pytest.raises(TaskResultDoesNotExist):
+            double.get_result(dropped.id)
+
+
+def test_oversized_job_is_rejected_before_the_commit():
+    with transaction.atomic(), pytest.raises(ValueError, match="the limit is"):
+        double.enqueue("x" * 2_000_000)
+    assert not rows()
+
+
+def test_transaction_on_another_database_is_warned_of(svc, caplog):
+    outbox = Outbox(svc)
+    with transaction.atomic("unmigrated"):
+        outbox.publish("orders", "1")
+    assert "whose rollback does not undo that" in caplog.text
+    svc.start()
+    until(lambda: not rows())

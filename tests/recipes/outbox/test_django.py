@@ -1,0 +1,21 @@
+"""The outbox and the inbox for Django. Its settings are global, so the tests run in a process for each database."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+HERE = Path(__file__).resolve().parent
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_django_outbox_meets_the_contract(node, url):
+    command = [sys.executable, "-m", "pytest", "-q", "--noconftest", "-pno:cacheprovider", HERE / "django_contract.py"]
+    environment = {**os.environ, "KVCTL_ENDPOINTS": node.endpoint, "DATABASE_URL": url}
+    ended = subprocess.run(command, cwd=HERE.parents[2], env=environment, capture_output=True, text=True, check=False)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
