@@ -65,6 +65,7 @@ subtrees:
               - file: reference/discovery
               - file: reference/integrations
               - file: reference/pubsub
+              - file: reference/outbox
               - file: reference/primitives
               - file: reference/client
               - file: reference/testing

@@ -664,6 +664,17 @@
     - … is async, but its result is needed immediately
     - is a generator function
 
+- heading: "## An outbox is not relayed"
+  fixes:
+    - messages:
+        - the database has not responded for … s
+      fix: |
+        The relay has resigned, and its rows wait in the table. Look for a lock on the outbox's table, an exhausted
+        connection pool, or a network fault. It resumes by itself; see [Monitoring](outbox.md#monitoring).
+  self_explanatory:
+    - the outbox in DATABASES[…] was used inside a transaction on DATABASES[…]
+    - an … for … was used in a transaction on …
+
 - heading: "## A job runs twice"
   introduction: |
     Delivery is at least once, so make handlers idempotent.
@@ -787,7 +798,7 @@
     - messages:
         - "TASKS[…]: a job was enqueued inside a transaction, and may run before the commit"
       fix: |
-        Set [`on_commit`](../how-to/use-with-django.md#transactions) in the backend's `OPTIONS`.
+        Set [`outbox` or `on_commit`](../how-to/use-with-django.md#transactions) in the backend's `OPTIONS`.
     - messages:
         - "TASKS[…]: jobs cannot wait for a commit while autocommit is off"
       fix: |
@@ -797,7 +808,8 @@
         - … (job …) could not be enqueued after the commit
       fix: |
         The transaction is committed, but its job is probably lost. Fix the cause in the traceback. If `get_result`
-        does not find the id, enqueue the task again.
+        does not find the id, enqueue the task again. The [`outbox` option](../how-to/use-with-django.md#transactions)
+        prevents this.
     - messages:
         - DATABASES[…] is SQLite, where concurrent transactions fail
       fix: |

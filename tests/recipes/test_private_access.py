@@ -26,7 +26,7 @@ READERS = {
 }
 """The other packages that may read an attribute. Its underscore only hides it from applications."""
 
-FOREIGN = {"_callbacks", "_exit", "_replace", "_transport"}
+FOREIGN = {"_callbacks", "_exit", "_fields", "_replace", "_transport"}
 """Attributes of the standard library and of httpx whose names a class of ours happens to use too."""
 
 
