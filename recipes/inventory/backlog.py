@@ -20,7 +20,7 @@ from recipes.inventory.group_state import ShardBacklog, dated_revisions, shard_b
 from recipes.inventory.names import names_below
 from recipes.inventory.queue_retries import RECENT_SECONDS, Retries, may_be_retry, read_retries, recent_dead_letters
 from recipes.inventory.queues import Claim
-from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, PARKED, READY, id_in, segment_end
+from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, is_parked, segment_end
 from recipes.jobs.queue.status import QueueCounts, read_counts
 from recipes.jobs.queue.store import QueueStore, time_ms_in
 from recipes.jobs.work.keys import results_prefix
@@ -138,7 +138,7 @@ async def queue_backlog(client: Client, name: str) -> Backlog:
     backlog = Backlog(not (items.queued or items.delayed or items.running or items.dead), items)
     backlog.kept = await count_retained(client, base + DEAD, items.dead)
     claims = await client.range(base + CLAIMS, prefix=True, sort_by="create") if items.running or items.parked else ()
-    if held := [claim for claim in claims if claim.value != PARKED]:
+    if held := [claim for claim in claims if not is_parked(claim)]:
         backlog.claims = Claim.of(held[0]), Claim.of(held[-1])
     dead = await recent_dead_letters(store, items.dead, began_ms / 1000)
     backlog.valid_until = min((tries.dead_at + RECENT_SECONDS for tries in dead), default=math.inf)

@@ -15,11 +15,11 @@ from recipes.jobs.queue.keys import (
     CLAIMS,
     DEAD,
     DELAYED,
-    PARKED,
     QUEUES,
     READY,
     TRIES,
     id_in,
+    is_parked,
     queue_base,
 )
 from recipes.jobs.queue.status import QueueCounts, read_counts
@@ -101,8 +101,13 @@ async def inboxes(client: Client, pool: str) -> dict[str, QueueCounts]:
 
 async def claims(client: Client, queue: str) -> list[Claim]:
     """Return the 100 oldest claims of a queue, without those of parked jobs."""
-    found = await client.range(queue_base(queue) + CLAIMS, prefix=True, sort_by="create", limit=CLAIMS_MAX)
-    return [Claim.of(item) for item in found if item.value != PARKED]
+    limit = CLAIMS_MAX
+    while True:
+        found = await client.range(queue_base(queue) + CLAIMS, prefix=True, sort_by="create", limit=limit)
+        held = [item for item in found if not is_parked(item)]
+        if len(held) >= CLAIMS_MAX or not found.more:
+            return list(map(Claim.of, held[:CLAIMS_MAX]))
+        limit *= 4
 
 
 async def is_being_claimed(client: Client, queue: str) -> bool:

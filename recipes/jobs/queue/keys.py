@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 from recipes.locks.keys import CONTENDER_PATTERN
+
+if TYPE_CHECKING:
+    from recipes.client.types import KeyValue
 
 QUEUES = "queues/"
 
@@ -42,6 +47,11 @@ QUEUE_ITEM_PATTERN = rf"(.*{QUEUES}[^/]+/)(?:(?:{READY}|{DELAYED})\d+/\d+/|{TRIE
 
 QUEUE_BOOKKEEPING = rf"{QUEUES}[^/]+/(?:(?:{READY}|{DELAYED}|{DEAD})\d+/|{TRIES}|{ADMITTED}|{VOIDED})"
 """Matches the keys that a queue moves or overwrites in normal operation."""
+
+
+def is_parked(claim: KeyValue) -> bool:
+    """Return whether a claim only hides its item, instead of belonging to a worker."""
+    return claim.value == PARKED
 
 
 def queue_base(name: str) -> str:

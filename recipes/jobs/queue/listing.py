@@ -13,7 +13,7 @@ from typing import NamedTuple
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import CompactedError
-from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, PARKED, READY, id_in, segment_end
+from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, is_parked, segment_end
 from recipes.jobs.queue.search import likely_keys
 from recipes.jobs.queue.status import JobState, JobStatus, StoredJob, find_job
 from recipes.jobs.queue.store import QueueStore, Tries
@@ -88,7 +88,7 @@ async def read_page(store: QueueStore, *, state: str = "", after: str = "", limi
     spans = _remaining_spans(now_ms, state, after)
     claims = await store.client.range(store.base + CLAIMS, prefix=True)
     claimed = {id_in(claim.key) for claim in claims}
-    if all(claim.value != PARKED for claim in claims):
+    if all(not is_parked(claim) for claim in claims):
         spans = [span for span in spans if not (span.has_claims and span.state == "delayed")]
     for span in spans:
         start = store.base + span.start
@@ -174,7 +174,7 @@ async def _claimed_jobs(
 
 
 def _state_of(claim: KeyValue) -> JobState:
-    return "delayed" if claim.value == PARKED else "running"
+    return "delayed" if is_parked(claim) else "running"
 
 
 async def _head_keys(store: QueueStore, count: int, revision: int) -> dict[str, str]:

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from recipes._base.arguments import author
 from recipes.client.txn import CreateRevision, Get, Put
 from recipes.client.types import KeyValue
-from recipes.jobs.queue.keys import CLAIMS, HONOURS_PAUSE, IDLE_CONSUMERS, PARKED
+from recipes.jobs.queue.keys import CLAIMS, HONOURS_PAUSE, IDLE_CONSUMERS, is_parked
 from recipes.jobs.queue.store import QueueStore
 
 NAMED_CONSUMERS_MAX = 5
@@ -81,4 +81,4 @@ def _text(item: KeyValue) -> str:
 
 def _is_old(item: KeyValue) -> bool:
     _, space, last = _text(item).rpartition(" ")
-    return item.value != PARKED and not (space and last.startswith(HONOURS_PAUSE))
+    return not is_parked(item) and not (space and last.startswith(HONOURS_PAUSE))

@@ -40,3 +40,13 @@ async def test_parked_jobs_are_counted_and_listed_as_delayed(kv: Client, workers
     assert [claim.item for claim in await claims(kv, "mail")] == running
     (oldest,) = (await read_page(store, state="queued", limit=10)).jobs
     assert (await queue_backlog(kv, "mail")).oldest_ready == oldest.stored.item.create_revision
+
+
+async def test_older_parked_jobs_do_not_hide_the_running_ones(kv: Client, monkeypatch) -> None:
+    monkeypatch.setattr("recipes.inventory.queues.CLAIMS_MAX", 2)
+    store = QueueStore(kv, "mail")
+    for job_id in "abcdefghi":
+        await kv.put(store.claim_key(job_id), PARKED)
+    for job_id in "xyz":
+        await kv.put(store.claim_key(job_id), "host-7 1f2e")
+    assert [claim.item for claim in await claims(kv, "mail")] == ["x", "y"]
