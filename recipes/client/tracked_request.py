@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from copy import copy
 from dataclasses import replace
 from typing import Self
 
@@ -40,9 +41,11 @@ class TrackedRequest:
         """Report the puts of both branches, at any depth. Return the txn to send, with their values serialized."""
         then = self._add_branch(txn.then, namespace)
         otherwise = self._add_branch(txn.otherwise, namespace)
-        if (then is txn.then and otherwise is txn.otherwise) or type(txn) is not Txn:  # a subclass has more state
+        if then is txn.then and otherwise is txn.otherwise:
             return txn
-        return Txn(txn.when, then, otherwise)
+        changed = copy(txn)  # a subclass may have more state, and another constructor
+        Txn.__init__(changed, txn.when, then, otherwise)
+        return changed
 
     def _add_branch(self, branch: Sequence[Operation], namespace: bytes) -> Sequence[Operation]:
         if not isinstance(branch, (list, tuple)):  # encoding reports a wrong type

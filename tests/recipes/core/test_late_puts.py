@@ -259,8 +259,12 @@ async def test_key_is_deleted_after_an_outage_that_outlasts_the_watch(kv: Client
     assert await kv.get(KEY) is None
 
 
-@pytest.mark.parametrize("is_nested", [False, True])
-async def test_txn_on_a_shared_lease_serializes_each_value_once(kv: Client, shared, monkeypatch, is_nested: bool):
+class TxnSubclass(Txn):
+    pass
+
+
+@pytest.mark.parametrize("nested", [None, Txn, TxnSubclass])
+async def test_txn_on_a_shared_lease_serializes_each_value_once(kv: Client, shared, monkeypatch, nested):
     share = await shared.share().live()
     serialized, to_json = [], serialization.to_json
 
@@ -270,6 +274,6 @@ async def test_txn_on_a_shared_lease_serializes_each_value_once(kv: Client, shar
 
     monkeypatch.setattr(serialization, "to_json", recorded)
     puts = [Put("a", [1], lease=share), Put("b", [2], lease=share)]
-    await kv.txn(then=[Txn([Version("a") > 0], otherwise=puts)] if is_nested else puts)
+    await kv.txn(then=[nested([Version("a") > 0], otherwise=puts)] if nested else puts)
     assert serialized == [put.value for put in puts] == [[1], [2]]
     assert [(await kv.get(key)).value for key in "ab"] == [b"[1]", b"[2]"]
