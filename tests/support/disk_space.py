@@ -1,4 +1,4 @@
-"""A pytest plugin that deletes the log segments of the main suite's passed tests.
+"""A pytest plugin that deletes the log segments of the passed tests of both suites.
 
 Each server preallocates 64 MiB, and pytest keeps the directories of three runs. Its own retention policy would give
 several tests the same path, by which the library identifies an embedded store.
@@ -19,7 +19,7 @@ _HAS_PASSED = pytest.StashKey[bool]()
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
     item.stash[_HAS_PASSED] = report.passed and item.stash.get(_HAS_PASSED, True)
-    is_due = report.when == "teardown" and item.stash[_HAS_PASSED] and item.config.getoption("suite", None) == "main"
+    is_due = report.when == "teardown" and item.stash[_HAS_PASSED] and item.config.getoption("suite", None)
     if is_due and (directory := getattr(item, "funcargs", {}).get("tmp_path")):
         _delete_segments(directory)
     return report
