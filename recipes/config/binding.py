@@ -3,41 +3,38 @@
 The model is a pydantic model or a dataclass. Its JSON schema identifies the secret fields: those of type
 ``pydantic.SecretStr`` or marked with ``Field(json_schema_extra={"writeOnly": True})``.
 
-Reading and writing run the application's validators, so call them through ``call_user_code``.
+Reading and dumping run the application's validators, so call them through ``call_user_code``.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import cached_property
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import PurePath
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, NamedTuple, TypeVar, cast
 
 import pydantic
 
 from kvserver.system.textfile import decode_text
-from recipes._base.serialization import changed_fields
 from recipes.client.types import Json
+from recipes.config._bases import Base, declared_only, merge
 from recipes.config.document import (
     DocumentFormat,
     Path,
     Raw,
-    check_json_text,
     flatten,
     nest,
     read_document,
     walk,
-    write_document,
 )
-from recipes.config.editing import assign, assignments, misspelled
-from recipes.config.field_names import field_at
+from recipes.config.field_names import field_at, has_field
 from recipes.config.flags import with_flag_paths
 from recipes.config.generated_defaults import GeneratedDefaults
-from recipes.config.merging import carry_over, with_field
+from recipes.config.merging import with_field
+from recipes.config.model_tree import editable_copy
 from recipes.config.presets import describe_default
 from recipes.config.redaction import Redactor
 from recipes.config.schema import (
@@ -46,15 +43,14 @@ from recipes.config.schema import (
     STANDARD_FORMATS_MARK,
     ScalarNotes,
     coerce_scalars,
-    field_paths,
     rules_at,
     unknown_fields,
     without_values,
 )
-from recipes.config.schema_generator import LenientSchemaGenerator, SharedSchemaGenerator, is_settings
+from recipes.config.schema_generator import LenientSchemaGenerator, SharedSchemaGenerator
 from recipes.config.secret_fields import secret_paths
 from recipes.config.string_formats import FORMAT_MARK
-from recipes.config.syntax import foreign_format, is_number_key, json_mistake, with_key_style
+from recipes.config.syntax import is_number_key
 from recipes.errors import ConfigInvalidError
 
 Model = TypeVar("Model")
@@ -62,31 +58,24 @@ Model = TypeVar("Model")
 _ANY: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(Any)
 
 
-@dataclass(frozen=True, slots=True)
-class LoadedConfig(Generic[Model]):
-    """A validated configuration.
+class ParsedDocument(NamedTuple):
+    """One stored layer of a configuration.
 
     Attributes:
-        model: The model instance.
-        raw: The stored form; empty for the default.
-        version: The revision at which it was written; 0 for the default.
-        unknown_fields: Maps each ignored field to the closest known name, or "".
-        notes: Warnings and errors about ambiguous YAML scalars.
+        plain: Its data, with YAML scalars resolved by the types of their fields.
+        text: The document as stored, or a tree of keys as JSON.
+        format: The format of ``text``.
+        notes: Warnings and errors about ambiguous YAML scalars. They may quote secrets.
     """
 
-    model: Model
-    raw: Raw
-    version: int
-    unknown_fields: dict[str, str] = field(default_factory=dict)
-    notes: ScalarNotes = field(default_factory=ScalarNotes)
-
-    def new_errors(self, before: LoadedConfig[Model] | None) -> list[str]:
-        """Return the ambiguous-scalar errors that ``before`` did not have."""
-        return [note for note in self.notes.errors if before is None or note not in before.notes.errors]
+    plain: Json
+    text: str
+    format: DocumentFormat
+    notes: ScalarNotes
 
 
 class Binding(Generic[Model]):
-    """Parses and serializes configurations for one model.
+    """Parses, validates and dumps configurations for one model.
 
     Args:
         key: The configuration key, used in error messages.
@@ -95,19 +84,68 @@ class Binding(Generic[Model]):
     """
 
     def __init__(self, key: str, model: type[Model], format: DocumentFormat | None) -> None:
-        self._key = key
-        self._format = format
+        self.key = key
+        self.format = format
         self._adapter: pydantic.TypeAdapter[Model] = pydantic.TypeAdapter(model)
         self._name = getattr(model, "__name__", str(model))
         self.generated = GeneratedDefaults(to_plain)
 
-    def read(self, raw: Mapping[bytes, bytes]) -> Model:
-        """Return the validated configuration.
+    def read(self, raw: Raw, bases: Sequence[ParsedDocument] = ()) -> Model:
+        """Return the configuration that a document results in.
 
         Raises:
-            ConfigInvalidError: Parsing or validation failed. The error gives field paths and reasons, never values.
+            ConfigInvalidError: Parsing or validation failed.
         """
-        return self.with_flag_paths(self._read(raw))
+        documents = [*bases, self.parse(raw)]
+        return self.validate(merge([one.plain for one in documents], self.own_schema), documents)
+
+    def parse(self, raw: Raw, base: Base | None = None) -> ParsedDocument:
+        """Parse the configuration's own document, or that of a base.
+
+        Raises:
+            ConfigInvalidError: Parsing failed.
+        """
+        format = self.format if base is None else base.format
+        notes = ScalarNotes()
+        try:
+            text = json.dumps(nest(raw)) if format is None else decode_text(raw[b""])
+            plain = read_document(text, format or "json")
+            if base is not None:
+                plain = self._part_of_base(plain)
+            if format == "yaml":
+                plain = coerce_scalars(plain, self.own_schema, notes)
+        except (ValueError, TypeError, RecursionError) as error:
+            raise self._invalid(str(error), self.key if base is None else base.key) from None
+        return ParsedDocument(plain, text, format or "json", notes)
+
+    def _part_of_base(self, plain: Json) -> Json:
+        if not isinstance(plain, dict):
+            raise ValueError("a base must be a group of fields")
+        return declared_only(plain, self.own_schema)
+
+    def validate(self, plain: Json, documents: Sequence[ParsedDocument]) -> Model:
+        """Return the configuration for some data, which was merged from these documents.
+
+        Raises:
+            ConfigInvalidError: Validation failed. The error gives field paths and reasons, never values.
+        """
+        try:
+            return self.with_flag_paths(self._validated(plain))
+        except pydantic.ValidationError as error:
+            reason = "; ".join(
+                f"{'.'.join(map(str, line['loc'])) or 'document'}: {line['msg']}"
+                for line in error.errors(include_url=False, include_input=False, include_context=False)
+            )
+        except (ValueError, TypeError) as error:
+            reason = str(error)
+        except Exception as error:  # an application validator raised some other exception
+            reason = f"{type(error).__name__}: {error}"
+        for document in documents:
+            (reason,) = self._scrubbed([reason], document)
+        raise self._invalid(reason, self.key)
+
+    def _invalid(self, reason: str, key: str) -> ConfigInvalidError:
+        return ConfigInvalidError(f"{key} is not a valid {self._name}: {reason}", reason=reason)
 
     def with_flag_paths(self, value: Model) -> Model:
         """Return a configuration whose flags know their paths, which are their default salts."""
@@ -115,91 +153,53 @@ class Binding(Generic[Model]):
 
     @cached_property
     def _has_flags(self) -> bool:
-        return FLAG_MARK in repr(self._schema)
+        return FLAG_MARK in repr(self.own_schema)
 
-    def _read(self, raw: Mapping[bytes, bytes]) -> Model:
-        try:
-            if self._format is None:
-                return self._validated(nest(raw))
-            text = decode_text(raw[b""])
-            if self._format == "json":
-                check_json_text(text)
-                model = self._adapter.validate_json(text)
-                return self._with_generated(model, lambda: json.loads(text))
-            return self._validated(read_document(text, self._format))
-        except pydantic.ValidationError as error:
-            reason = "; ".join(
-                f"{'.'.join(map(str, line['loc'])) or 'document'}: {line['msg']}"
-                for line in error.errors(include_url=False, include_input=False, include_context=False)
-            )
-            if self._format == "json" and error.errors()[0]["type"] == "json_invalid":
-                reason = foreign_format(text) or json_mistake(text) or reason
-        except (ValueError, TypeError) as error:
-            reason = str(error)
-        except Exception as error:  # an application validator raised some other exception
-            reason = f"{type(error).__name__}: {error}"
-        (reason,) = self._scrubbed([reason], raw)
-        raise ConfigInvalidError(f"{self._key} is not a valid {self._name}: {reason}", reason=reason)
-
-    def _scrubbed(self, messages: list[str], raw: Mapping[bytes, bytes]) -> list[str]:
-        """Return messages about a stored configuration without its secrets."""
-        if not messages:
-            return messages
-        try:
-            document = json.dumps(nest(raw)) if self._format is None else decode_text(raw.get(b"", b""))
-        except ValueError:  # then no validator has seen a value
-            return messages
-        return self._redactor.scrub(messages, document, self._format or "json")
+    def _scrubbed(self, messages: list[str], document: ParsedDocument) -> list[str]:
+        """Return messages about a document without its secrets."""
+        return self._redactor.scrub(messages, document.text, document.format) if messages else messages
 
     @cached_property
     def _redactor(self) -> Redactor:
-        return Redactor().with_schema(self._schema)
+        return Redactor().with_schema(self.own_schema)
 
-    def load(self, raw: Raw, version: int) -> LoadedConfig[Model]:
-        """Return the validated configuration with its unknown fields and ambiguous scalars.
-
-        Raises:
-            ConfigInvalidError: Parsing or validation failed.
-        """
-        model = self.read(raw)
-        plain = self.plain(raw)
-        notes = ScalarNotes()
-        if self._format == "yaml":
-            coerce_scalars(plain, self._schema, notes)
-            notes.warnings += self._keys_read_as_text(plain, model)
-        notes = ScalarNotes(self._scrubbed(notes.warnings, raw), self._scrubbed(notes.errors, raw))
-        unknown = self._unknown_fields(plain)
-        names = self._scrubbed([".".join(path) for path in unknown], raw)
-        return LoadedConfig(model, raw, version, dict(zip(names, unknown.values(), strict=True)), notes)
+    def notes_on(self, document: ParsedDocument, model: Model) -> ScalarNotes:
+        """Return the notes on the ambiguous scalars and keys of a valid document, without its secrets."""
+        warnings = document.notes.warnings
+        if document.format == "yaml":
+            warnings = [*warnings, *self._keys_read_as_text(read_document(document.text, "yaml"), model)]
+        return ScalarNotes(self._scrubbed(warnings, document), self._scrubbed(document.notes.errors, document))
 
     def _keys_read_as_text(self, plain: Json, model: Model) -> Iterator[str]:
         """Yield a warning for each untyped dictionary that got a YAML number key as text."""
         keys = {path[:-1]: path for path, _ in walk(plain) if path and is_number_key(path[-1])}
-        untyped = [path for path in keys.values() if not rules_at(self._schema, path)]
+        untyped = [path for path in keys.values() if not rules_at(self.own_schema, path)]
         dump = self._adapter.dump_python(model, by_alias=True, warnings=False) if untyped else None
         for path in untyped:
             with suppress(KeyError):  # the model converted the key, or ignores the field
                 field_at(dump, path)
                 yield f"{'.'.join(path)}: the key is read as text; quote it, or declare dict[int, ...] to get a number"
 
-    def plain(self, raw: Mapping[bytes, bytes]) -> Json:
-        """Return a stored configuration as plain data.
+    def ignored_names(self, document: ParsedDocument, merged: Json) -> dict[str, str]:
+        """Like :meth:`ignored_fields`, by dotted name and without secrets."""
+        ignored = self.ignored_fields(document.plain, merged)
+        names = self._scrubbed([".".join(path) for path in ignored], document)
+        return dict(zip(names, ignored.values(), strict=True))
 
-        Raises:
-            ValueError: Parsing failed.
-        """
-        return nest(raw) if self._format is None else read_document(decode_text(raw[b""]), self._format)
-
-    def _unknown_fields(self, plain: Json) -> dict[Path, str]:
-        """Map each ignored field of a valid document to the closest known name, or "".
+    def ignored_fields(self, plain: Json, merged: Json) -> dict[Path, str]:
+        """Map each ignored field of a document to the closest known name, or "".
 
         The schema lists one name per field, but a model may accept aliases. Each candidate is therefore removed in turn
         to check whether the result changes.
+
+        Args:
+            plain: The document.
+            merged: The valid result of merging it with its bases.
         """
         return {
             path: meant
-            for path, meant in unknown_fields(plain, self._schema).items()
-            if self._is_the_same(plain, with_field(plain, path, None))
+            for path, meant in unknown_fields(plain, self.own_schema).items()
+            if has_field(merged, path) and self._is_the_same(merged, with_field(merged, path, None))
         }
 
     def _is_the_same(self, valid: Json, changed: Json) -> bool:
@@ -210,195 +210,48 @@ class Binding(Generic[Model]):
             return False
 
     def _validated(self, plain: Json) -> Model:
-        return self._with_generated(self._validate(plain), lambda: plain)
-
-    def _with_generated(self, model: Model, parse: Callable[[], Json]) -> Model:
-        return self.generated.restore(model, parse(), self._validate) if self._traits.met_factory else model
+        model = self._validate(plain)
+        return self.generated.restore(model, plain, self._validate) if self.traits.met_factory else model
 
     def _validate(self, plain: Json) -> Model:
-        if self._format is None:
+        if self.format is None:
             return self._adapter.validate_strings(plain)
-        if self._format == "json":
+        if self.format == "json":
             return self._adapter.validate_json(json.dumps(plain))
-        return self._adapter.validate_python(coerce_scalars(plain, self._schema) if self._format == "yaml" else plain)
+        # A validator may change its input in place, and the data is used again.
+        return self._adapter.validate_python(editable_copy(plain))
 
-    def write(self, value: Model, replaced: Raw | None = None, shared_schema: Mapping[str, Json] | None = None) -> str:
-        """Serialize a configuration (a tree as JSON) and verify that it round-trips.
-
-        Values that this process read from its environment are omitted. Stored fields unknown to the model are
-        preserved, because another version of the application may use them.
-
-        Args:
-            value: The configuration.
-            replaced: The stored configuration being replaced.
-            shared_schema: The stored schema, which includes the fields used by other versions.
-
-        Raises:
-            ConfigInvalidError: The value is invalid, cannot be serialized, does not round-trip, or would drop a field
-                unknown to the model.
-        """
-        stored: Json = None
-        with suppress(ValueError):  # an unparsable document has nothing to preserve
-            stored = self.plain(replaced) if replaced else None
-        try:
-            plain = self._without_environment(self._dump(value), stored)
-            if replaced and stored is not None:
-                plain = self._with_foreign_fields(plain, replaced, stored, shared_schema)
-            document = write_document(with_key_style(plain, stored), self._format or "json")
-            raw = self._raw(plain)
-        except (ValueError, TypeError) as error:
-            raise ConfigInvalidError(f"{self._key} cannot be written: {error}", reason=str(error)) from None
-        if changed := changed_fields(value, self.read(raw), excluded=True):
-            reason = (
-                f"{', '.join(changed)} would not be read back as given: a field needs the same name for reading and "
-                "writing (alias=), no exclude=, and validators that leave a valid value as it is"
-            )
-            if self._format in (None, "toml"):
-                reason += "; TOML and trees of keys cannot represent None"
-            raise ConfigInvalidError(f"{self._key} cannot be written: {reason}", reason=reason)
-        return document
-
-    def edit(
-        self, stored: Json, changes: Mapping[str, object], default: Model | None, *, is_canary: bool = False
-    ) -> Json:
-        """Return a stored configuration with some fields changed, after validating the result.
-
-        Args:
-            stored: The stored configuration as plain data, or None if there is none.
-            changes: The new values by dotted attribute name.
-            default: The configuration in use while none is stored.
-            is_canary: Whether it is the canary version. If that is invalid already, it does not block the change.
-
-        Raises:
-            ValueError: A field does not exist, or the format cannot represent its value.
-            ConfigInvalidError: The result is invalid.
-        """
-        by_path = assignments(changes, self._schema_by_name, stored)
-        named = {self._aliased(path): to_plain(value) for path, value in by_path.items()}
-        before = default if stored is None else self._read_back(stored)
-        effective = None if before is None else self._dump(before)
-
-        def current(path: Path) -> Json:
-            with suppress(KeyError):
-                return field_at(effective, path)
-            return None
-
-        plain = assign(stored, named, current)
-        if errors := misspelled(plain, named, self._schema):
-            raise ValueError("; ".join(errors))
-        plain = assign(self._without_environment(plain, stored), named, current)
-        replaced = [one for one in unknown_fields(stored, self._schema) if any(one[: len(p)] == p for p in named)]
-        plain = carry_over(plain, stored, effective, replaced)  # another version of the model may use these
-        if is_canary and before is None:
-            return plain
-        after = self._dump(self.read(self._raw(plain)))
-        for path, value in named.items():
-            with suppress(KeyError):  # the model excludes the field from dumps
-                if value in (None, [], {}) and self._format in (None, "toml") and field_at(after, path):
-                    raise ValueError(f"{'.'.join(path)}: this format cannot store {value}, so the default would apply")
-        return plain
-
-    @cached_property
-    def _schema_by_name(self) -> dict[str, Json]:
-        return self._adapter.json_schema(by_alias=False, schema_generator=LenientSchemaGenerator)
-
-    def _aliased(self, path: Path) -> Path:
-        """Translate a path of attribute names to the names used in documents."""
-        aliases = dict(zip(field_paths(self._schema_by_name), field_paths(self._schema), strict=False))
-        pattern: Path = ()
-        names = []
-        for name in path:
-            pattern += (name if (*pattern, name) in aliases else "*",)
-            names.append(aliases[pattern][-1] if pattern in aliases else name)
-        return tuple(names)
-
-    def _dump(self, value: Model) -> Json:
+    def dump(self, value: Model) -> Json:
+        """Return a configuration as plain data, with its secrets revealed."""
         return to_plain(value, self._adapter)
 
-    def _raw(self, plain: Json) -> Raw:
-        return flatten(plain) if self._format is None else {b"": write_document(plain, self._format).encode()}
-
-    def _read_back(self, plain: Json) -> Model | None:
-        """Return the model that plain data would load as after being stored, or None if invalid."""
-        try:
-            return self.read(self._raw(plain))
-        except ConfigInvalidError:
-            return None
-
-    def _without_environment(self, plain: Json, stored: Json) -> Json:
-        """Keep the stored value (or absence) of each field for which this process supplies the same value itself.
-
-        In a pydantic-settings model this can be any field. In other models it applies to secrets and to scalars from a
-        default factory. Their constant defaults are written so that programs without the model can see them.
-        """
-        classes = self._traits.classes
-        if any(is_settings(kind) and not getattr(kind, "__pydantic_custom_init__", True) for kind in classes):
-            raise ValueError(
-                "pydantic-settings 2.6.0 ignores the environment when it validates a document, so secrets from the "
-                "environment would be stored: upgrade it to 2.6.1 or later"
-            )
-        whole = self._read_back(plain)
-        if whole is None:
-            return plain
-        wanted = self._dump(whole)
-        fields = field_paths(self._schema)
-        secrets = self.secrets()
-        for path, value in _fields(plain, ()):
-            rules = fields.get(path, {})
-            is_computed = bool(rules) and "default" not in rules and isinstance(value, str | int | float)
-            if not (self._reads_environment or is_computed or path in secrets):
-                continue
-            is_constant = "default" in rules and rules["default"] == value
-            for source in (stored,) if is_constant else (stored, None):
-                shorter = with_field(plain, path, source)
-                back = whole if shorter == plain else self._read_back(shorter)
-                if back is not None and self._dump(back) == wanted and self._raw(shorter):
-                    plain = shorter
-                    break
-        return plain
-
-    def _with_foreign_fields(
-        self, plain: Json, replaced: Raw, stored: Json, shared_schema: Mapping[str, Json] | None
-    ) -> Json:
-        """Add the stored fields that the model does not know.
-
-        Raises:
-            ValueError: They cannot be preserved.
-        """
-        try:
-            understood = self._dump(self.read(replaced))
-            foreign = self._unknown_fields(stored)
-        except ConfigInvalidError:
-            understood = None
-            foreign = unknown_fields(stored, self._schema)
-        advice = "publish from the version that has it, or edit the document with `kvctl config publish`"
-        try:
-            merged = carry_over(plain, stored, understood, foreign)
-        except ValueError as error:
-            raise ValueError(f"{error}: {advice}") from None
-        if merged == plain or self._read_back(merged) is not None or self._read_back(plain) is None:
-            return merged
-        # The model forbids extra fields. Fields that no version knows are typos, which a publish may drop.
-        typos = foreign if shared_schema is None else unknown_fields(stored, shared_schema)
-        if used := [".".join(path) for path in foreign if path not in typos]:
-            raise ValueError(f"it would drop {', '.join(used)}, which another version of the program uses: {advice}")
-        return plain
+    def preset_fields(self, default: Model) -> dict[str, Json]:
+        """Return the top-level fields in which a configuration differs from its class's defaults, as plain data."""
+        plain = self.dump(default)
+        if not isinstance(plain, dict):
+            return {}
+        return {
+            name: plain[name]
+            for name in describe_default(default, self.traits.classes).get("fields", plain)
+            if name in plain
+        }
 
     @cached_property
-    def _schema(self) -> dict[str, Json]:
+    def schema_by_name(self) -> dict[str, Json]:
+        """The model's JSON schema, with attribute names in place of aliases."""
+        return self._adapter.json_schema(by_alias=False, schema_generator=LenientSchemaGenerator)
+
+    @cached_property
+    def own_schema(self) -> dict[str, Json]:
+        """The model's JSON schema. Do not modify it."""
         return self.schema()
 
     @cached_property
-    def _traits(self) -> LenientSchemaGenerator:
+    def traits(self) -> LenientSchemaGenerator:
         """A generator that has visited every part of the model."""
         generator = LenientSchemaGenerator()
         generator.generate(self._adapter.core_schema)
         return generator
-
-    @property
-    def _reads_environment(self) -> bool:
-        """Whether the model is or contains a pydantic-settings class."""
-        return self._traits.met_settings
 
     def schema(self) -> dict[str, Json]:
         """Return the model's JSON schema."""
@@ -408,11 +261,11 @@ class Binding(Generic[Model]):
 
     def shared_schema(self, default: Model | None = None) -> dict[str, Json]:
         """Return the schema to store for editors. No field is required if the environment can supply values."""
-        omitted = ("default", "examples", *(["required"] if self._reads_environment else []))
-        classes = self._traits.classes
+        omitted = ("default", "examples", *(["required"] if self.traits.met_settings else []))
+        classes = self.traits.classes
         shared = without_values(SharedSchemaGenerator(classes).generate(self._adapter.core_schema), omitted)
         shared[PRESETS_MARK] = [] if default is None else [describe_default(default, classes)]
-        if not self._traits.met_parser and any(f"{rule!r}:" in repr(shared) for rule in ("format", FORMAT_MARK)):
+        if not self.traits.met_parser and any(f"{rule!r}:" in repr(shared) for rule in ("format", FORMAT_MARK)):
             shared[STANDARD_FORMATS_MARK] = True
         return shared
 
@@ -468,10 +321,3 @@ def _revealed(shown: Json, real: object) -> Json:
     if isinstance(shown, list) and isinstance(real, list | tuple | set | frozenset):
         return [_revealed(value, inner) for value, inner in zip(shown, real, strict=True)]
     return shown
-
-
-def _fields(plain: Json, path: Path) -> Iterator[tuple[Path, Json]]:
-    """Yield the fields of nested dictionaries, parents before children."""
-    for name, value in plain.items() if isinstance(plain, dict) else ():
-        yield (*path, name), value
-        yield from _fields(value, (*path, name))

@@ -1,17 +1,33 @@
-"""Change callbacks. They run sequentially, in the order of the changes, in a dedicated task."""
+"""Change callbacks. They run sequentially, in the order of the changes, in a dedicated task.
+
+A change counts as applied only when its callbacks have returned. One that raises is a problem until a later call of the
+same callback returns, and one that hangs is a problem until it ends.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Generic, TypeAlias
 
-from recipes._base.callables import called_by, check_callback, perform_in_task, run_in_background
+from recipes._base.callables import (
+    Adapter,
+    called_by,
+    check_callback,
+    function_name,
+    perform_in_task,
+    run_in_background,
+)
 from recipes._base.lifecycle import Condition, start_detached
 from recipes._base.loggers import get_logger
+from recipes._core.problems import ProblemReporter
+from recipes.client.client import Client
 from recipes.client.event_loops.background import call_user_code
 from recipes.client.event_loops.forking import keep
+from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.config.binding import Model
 from recipes.config.model_tree import parts_of
 
@@ -22,44 +38,113 @@ Callback: TypeAlias = Callable[..., Awaitable[None] | None]
 CHANGES_MAX = 100
 """Maximum number of queued changes. If the callbacks fall further behind, the newest two are coalesced."""
 
+HUNG_SECONDS = 10.0
+"""A callback that runs for longer is a problem, since it holds back all later ones. It is not cancelled."""
+
+
+class _FirstCall(Enum):
+    """How far a callback with ``initial=True`` is. Any other callback is always ``DONE``."""
+
+    HELD = auto()  # the configuration or its service has not started yet
+    DUE = auto()
+    DONE = auto()
+
+
+@dataclass(slots=True)
+class _Registration:
+    field: str | None
+    function: Callback
+    is_initial: bool
+    first_call: _FirstCall = _FirstCall.DONE
+    failure: str = ""
+
+    @property
+    def name(self) -> str:
+        function = self.function
+        return function_name(function.original if isinstance(function, Adapter) else function)
+
 
 class Callbacks(Generic[Model]):
     """The change callbacks of one configuration.
 
     Args:
-        key: The configuration key, used in log messages.
+        client: The client, on which failures are reported.
+        key: The configuration key, used in messages.
+        on_settled: Called when :attr:`is_settled` has become true.
     """
 
-    def __init__(self, key: str) -> None:
+    def __init__(self, client: Client, key: str, on_settled: Callable[[], None]) -> None:
         self._key = key
-        self._functions: list[tuple[str | None, Callback]] = []
+        self._on_settled = on_settled
+        self._problem = ProblemReporter(client, logger, "config_not_applied", f"configuration {key}", inherited=True)
+        self._registrations: list[_Registration] = []
         self._changes: deque[tuple[Model, Model]] = deque()
+        self._newest: Model | None = None  # set once the initial calls are allowed
         self._changed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self._is_calling = False
-        self._finished = Condition()
+        self._hung = ""
+        self._progress = Condition()
 
-    def add(self, field: str | None, function: Callback) -> None:
+    @property
+    def failure(self) -> str:
+        """Why the configuration is not fully applied, or "". It names no values, because they may be secret."""
+        return "; ".join(filter(None, (*(one.failure for one in self._registrations), self._hung)))
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the outcome of all changes so far is known: their callbacks have ended, or one of them hangs."""
+        is_busy = self._changes or self._is_calling or self._owes_first_call()
+        return bool(self._hung) or not is_busy
+
+    def add(self, field: str | None, function: Callback, *, initial: bool = False) -> None:
         """Register a callback for changes to a field, or for any change if ``field`` is None."""
-        self._functions.append((field, check_callback("callback", function, "old", "new")))
+        registration = _Registration(field, check_callback("callback", function, "old", "new"), initial)
+        self._registrations.append(registration)
+        if initial and self._newest is None:
+            registration.first_call = _FirstCall.HELD
+        elif initial and self._newest is not None:
+            registration.first_call = _FirstCall.DUE
+            self.tell(self._newest, self._newest)
 
     def tell(self, old: Model, new: Model) -> None:
         """Queue a change for the callbacks."""
-        if not self._functions:
+        if self._newest is not None:
+            self._newest = new
+        if not self._registrations:
             return
         if len(self._changes) >= CHANGES_MAX:
             old, _ = self._changes.pop()
         self._changes.append((old, new))
         self._changed.set()
 
-    async def wait_until_idle(self) -> None:
-        """Wait until the callbacks of all queued changes have returned."""
-        while self._changes or self._is_calling:
-            await self._finished.wait()
+    async def run_initial(self, current: Model) -> None:
+        """Run the callbacks with ``initial=True`` for the configuration in use, and wait until they have ended."""
+        self._newest = current
+        for registration in self._registrations:
+            if registration.is_initial:
+                registration.first_call = _FirstCall.DUE
+        if self._owes_first_call():
+            self.tell(current, current)
+        while self._owes_first_call() and self._task is not None:
+            await self._progress.wait()
 
-    def drop_changes(self) -> None:
-        """Discard the changes that were still queued when the callbacks were closed."""
+    async def wait_until_settled(self) -> None:
+        """Wait until :attr:`is_settled` is true."""
+        while not self.is_settled:
+            await self._progress.wait()
+
+    def _owes_first_call(self) -> bool:
+        return any(one.first_call is not _FirstCall.DONE for one in self._registrations)
+
+    def reset(self) -> None:
+        """Forget the changes and failures from before the callbacks were closed."""
         self._changes.clear()
+        self._is_calling = False
+        self._hung = ""
+        for registration in self._registrations:
+            registration.failure = ""
+            registration.first_call = _FirstCall.HELD if registration.is_initial else _FirstCall.DONE
 
     def start(self) -> None:
         """Start the task that runs the callbacks."""
@@ -69,13 +154,17 @@ class Callbacks(Generic[Model]):
         """Drop the parent's task in a forked child."""
         keep(self._task)
         self._task = None
+        self._hung = ""
 
     async def close(self) -> None:
         """Stop running callbacks. A running callback is cancelled and awaited, unless it is the caller."""
         task = self._task
         self._task = None
+        self._newest = None
+        self._problem.discard()
         if task is None:
             return
+        self._progress.notify_all()
         if called_by.get() is self:
             self._changed.set()
             run_in_background(task)
@@ -84,7 +173,7 @@ class Callbacks(Generic[Model]):
             await asyncio.wait({task})
 
     async def _run(self) -> None:
-        """Run callbacks until closed. An exception is logged and does not affect other callbacks."""
+        """Run callbacks until closed. The failure of one does not affect the others."""
         called_by.set(self)
         task = asyncio.current_task()
         self._changed = asyncio.Event()  # bound to this loop; a forked child has a new one
@@ -92,28 +181,61 @@ class Callbacks(Generic[Model]):
             self._changed.set()
         while self._task is task:
             self._is_calling = False
-            self._finished.notify_all()
+            self._report()
             await self._changed.wait()
             self._is_calling = True
             self._changed.clear()
             while self._changes:
                 old, new = self._changes.popleft()
-                for field, function in list(self._functions):
+                for registration in list(self._registrations):
                     if self._task is not task:
                         return
-                    try:
-                        await self._call(field, function, old, new)
-                    except Exception:
-                        logger.exception("configuration %s: a callback for %s failed", self._key, field or "changes")
+                    if registration.first_call is not _FirstCall.HELD:
+                        await self._call(registration, old, new)
 
-    @staticmethod
-    async def _call(field: str | None, function: Callback, old: Model, new: Model) -> None:
-        if change := await call_user_code(_change, field, old, new):  # a field may be a property
-            await perform_in_task(function, *change)
+    async def _call(self, registration: _Registration, old: Model, new: Model) -> None:
+        is_first = registration.first_call is _FirstCall.DUE
+        timer = start_later(HUNG_SECONDS, lambda: self._on_hung(registration))
+        try:
+            # A field may be a property, which is the application's code.
+            if change := await call_user_code(_change, registration.field, None if is_first else old, new):
+                await perform_in_task(registration.function, *change)
+                registration.failure = ""
+        except Exception as error:
+            logger.exception("configuration %s: a callback for %s failed", self._key, registration.field or "changes")
+            registration.failure = f"the callback {registration.name} raised {type(error).__name__}"
+        finally:
+            timer.cancel()
+        self._hung = ""
+        if is_first:
+            registration.first_call = _FirstCall.DONE
+        self._report()
+
+    def _on_hung(self, registration: _Registration) -> None:
+        self._hung = f"the callback {registration.name} has not returned after {HUNG_SECONDS:g} s"
+        self._report()
+
+    def _report(self) -> None:
+        if self._task is None:  # a callback has closed the configuration
+            return
+        if failure := self.failure:
+            self._problem.report(
+                f"not fully applied, because {failure}",
+                "see the process's log, and then change the value again, roll back, or restart the process",
+            )
+        else:
+            self._problem.clear()
+        self._progress.notify_all()
+        if self.is_settled:
+            self._on_settled()
 
 
 def _change(field: str | None, old: object, new: object) -> tuple[object, object] | None:
-    before, after = (old, new) if field is None else (field_of(old, field), field_of(new, field))
+    """Return a callback's arguments, or None if its field has not changed. ``old`` is None for the first value."""
+    after = new if field is None else field_of(new, field)
+    if old is None:
+        return None, after
+    before = old if field is None else field_of(old, field)
     return (before, after) if before != after else None
 
 

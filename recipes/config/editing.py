@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TypeVar, cast
 
 from recipes.client.types import Json
-from recipes.config.document import DocumentFormat, Path, redact
-from recipes.config.field_names import path_of
-from recipes.config.schema import NON_NULL_DEFAULT_MARK, Schema, field_paths, rules_at, unknown_fields
+from recipes.config.document import DocumentFormat, Path, walk
+from recipes.config.field_names import has_field, path_of
+from recipes.config.schema import NON_NULL_DEFAULT_MARK, Schema, field_paths, properties_at, rules_at, unknown_fields
 
 T = TypeVar("T")
 
@@ -146,25 +146,64 @@ def parse_value(text: str, rules: list[Schema], stored: Json) -> Json:
     return text if takes_text and isinstance(parsed, float) and json.dumps(parsed) != text else parsed
 
 
-def describe_changes(old: Json, new: Json, secrets: Iterable[Path] = ()) -> list[str]:
-    """Return one line per field that differs, with secrets redacted.
+def describe_changes(old: Json, new: Json, schema: Schema, inherited: Json = None) -> list[str]:
+    """Return one line per field that differs. Pass documents whose secrets are redacted.
 
-    >>> describe_changes({"size": 4, "db": {"host": "h"}}, {"size": 8, "debug": True}, [])
-    ['changed size: 4 -> 8', 'set debug: true', 'reset db.host to its default: was "h"']
+    Args:
+        old: The document before the change.
+        new: The document after it.
+        schema: Tells fields, which have defaults, from the entries of mappings, which have none.
+        inherited: What the bases supply.
+
+    >>> describe_changes({"size": 4, "caps": {"a": 1}}, {"caps": {}, "debug": True}, {"properties": {"size": {}}})
+    ['removed caps.a: was 1', 'set debug: true', 'reset size to its default: was 4']
     """
-    before = dict(_leaves(redact(old, secrets), ""))
-    after = dict(_leaves(redact(new, secrets, old), ""))
-    lines = [
-        f"changed {name}: {before[name]} -> {value}" if name in before else f"set {name}: {value}"
-        for name, value in after.items()
-        if before.get(name) != value
-    ]
-    return lines + [f"reset {name} to its default: was {value}" for name, value in before.items() if name not in after]
+
+    def compare(before: Json, after: Json, path: Path) -> Iterator[str]:
+        if not (isinstance(before, dict) and isinstance(after, dict)):
+            if _shown(before) != _shown(after):
+                yield f"changed {'.'.join(path) or 'the document'}: {_shown(before)} -> {_shown(after)}"
+            return
+        for name, value in after.items():
+            if name in before:
+                yield from compare(before[name], value, (*path, name))
+            else:
+                yield from added(value, (*path, name))
+        yield from (removed(value, (*path, name)) for name, value in before.items() if name not in after)
+
+    def added(value: Json, path: Path) -> Iterator[str]:
+        # A new mapping replaces all of its default's entries, so it is shown as a whole.
+        if isinstance(value, dict) and value and properties_at(schema, path):
+            yield from compare({}, value, path)
+        else:
+            yield f"set {'.'.join(path)}: {_shown(value)}"
+
+    def removed(value: Json, path: Path) -> str:
+        name = ".".join(path)
+        if has_field(inherited, path):
+            return f"reset {name} to its base's value: was {_shown(value)}"
+        if any(path[-1] in fields for fields in properties_at(schema, path[:-1])):
+            return f"reset {name} to its default: was {_shown(value)}"
+        return f"removed {name}: was {_shown(value)}"
+
+    return list(compare(old, new, ()))
 
 
-def _leaves(plain: Json, name: str) -> Iterator[tuple[str, str]]:
-    if isinstance(plain, dict):
-        for inner, value in plain.items():
-            yield from _leaves(value, f"{name}.{inner}" if name else inner)
-    else:
-        yield name or "the document", json.dumps(plain, ensure_ascii=False, sort_keys=True)
+def _shown(value: Json) -> str:
+    return json.dumps(value, ensure_ascii=False, sort_keys=True)
+
+
+def is_same_data(one: Json, other: Json) -> bool:
+    """Return whether two documents have the same fields and values, whatever their order and formatting.
+
+    >>> is_same_data({"a": 1, "b": 2}, {"b": 2, "a": 1}), is_same_data({"a": 1}, {"a": True})
+    (True, False)
+    """
+
+    def values(plain: Json) -> dict[Path, object]:
+        # The type also tells YAML's no from "no".
+        return {
+            path: (type(value), None if isinstance(value, dict | list) else repr(value)) for path, value in walk(plain)
+        }
+
+    return values(one) == values(other)

@@ -11,18 +11,18 @@ rejected it, it is interpreted as in that release, so that an upgrade does not l
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
-from recipes.client.event_loops.background import call_user_code
 from recipes.client.key_ranges import to_bytes
-from recipes.config.binding import Binding, LoadedConfig, Model, raw_of
+from recipes.config._reading.selection import Check
+from recipes.config.binding import raw_of
 from recipes.config.document import DocumentFormat, Raw
 from recipes.config.keys import last_good_key
+from recipes.config.reader import ConfigReader
 from recipes.config.reports import read_last_good
-from recipes.config.store import ConfigStore
-from recipes.errors import ClientError, ConfigInvalidError
+from recipes.errors import ClientError
 
 logger = get_logger(__name__)
 
@@ -30,61 +30,51 @@ REVISIONS_MAX = 20
 """Maximum number of earlier revisions that a starting process tries."""
 
 
-async def newest_valid(
-    client: Client,
-    store: ConfigStore,
-    binding: Binding[Model],
-    format: DocumentFormat | None,
-    rejected: Raw,
-    active: int,
-) -> LoadedConfig[Model] | None:
-    """Return the newest valid stored version, or None if there is none or the cluster is unreachable.
+async def newest_valid(store: ConfigReader, check: Check, rejected: Raw, active: int) -> tuple[Raw, int] | None:
+    """Return the newest valid stored version with its number, or None if there is none or the cluster is unreachable.
 
     Args:
-        client: The client.
         store: The configuration store.
-        binding: The binding of the application's model.
-        format: The document format, or None for a tree of keys.
+        check: Validates a version.
         rejected: The active, invalid configuration.
         active: Its version, or 0 if it was deleted.
     """
-    if format == "yaml" and rejected:
-        with suppress(ConfigInvalidError):
-            ambiguous = await call_user_code(binding.load, rejected, active)
-            kept = await _newest(store.key, binding, _kept_by_others(client, store.key, active), None, rejected={})
-            if kept is None or not ambiguous.new_errors(kept):
-                return ambiguous
-    found: LoadedConfig[Model] | None = None
+    client = store._client
+    format = store._format
+    if format == "yaml" and rejected and (ambiguities := await check(rejected)):
+        kept = await _newest(store.key, check, _kept_by_others(client, store.key, active), None, rejected={})
+        if kept is None or set(ambiguities) <= set(await check(kept[0]) or ()):
+            return rejected, active
+    found: tuple[Raw, int] | None = None
     revisions = _revisions(client, store.key, active, is_tree=format is None)
     for versions in (_history(store, format), _kept_by_others(client, store.key, active), revisions):
         if versions is revisions and format is None and found is None:
             break  # the tree was never known to be valid, so its earlier revisions are partial writes
-        found = await _newest(store.key, binding, versions, found, rejected)
+        found = await _newest(store.key, check, versions, found, rejected)
     return found
 
 
 async def _newest(
     key: str,
-    binding: Binding[Model],
+    check: Check,
     versions: AsyncGenerator[tuple[Raw, int], None],
-    found: LoadedConfig[Model] | None,
+    found: tuple[Raw, int] | None,
     rejected: Raw,
-) -> LoadedConfig[Model] | None:
+) -> tuple[Raw, int] | None:
     """Return the first valid one of ``versions`` if it is newer than ``found``, else ``found``."""
     try:
         async with aclosing(versions):
             async for raw, version in versions:
-                if found is not None and version <= found.version:
+                if found is not None and version <= found[1]:
                     break
-                if raw != rejected:
-                    with suppress(ConfigInvalidError):
-                        return await call_user_code(binding.load, raw, version)
+                if raw != rejected and await check(raw) is not None:
+                    return raw, version
     except ClientError as error:
         logger.info("the history of %s cannot be read: %s", key, error)
     return found
 
 
-async def _history(store: ConfigStore, format: DocumentFormat | None) -> AsyncGenerator[tuple[Raw, int], None]:
+async def _history(store: ConfigReader, format: DocumentFormat | None) -> AsyncGenerator[tuple[Raw, int], None]:
     async for entry in store._newest_first():
         try:
             raw = raw_of(entry.document, format)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -20,11 +20,15 @@ from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.event_loops.background import call_user_code
 from recipes.client.types import Json
+from recipes.config._bases import checked_bases
+from recipes.config._editing.model_editor import ModelEditor
+from recipes.config._reading.loader import Invalid
+from recipes.config._reading.watched_key import newest_revision
 from recipes.config.binding import Binding, Model
 from recipes.config.callbacks import Callback
-from recipes.config.document import DocumentFormat, format_of
+from recipes.config.document import DocumentFormat, Raw, format_of
 from recipes.config.fields import check_field
-from recipes.config.reloader import Reloader, newest_revision
+from recipes.config.reloader import Reloader
 from recipes.config.rollout import describe_reach
 from recipes.config.store import ConfigStore, FieldUpdate
 from recipes.errors import ClientError, ConfigConflictError, ConfigInvalidError
@@ -45,10 +49,13 @@ class HotConfig(Reloader[Model], Generic[Model]):
         client: The client.
         key: The document's key, or the key prefix with ``tree``.
         model: A pydantic model or a dataclass. ``current`` is an instance of it.
+        base: The key of a document that supplies the fields that this one does not set, or several keys from weakest to
+            strongest. Mappings merge by key; lists and scalars replace. Fields that the model does not declare are
+            ignored, and a missing base is empty. A base's format follows the extension of its key.
         format: The document format. Defaults to the key's extension (``.yaml``, ``.toml``), otherwise JSON.
         tree: Store one key per field instead of a single document.
         default: Used while no configuration exists, and at startup if the cluster is unreachable or nothing valid is
-            stored. Without a default, such a startup fails.
+            stored. Without a default, such a startup fails. The fields that a base sets take precedence.
         cache: Path of a file that caches the last good configuration. Used at startup if the cluster is unreachable or
             the stored configuration is invalid.
         labels: This instance's labels, for label-based canary rollouts.
@@ -86,6 +93,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         key: str,
         *,
         model: type[Model],
+        base: str | Sequence[str] | None = None,
         format: DocumentFormat | None = None,
         tree: bool = False,
         default: Model | None = None,
@@ -107,7 +115,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
             client,
             ConfigStore(client, key, format=format, tree=tree, secrets=binding.secrets()),
             binding,
-            written_as,
+            checked_bases(key, base, is_tree=tree),
             default=default,
             cache=cache,
             labels=dict(labels or {}),
@@ -143,25 +151,25 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
     @property
     def version(self) -> int:
-        """The revision at which the active configuration was written, or 0 for the default."""
+        """The revision at which the document in use was written, or 0 for the default. Bases do not affect it."""
         self._mirror.wake()
         return self._active.version
 
     @property
     def is_staged(self) -> bool:
-        """Whether this instance is using a canary rollout."""
+        """Whether this instance is using a canary rollout, of its own document or of a base."""
         self._mirror.wake()
         return self._active.is_staged
 
     @property
     def stale_seconds(self) -> float:
         """Seconds since contact with the cluster was lost, or 0 while connected."""
-        return max(self._mirror.stale_seconds, self._release.stale_seconds)
+        return max(layer.watched.stale_seconds for layer in self._layers)
 
     @any_thread
     def schema(self) -> dict[str, Json]:
         """Return the model's JSON schema, for use in editors and external validation."""
-        return self._binding.schema()
+        return self._loader.binding.schema()
 
     async def wait_for(self, condition: Callable[[Model], bool], *, timeout: float | timedelta | None = None) -> Model:
         """Wait until the active configuration satisfies ``condition``, and return it.
@@ -184,34 +192,39 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
     async def _wait(self, holds: Callable[[], bool], timeout: float | timedelta | None) -> None:
         await self._condition.wait_for(
-            holds, timeout, lambda time: f"configuration {self._key}: the condition was not met within {time}"
+            holds, timeout, lambda time: f"configuration {self.store.key}: the condition was not met within {time}"
         )
 
     @overload
-    def on_change(self, field: Callback) -> Callback: ...
+    def on_change(self, field: Callback, *, initial: bool = False) -> Callback: ...
 
     @overload
-    def on_change(self, field: str | None = None) -> Callable[[Callback], Callback]: ...
+    def on_change(self, field: str | None = None, *, initial: bool = False) -> Callable[[Callback], Callback]: ...
 
-    def on_change(self, field: str | Callback | None = None) -> Callback | Callable[[Callback], Callback]:
+    def on_change(
+        self, field: str | Callback | None = None, *, initial: bool = False
+    ) -> Callback | Callable[[Callback], Callback]:
         """Register ``callback(old, new)`` for changes of a field. A decorator, with or without parentheses.
 
         The callback may be ``async``. Callbacks run sequentially in a dedicated task, in the order of the changes.
+        One that raises, or runs for more than ten seconds, is a problem, and the process is not listed as current.
 
         Args:
             field: The field name, dotted for nested fields (``"db.pool_size"``). None means the whole configuration.
                 A field of an absent optional group counts as None.
+            initial: Also call it with the first value, with None as ``old``, before ``open()`` or the service's
+                ``start()`` returns. If the configuration is open already, the call follows in the background.
 
         Raises:
             ValueError: The model has no such field.
         """
         if callable(field):
-            return self.on_change()(field)
+            return self.on_change(initial=initial)(field)
         if field is not None:
             check_field(self._model, field)
 
         def register(callback: Callback) -> Callback:
-            self._callbacks.add(field, callback)
+            self._callbacks.add(field, callback, initial=initial)
             return callback
 
         return register
@@ -235,7 +248,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         """Validate and store a configuration, record it in the history, and return its version.
 
         Stored fields unknown to the model are preserved, because another version of the application may use them.
-        Values that this process read from its environment are not written.
+        Values that this process gets from its environment or from a base are not written.
 
         Args:
             value: The new configuration.
@@ -251,13 +264,13 @@ class HotConfig(Reloader[Model], Generic[Model]):
             OutcomeUnknownError: The call timed out, and the configuration may or may not have been stored.
         """
         if expect_version is None:
-            if self._active.is_staged:
+            if self._uses_own_canary:
                 raise ConfigConflictError(
-                    f"this instance uses the canary rollout {self._active.version} of {self._key}, not the active "
+                    f"this instance uses the canary rollout {self._active.version} of {self.store.key}, not the active "
                     "version: promote or abort the rollout, or pass expect_version"
                 )
             newest = newest_revision(self._mirror.state)
-            is_refused = self.last_error is not None and self.last_error.mod_revision == newest
+            is_refused = any(one.error.mod_revision == newest for one in self._layers[-1].rejections)
             expect_version = newest if is_refused else self._active.version
         document = await self._document(value, timeout)
         return await self.store.publish(document, why=why, who=who, expect_version=expect_version, timeout=timeout)
@@ -269,7 +282,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
         The stored document is edited, not this instance's copy, and the update is retried if another client changes it
         concurrently. A canary rollout gets the same change. Comments are dropped. If no document is stored, the default
-        is edited. ``current`` changes shortly after the call returns.
+        is edited. A base is neither changed nor copied. ``current`` changes shortly after the call returns.
 
         Args:
             changes: New values by dotted name, such as ``{"db.pool_size": 8}``.
@@ -283,12 +296,37 @@ class HotConfig(Reloader[Model], Generic[Model]):
             OutcomeUnknownError: The call timed out, and the change may or may not have been stored.
         """
         named = {**(changes or {}), **fields}
-        is_kept = self._keeps or self._default is None  # then the last good version outlives a deletion
-        applied = self._applied
-        default = applied.model if is_kept and applied is not None and not self.is_staged else self._default
-        edit = partial(self._binding.edit, changes=named, default=default)
-        update = FieldUpdate(tuple(named), edit, partial(edit, is_canary=True))
+        update = await call_user_code(self._field_update, named, await self._stored_bases())
         return await self.store._update(update, why or f"set {', '.join(named)}", who, None)
+
+    def _field_update(self, changes: Mapping[str, object], bases: Sequence[Raw]) -> FieldUpdate:
+        loader = self._loader
+        own = self._layers[-1]
+        default = loader.default
+        if bases:
+            if self._applied is not None and isinstance(loader.load([*bases, self._applied.raws[-1]]), Invalid):
+                bases = self._applied.raws[:-1]  # this process rejects the stored ones
+            without_own = loader.load([*bases, {}])
+            default = None if isinstance(without_own, Invalid) else without_own.model
+        outlives_deletion = own.keeps or loader.default is None
+        if outlives_deletion and self._applied is not None and self._applied.raws[-1] and not self._uses_own_canary:
+            kept = loader.load([*bases, self._applied.raws[-1]]) if bases else self._applied
+            default = default if isinstance(kept, Invalid) else kept.model
+        editor = self._editor(bases)
+        edit = partial(editor.edit, changes=changes, default=default)
+        return FieldUpdate(partial(editor.paths, changes), edit, partial(edit, is_canary=True))
+
+    @property
+    def _uses_own_canary(self) -> bool:
+        in_use = self._layers[-1].in_use
+        return in_use is not None and in_use.is_staged
+
+    async def _stored_bases(self) -> Sequence[Raw]:
+        items = await asyncio.gather(*(self._client.get(base.key) for base in self._loader.bases))
+        return [{} if item is None else {b"": item.value} for item in items]
+
+    def _editor(self, bases: Sequence[Raw]) -> ModelEditor[Model]:
+        return ModelEditor(self._loader.binding, self._loader.inherited(bases) if bases else None)
 
     async def stage(
         self,
@@ -327,17 +365,19 @@ class HotConfig(Reloader[Model], Generic[Model]):
             reached = await self.store.reached()
             staged = await self.store.staged()
         except (ClientError, ConfigInvalidError, RuntimeError) as error:  # RuntimeError: the client was closed
-            logger.info("configuration %s: %s", self._key, error)
+            logger.info("configuration %s: %s", self.store.key, error)
             return
         if staged is not None and staged.version == version:
             level = logging.INFO if reached else logging.WARNING
-            logger.log(level, "configuration %s: %s", self._key, describe_reach(reached))
+            logger.log(level, "configuration %s: %s", self.store.key, describe_reach(reached))
 
     async def _document(self, value: Model, timeout: float | timedelta | None) -> str:
         """Return the document that replaces the stored one."""
         head = await self.store._read(timeout)
         schema = await self.store._usable_schema(timeout)
-        return await call_user_code(self._binding.write, value, self.store._raw_of(head), schema)
+        # The value usually derives from ``current``, so it has the values of the bases in use.
+        bases = self._applied.raws[:-1] if self._tasks and self._applied is not None else await self._stored_bases()
+        return await call_user_code(lambda: self._editor(bases).write(value, self.store._raw_of(head), schema))
 
     def __repr__(self) -> str:
-        return f"HotConfig({self._key!r}, version={self._active.version})"
+        return f"HotConfig({self.store.key!r}, version={self._active.version})"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from recipes.client.client import Client
@@ -45,3 +45,20 @@ def service_config(
     config = HotConfig(client, key, model=model, wait=False, **options)
     config._service = service
     return config
+
+
+def keys_read_by(config: HotConfig[Any]) -> list[str]:
+    """Return the keys of a configuration's bases, and its own."""
+    return [layer.key for layer in config._layers]
+
+
+def hold_initial_callbacks(configs: Iterable[HotConfig[Any]]) -> None:
+    """Keep ``open()`` from running the callbacks with ``initial=True``, which may need a service's resources."""
+    for config in configs:
+        config._holds_initial_callbacks = True
+
+
+async def run_initial_callbacks(configs: Iterable[HotConfig[Any]]) -> None:
+    """Run the callbacks with ``initial=True`` of open configurations, and wait until they have ended."""
+    for config in configs:
+        await config._run_initial_callbacks()

@@ -20,6 +20,7 @@ from typing import Any, cast
 import pydantic
 
 from recipes.client.types import Json
+from recipes.config._bases import merge
 from recipes.config.document import Path
 from recipes.config.field_names import has_field
 from recipes.config.flags import Flag
@@ -95,14 +96,26 @@ def shared_default(schema: Schema, stored: Json, group: Path) -> Json:
     return cast(Json, next(values, flag_default(schema, group)))
 
 
-def lost_presets(schema: Schema, stored: Json, named: Collection[Path]) -> list[str]:
-    """Return an error for each group in which storing the named fields would change other ones."""
+def lost_presets(schema: Schema, stored: Json, named: Collection[Path], inherited: Json = None) -> list[str]:
+    """Return an error for each group in which storing the named fields would change other ones.
+
+    Args:
+        schema: The stored schema.
+        stored: The document, or None.
+        named: The fields to store.
+        inherited: What the bases supply. It has replaced the defaults already.
+    """
+    from_bases = inherited if isinstance(inherited, dict) else {}
     errors = []
     for group in _created_groups(stored, named):
         place = ".".join(group) or "the document"
-        descriptions = _descriptions(schema, stored, group)
+        is_below_base = bool(group) and group[0] in from_bases
+        descriptions = _descriptions(
+            schema, merge([inherited, stored or {}], schema) if is_below_base else stored, group
+        )
         is_union = len(properties_at(schema, group)) > 1  # a partial group might match another class
         touched = {path[len(group)] for path in named if path[: len(group)] == group}
+        touched.update(() if group else from_bases)
         lost = sorted({name for one in descriptions for name in one.get("fields", ())} - touched)
         if (WHOLE in descriptions or (is_union and any(descriptions))) and not _covers(named, schema, group):
             advice = f"set all of it, as in {place}='{{...}}'" if group else "publish a whole document first"
@@ -123,6 +136,14 @@ def unknown_defaults(schema: Schema, stored: Json, named: Collection[Path]) -> l
     created = list(_created_groups(stored, named))
     outermost = [group for group in created if not group or group[:-1] not in created]
     return [group for group in outermost if flag_default(schema, group) is None and not _covers(named, schema, group)]
+
+
+def is_preset_by_argument(schema: Schema, path: Path) -> bool:
+    """Return whether the argument ``default=`` gives a field another value than a document without the field does."""
+    descriptions = _marks(schema)
+    for name in path:
+        descriptions = [one["fields"][name] for one in descriptions if name in one.get("fields", ())]
+    return bool(descriptions)
 
 
 def presets_of(schema: Schema, group: Path) -> set[str] | None:

@@ -26,6 +26,7 @@ from recipes.client.retry import Retry, is_transient
 from recipes.client.session import Session
 from recipes.client.txn import Delete, Get, Operation, Put, Txn, Version
 from recipes.client.types import TxnResult
+from recipes.config._reading.layer import Layer
 from recipes.config.hot_config import HotConfig
 from recipes.config.keys import models_prefix, readers_prefix, refusals_prefix
 from recipes.config.status import Progress, encode_record
@@ -46,7 +47,7 @@ RECORDS_MAX = 5000
 
 
 class ReaderRecord:
-    """Keeps one process's record up to date, in the background, until it is closed.
+    """Keeps one process's records up to date until it is closed: one for a configuration, and one for each base.
 
     Args:
         config: An open configuration.
@@ -55,11 +56,23 @@ class ReaderRecord:
     """
 
     def __init__(self, config: HotConfig[Any], service: str, shared: SharedSession | None) -> None:
+        self._records = [_LayerRecord(config, layer, service, shared) for layer in config._layers]
+
+    async def close(self) -> None:
+        """Delete the records, and any rejections. An unreachable cluster does not delay the shutdown."""
+        await asyncio.gather(*(record.close() for record in self._records))
+
+
+class _LayerRecord:
+    """Maintains the record next to one key, in the background."""
+
+    def __init__(self, config: HotConfig[Any], layer: Layer, service: str, shared: SharedSession | None) -> None:
         self._config = config
+        self._layer = layer
         self._client = config._client
-        self._name = config.store.key
+        self._name = layer.key
         self._service = service
-        schema = config._reports.schema
+        schema = layer.reports.schema
         self._model = None if schema is None else orjson.dumps(schema)
         digest = hashlib.blake2b(self._model or b"", digest_size=8).hexdigest()
         self._model_key = models_prefix(self._name) + digest
@@ -69,12 +82,11 @@ class ReaderRecord:
         self._may_exist = False
         self._due = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
-        config._follow_progress(self._schedule)
+        layer.on_progress = self._schedule
         self._task = start_detached(self._maintain(), name="recipes-config-record")
 
     async def close(self) -> None:
-        """Delete the record, and any rejection. An unreachable cluster does not delay the shutdown."""
-        self._config._follow_progress(None)
+        self._layer.on_progress = None
         self._unschedule()
         self._task.cancel()
         await asyncio.wait({self._task})
@@ -83,10 +95,11 @@ class ReaderRecord:
                 await closing(self._client, self._delete())
 
     async def _maintain(self) -> None:
-        await self._config._reports.wait_for_schema()
         retry = Retry(logger, f"configuration {self._name}: the reader record", max_backoff=RETRY_SECONDS_MAX)
         while True:
-            progress = await self._config._settled_progress()
+            await self._layer.reports.wait_for_schema()
+            await self._config._callbacks.wait_until_settled()
+            progress = self._layer.progress(self._config._callbacks.failure)
             self._unschedule()
             session = None
             try:
@@ -127,7 +140,7 @@ class ReaderRecord:
             self._timer = None
 
     async def _write(self, progress: Progress, session: Session | None) -> None:
-        record = encode_record(self._service, socket.gethostname(), self._config._instance, os.getpid(), progress)
+        record = encode_record(self._service, socket.gethostname(), self._layer.instance.name, os.getpid(), progress)
         everyone = readers_prefix(self._name)
         write: list[Operation] = [Put(self._key, record, lease=session), Get(everyone, prefix=True, count_only=True)]
         self._may_exist = True
@@ -142,7 +155,7 @@ class ReaderRecord:
                 await self._client.delete(oldest.raw_key)
 
     async def _delete(self) -> None:
-        refusal = refusals_prefix(self._name) + self._config._reports.refusal_name
+        refusal = refusals_prefix(self._name) + self._layer.reports.refusal_name
         keys = [self._key, refusal] if self._config.refused else [self._key]
         try:
             await self._join_or_leave([Delete(key) for key in keys])

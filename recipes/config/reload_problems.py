@@ -27,6 +27,7 @@ class ReloadProblems:
         self.rollout = ProblemReporter(client, logger, "config_rejected", subject, inherited=True)
         self.offline = ProblemReporter(client, logger, "config_fallback", subject, inherited=True)
         self._rejected_version = 0
+        self._rejected_rollout = 0
         self._arguments = ["--namespace", to_text(client.namespace)] if client.namespace else []
         self._arguments += ["--tree", key] if is_tree else [key]
 
@@ -45,8 +46,10 @@ class ReloadProblems:
         self.document.report(f"{cause}, keeping {describe_version(using)}", remedy)
 
     def reject_rollout(self, version: int, reason: str) -> None:
-        """Report a canary version."""
-        self.rollout.discard()
+        """Report a canary version. Each rejected version is logged once."""
+        if version != self._rejected_rollout:
+            self._rejected_rollout = version
+            self.rollout.discard()
         remedy = f"stage a corrected one, or run: {self.command('abort')}"
         self.rollout.report(f"rejected the canary version {version} ({reason})", remedy)
 

@@ -107,7 +107,8 @@ class Reports:
         self._instance = instance
         self._service = service
         self.schema = schema
-        self._is_schema_pending = True
+        self._is_schema_pending = True  # until it is written
+        self._is_schema_due = True  # until the write begins
         self._refused: tuple[ConfigRefusal, Compare, tuple[Raw, int] | None] | None = None
         self._reached = 0
         self._confirmed = 0
@@ -138,6 +139,12 @@ class Reports:
         self._refused = ConfigRefusal(self._instance, version, reason, datetime.now(UTC), using), unchanged, kept
         self._condition.notify_all()
 
+    def store_schema_again(self) -> None:
+        """Queue another write of the schema, which the store may have lost."""
+        self._is_schema_pending = True
+        self._is_schema_due = True
+        self._condition.notify_all()
+
     async def wait_for_schema(self) -> None:
         """Wait until the schema is stored, or cannot be."""
         while self._is_schema_pending:
@@ -145,22 +152,28 @@ class Reports:
 
     async def run(self) -> None:
         """Report until cancelled."""
-        if self.schema is not None:
-            await self._persist(partial(store_schema, self._client, self._key, self.schema))
-        self._is_schema_pending = False
-        self._condition.notify_all()
+        self._is_schema_due = True
         while True:
-            while self._refused is None and self._reached == self._confirmed:
-                await self._condition.wait()
-            if self._refused is None:
+            if self._is_schema_due:
+                await self._report_schema()
+            elif self._refused is not None:
+                refusal, unchanged, kept = self._refused
+                self._refused = None
+                if kept is not None:
+                    await self._persist(partial(self._store_last_good, *kept, unchanged))
+                await self._persist(partial(self._store_refusal, refusal, unchanged))
+            elif self._reached != self._confirmed:
                 self._confirmed = self._reached
                 await self._persist(partial(self._store_confirmation, self._confirmed))
-                continue
-            refusal, unchanged, kept = self._refused
-            self._refused = None
-            if kept is not None:
-                await self._persist(partial(self._store_last_good, *kept, unchanged))
-            await self._persist(partial(self._store_refusal, refusal, unchanged))
+            else:
+                await self._condition.wait()
+
+    async def _report_schema(self) -> None:
+        self._is_schema_due = False
+        if self.schema is not None:
+            await self._persist(partial(store_schema, self._client, self._key, self.schema))
+        self._is_schema_pending = self._is_schema_due
+        self._condition.notify_all()
 
     async def _persist(self, step: Callable[[], Awaitable[None]]) -> None:
         """Retry through outages and a full store; give up on a permanent error."""

@@ -10,13 +10,14 @@ from dataclasses import dataclass
 from functools import partial
 
 from recipes.client.types import Json
+from recipes.config._bases import check_inherited_lists, merge
 from recipes.config.binding import to_plain
 from recipes.config.document import DocumentFormat, Path, flatten, nest, walk, write_document
 from recipes.config.editing import assign, assignments, for_tree, is_about, lost_nulls, misspelled
 from recipes.config.field_names import field_at, has_field, path_of
 from recipes.config.keys import schema_key
 from recipes.config.merging import with_field
-from recipes.config.presets import lost_presets, presets_of, shared_default
+from recipes.config.presets import is_preset_by_argument, lost_presets, presets_of, shared_default
 from recipes.config.redaction import Redactor
 from recipes.config.rollout import decode_paths
 from recipes.config.schema import Schema, problems, properties_at, rules_at
@@ -33,6 +34,8 @@ class SchemaEditor:
         format: The document format, or None for a tree of keys.
         redactor: Removes secrets from errors.
         check: Whether to check edits against the schema.
+        inherited: What the configuration's bases supply, or None.
+        unknown_bases: Why some base is missing from ``inherited``, or "".
     """
 
     key: str
@@ -40,20 +43,27 @@ class SchemaEditor:
     format: DocumentFormat | None
     redactor: Redactor
     check: bool
+    inherited: Json = None
+    unknown_bases: str = ""
+
+    def paths(self, changes: Mapping[str, object], stored: Json) -> dict[Path, object]:
+        """Return new values by path, given them by dotted name."""
+        return assignments(changes, self.schema, self._merged(stored))
 
     def set(self, changes: Mapping[str, object], stored: Json) -> Json:
         """Return a copy with new values for some fields, which are given by dotted name."""
         schema = self.schema
         stored = self._as_read(stored)
-        named = {path: to_plain(value) for path, value in assignments(changes, schema, stored).items()}
+        named = {path: to_plain(value) for path, value in self.paths(changes, stored).items()}
         if self.format is None:
             named = {path: for_tree(value, rules_at(schema, path)) for path, value in named.items()}
-        plain = assign(stored, named, partial(shared_default, schema, stored))
+        self._check_bases(stored, named)
+        plain = assign(stored, named, partial(self._default_of, stored))
         self._reject(misspelled(plain, named, schema), plain)
         self._check_aliases(stored, [path[:-1] for path in named])
         self._check_result(stored, plain, named)
         self._reject(lost_nulls(named, schema, self.format), plain)
-        if self.check and (errors := lost_presets(schema, stored, named)):
+        if self.check and (errors := lost_presets(schema, stored, named, self.inherited)):
             raise ValueError(f"{'; '.join(errors)}. Or call update() in the program, which knows its defaults")
         return plain
 
@@ -70,10 +80,31 @@ class SchemaEditor:
             elif isinstance(field_at(stored, path[:-1]), list):
                 raise ValueError(f"{'.'.join(path)} is an item of a list: set the list without it")
             else:
-                self._check_default_returns(path)
+                if not has_field(self.inherited, path):
+                    self._check_default_returns(path)
                 plain = with_field(plain, path, None)
         self._check_result(stored, plain, paths)
         return plain
+
+    def _merged(self, stored: Json) -> Json:
+        return merge([one for one in (self.inherited, stored) if one is not None], self.schema)
+
+    def _default_of(self, stored: Json, group: Path) -> Json:
+        """Return what to copy into a new group. A group that a base has needs nothing, and a copy would hide it."""
+        if group and has_field(self.inherited, group):
+            return None
+        is_below_base = bool(group) and has_field(self.inherited, group[:1])
+        return shared_default(self.schema, self._merged(stored) if is_below_base else stored, group)
+
+    def _check_bases(self, stored: Json, named: Collection[Path]) -> None:
+        check_inherited_lists(self.inherited, stored, named)
+        new_groups = [path[:-1] for path in named if path[:-1] and not has_field(stored, path[:-1])]
+        if self.check and self.unknown_bases and new_groups:
+            group = ".".join(new_groups[0])
+            raise ValueError(
+                f"{self.unknown_bases}, so it is unknown what the other fields of {group} are: "
+                "correct that, or pass --unchecked"
+            )
 
     def _check_aliases(self, stored: Json, paths: Collection[Path]) -> None:
         """A group that is created under its main name would hide all that is stored under an alias."""
@@ -94,7 +125,14 @@ class SchemaEditor:
 
     def _check_default_returns(self, path: Path) -> None:
         group = ".".join(path[:-1])
-        if self.check and path[-1] in (presets_of(self.schema, path[:-1]) or ()):
+        if not self.check:
+            return
+        if is_preset_by_argument(self.schema, path):
+            raise ValueError(
+                f"{'.'.join(path)} would get its class's default, not the one that the program passes as default=: "
+                "set the value that you want, or pass --unchecked"
+            )
+        if path[-1] in (presets_of(self.schema, path[:-1]) or ()):
             raise ValueError(
                 f"{'.'.join(path)} would get its class's default, not the one that the program declares for {group}: "
                 f"set the value that you want, or unset all of {group}"

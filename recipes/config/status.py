@@ -12,7 +12,7 @@ from recipes.client.types import KeyValue
 from recipes.config.editing import is_about
 from recipes.config.reports import ConfigRefusal
 
-ReaderState: TypeAlias = Literal["current", "canary", "rejected", "pending"]
+ReaderState: TypeAlias = Literal["current", "canary", "rejected", "failed", "pending"]
 
 UNLISTED_NOTE = (
     "readers that cannot report are missing: a HotConfig outside a Service, an outdated library, or a role that needs "
@@ -31,6 +31,7 @@ class Progress(NamedTuple):
         using: The version in use, or 0 for the default.
         is_staged: Whether that is the canary version.
         has_rejected: Whether it rejected one of the two.
+        failure: Why its callbacks have not applied the version in use, or "".
     """
 
     active: int = 0
@@ -38,6 +39,7 @@ class Progress(NamedTuple):
     using: int = 0
     is_staged: bool = False
     has_rejected: bool = False
+    failure: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +52,7 @@ class ReaderStatus:
         pid: The process ID, or 0 if unknown.
         version: The version in use, 0 for the default, or None if unknown.
         state: Whether it has the version that it should have.
-        rejection: Why it rejected a version, or "".
+        rejection: Why it rejected a version or failed to apply it, or "".
     """
 
     service: str
@@ -63,6 +65,8 @@ class ReaderStatus:
 
 def encode_record(service: str, host: str, instance: str, pid: int, progress: Progress) -> bytes:
     """Encode a process's record."""
+    # Earlier releases do not know of failures. They must not show such a process as current.
+    progress = progress._replace(has_rejected=progress.has_rejected or bool(progress.failure))
     return orjson.dumps({"service": service, "host": host, "instance": instance, "pid": pid, **progress._asdict()})
 
 
@@ -78,7 +82,9 @@ def reader_statuses(
             record = orjson.loads(item.value)
             service, host, instance = (str(record[name]) for name in ("service", "host", "instance"))
             pid = int(record["pid"])
-            progress = Progress._make(int(record[name]) for name in Progress._fields)
+            versions = (int(record["active"]), int(record["staged"]), int(record["using"]))
+            failure = str(record.get("failure", ""))  # not written before release 0.8.0
+            progress = Progress(*versions, bool(record["is_staged"]), bool(record["has_rejected"]), failure)
         except (ValueError, KeyError, TypeError):
             continue
         listed.add((service, instance, pid))
@@ -89,6 +95,8 @@ def reader_statuses(
             found.append(ReaderStatus(service, host, pid, using, "rejected", refusal.reason))
         elif not is_up_to_date:
             found.append(ReaderStatus(service, host, pid, progress.using, "pending"))
+        elif progress.failure:
+            found.append(ReaderStatus(service, host, pid, progress.using, "failed", progress.failure))
         elif progress.has_rejected:
             reason = "see the process's log" if active or staged else "it was deleted"
             found.append(ReaderStatus(service, host, pid, progress.using, "rejected", reason))
@@ -116,7 +124,8 @@ def commonly_kept(readers: Sequence[ReaderStatus], names: Sequence[str]) -> int 
     rejecting = [one for one in readers if one.state == "rejected"]
     services = {one.service for one in rejecting}
     may_accept = any(
-        one.state == "current" or (one.state == "pending" and one.service not in services) for one in readers
+        one.state in ("current", "failed") or (one.state == "pending" and one.service not in services)
+        for one in readers
     )
     is_repair = any(is_about(one.rejection, names) for one in rejecting)
     versions = {one.version for one in rejecting}

@@ -12,7 +12,8 @@ from __future__ import annotations
 import json
 import secrets
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
@@ -27,15 +28,19 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.client.types import Json
+from recipes.config._editing.model_editor import ModelEditor
+from recipes.config._editing.recovery import differences
+from recipes.config._editing.yaml_aliases import describe_detached
+from recipes.config._stored_bases import describe_overrides, inherited_from, read_bases
 from recipes.config.binding import Binding, raw_of
-from recipes.config.document import nest, read_document, write_document
+from recipes.config.document import Path, flatten, nest, read_document, write_document
 from recipes.config.editing import assignments
 from recipes.config.history import Action, ConfigVersion, encode_entry
 from recipes.config.keys import reached_prefix, readers_prefix, refusals_prefix
 from recipes.config.reader import BOM, ConfigReader, Head
 from recipes.config.reload_problems import describe_version
 from recipes.config.rollout import SAME_TXN, Audience, StagedRelease, describe_bypassed, encode_staged, omitted_criteria
-from recipes.config.schema import problems
+from recipes.config.schema import Schema, problems
 from recipes.config.schema_editor import SchemaEditor
 from recipes.config.schema_generator import is_settings
 from recipes.config.secret_fields import secret_paths
@@ -64,11 +69,21 @@ FORGOTTEN_READERS_MAX = 100
 
 
 class FieldUpdate(NamedTuple):
-    """A change of some fields: their dotted names, and the functions that edit the active and the canary document."""
+    """A change of some fields. Each function takes a stored document as plain data.
 
-    names: tuple[str, ...]
+    Attributes:
+        paths: Returns the fields that the change names.
+        edit: Edits the active document.
+        edit_canary: Edits the canary document.
+        is_checked: Whether to refuse a change that every process would reject.
+        schema: The stored schema, if the editor has read it. It names the configurations that use this one as a base.
+    """
+
+    paths: Callable[[Json], Collection[Path]]
     edit: Callable[[Json], Json]
     edit_canary: Callable[[Json], Json]
+    is_checked: bool = True
+    schema: Schema | None = None
 
 
 class ConfigStore(ConfigReader):
@@ -132,6 +147,8 @@ class ConfigStore(ConfigReader):
 
         The update is retried if another client changes the document concurrently. A canary rollout gets the same change
         in the same txn. The document is serialized again, which drops comments. If none is stored, it is created.
+        If every process has rejected other fields of the active version, those are restored too, with a warning. The
+        update is refused if the version in use differs in any further field.
 
         Args:
             changes: The new values by dotted field name, such as ``{"db.pool_size": 8}``.
@@ -148,11 +165,16 @@ class ConfigStore(ConfigReader):
         editor = await self._editor(check, timeout)
         assignments(changes, editor.schema)  # a malformed name is a ValueError, whatever is stored
         edit = partial(editor.set, changes)
-        update = FieldUpdate(tuple(changes), edit, edit)
+        update = FieldUpdate(partial(editor.paths, changes), edit, edit, check, editor.schema)
         return await self._update(update, why or f"set {', '.join(changes)}", who, timeout)
 
     async def _editor(self, check: bool, timeout: float | timedelta | None) -> SchemaEditor:
-        return SchemaEditor(self.key, await self._usable_schema(timeout) or {}, self._format, self._redactor, check)
+        schema = await self._usable_schema(timeout) or {}
+        bases = await read_bases(self, schema)
+        unknown = "; ".join(base.problem for base in bases if base.problem)
+        return SchemaEditor(
+            self.key, schema, self._format, self._redactor, check, inherited_from(bases, schema), unknown
+        )
 
     def _warn(self, message: str) -> None:
         """Warn of the write that follows."""
@@ -164,10 +186,8 @@ class ConfigStore(ConfigReader):
         conflicts = Retry(logger, f"update of {self.key}", max_backoff=UPDATE_BACKOFF_SECONDS_MAX)
         for _ in range(UPDATE_ATTEMPTS_MAX):
             head = await self._read(timeout)
-            readers = await self._readers_if_rejected(head, timeout)
-            kept = await self._used_instead(head, readers, update.names, timeout)
-            if kept is None and (blocked := describe_blocked(readers, update.names)):
-                warn_once(blocked)
+            named = self._named(head, update)
+            kept, warnings = await self._starting_point(head, named, update.is_checked, timeout)
             parse = partial(self._stored, head, kept)
             document, is_changed = await call_user_code(self._edited, self.key, parse, update.edit)
             entry = self._entry(Action.PUBLISH, document, 0, why, who, head)
@@ -182,13 +202,14 @@ class ConfigStore(ConfigReader):
                 base = SAME_TXN if staged.base == head.version else staged.base
                 operations.append(Put(self._staged, encode_staged(replace(staged, document=canary, base=base))))
                 is_changed |= differs
-            if kept is not None:
-                cause = f"no process accepted version {head.version}" if head.items else "it was deleted"
-                warn_once(f"{cause}, so this change starts from {describe_version(kept.version)}, which is in use")
-            elif not is_changed:
+            is_needed = is_changed or kept is not None
+            if is_needed:
+                warnings += self._side_effects(head, kept, named)
+            warnings += await describe_overrides(self, update.schema or {}, named)
+            for warning in warnings:
+                warn_once(warning)
+            if not is_needed:
                 return head.version
-            if staged is not None:
-                warn_once(f"a canary rollout is running ({staged.audience}); its version gets this change too")
             when = (*self._unchanged(head.version), ModRevision(self._staged) == head.staged_version)
             if (version := await self._commit(entry, head, when, operations, timeout)) is not None:
                 return version
@@ -202,13 +223,72 @@ class ConfigStore(ConfigReader):
             return []
         return await self._readers(head, timeout)
 
+    def _named(self, head: Head, update: FieldUpdate) -> Collection[Path]:
+        """Return the fields that an update names. If that is unclear, the edit itself raises the error."""
+        stored: Json = None
+        with suppress(ValueError):
+            stored = self._stored(head)
+        try:
+            return update.paths(stored)
+        except ValueError:
+            return ()
+
+    async def _starting_point(
+        self, head: Head, named: Collection[Path], is_checked: bool, timeout: float | timedelta | None
+    ) -> tuple[ConfigVersion | None, list[str]]:
+        """Return the version to edit in place of the active one, if any, and the warnings about rejections.
+
+        Raises:
+            ConfigInvalidError: Every process would reject the result, and the recovery would discard other changes.
+        """
+        names = [".".join(path) for path in named]
+        readers = await self._readers_if_rejected(head, timeout)
+        blocked = [warning] if (warning := describe_blocked(readers, names)) else []
+        kept = await self._used_instead(head, readers, names, timeout) if named else None
+        if kept is None:
+            return None, blocked
+        in_use = describe_version(kept.version)
+        active: Json = None
+        with suppress(ValueError):
+            active = self._comparable(self._stored(head))
+        if not isinstance(active, dict | list):  # it has no fields that could be lost
+            cause = f"version {head.version} cannot be parsed" if head.items else "it was deleted"
+            return kept, [f"{cause}, so this change starts from {in_use}, which is in use"]
+
+        rejections = [one.rejection for one in readers if one.state == "rejected"]
+        restored, others = differences(active, self._comparable(self._stored(head, kept)), named, rejections)
+        if not others:
+            fields = ", ".join(restored) or "nothing else"
+            return kept, [
+                f"no process accepts version {head.version}, so this change also restores {fields} from {in_use}"
+            ]
+        if not is_checked:
+            return None, blocked
+        way_back = f"roll back to version {kept.version}" if kept.version else "publish a document without them"
+        reason = (
+            f"no process accepts version {head.version} ({rejections[0]}), and going back to {in_use}, which they use, "
+            f"would also discard the changes to {', '.join(others)}. To keep those, give the rejected fields valid "
+            f"values in the same change. To discard them, {way_back} and repeat the change"
+        )
+        raise ConfigInvalidError(f"{self.key} was not updated: {reason}", reason=reason)
+
+    def _comparable(self, plain: Json) -> Json:
+        """Return a document as programs read it: a tree stores 8 and "8" alike."""
+        return nest(flatten(plain)) if self._format is None and plain is not None else plain
+
+    def _side_effects(self, head: Head, kept: ConfigVersion | None, named: Collection[Path]) -> list[str]:
+        """Return warnings about what an edit does besides changing its fields."""
+        documents = [self._unrecorded(head).document] if kept is None and head.items else []
+        documents += [one.document for one in (kept, head.staged) if one is not None]
+        warnings = [describe_detached(document, named) for document in documents if self._format == "yaml"]
+        if head.staged is not None:
+            warnings.append(f"a canary rollout is running ({head.staged.audience}); its version gets this change too")
+        return [warning for warning in warnings if warning]
+
     async def _used_instead(
         self, head: Head, readers: Sequence[ReaderStatus], names: Sequence[str], timeout: float | timedelta | None
     ) -> ConfigVersion | None:
-        """Return the version that all processes use, if they rejected the active one for other fields than these.
-
-        They would reject an edit of the active version too, so a kill switch would not reach them.
-        """
+        """Return the version that all processes use, if they rejected the active one for other fields than these."""
         version = commonly_kept(readers, names)
         if version is None or version == head.version or not await self._is_rejected_by_all(head, timeout):
             return None
@@ -367,7 +447,7 @@ class ConfigStore(ConfigReader):
         if isinstance(document, str):
             return document
         if is_settings(type(document)):  # omit values that came from the environment
-            return Binding(self.key, type(document), self._format).write(document)
+            return ModelEditor(Binding(self.key, type(document), self._format)).write(document)
         try:
             if isinstance(document, bytes):
                 return decode_text(document)

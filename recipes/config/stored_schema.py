@@ -14,6 +14,7 @@ import orjson
 from recipes.client.client import Client
 from recipes.client.txn import Compare, Delete, Get, ModRevision, Operation, Put, Version
 from recipes.client.types import Json, KeyValue
+from recipes.config._bases import BASES_MARK, DEPENDENTS_MARK, dependents_in
 from recipes.config.keys import models_prefix, readers_prefix, schema_key
 from recipes.config.schema import PRESETS_MARK, field_paths, properties_at
 from recipes.config.secret_fields import with_secrets_of
@@ -76,6 +77,8 @@ def merged_schema(own: dict[str, Json], stored: dict[str, Json]) -> dict[str, Js
         merged["$defs"] = copy.deepcopy(stored_definitions) | definitions
     if not own.get(PRESETS_MARK) and stored.get(PRESETS_MARK):  # such as a script that passes no default
         merged[PRESETS_MARK] = stored[PRESETS_MARK]
+    if dependents := dependents_in(stored) | dependents_in(own):
+        merged[DEPENDENTS_MARK] = dict(sorted(dependents.items()))
     return with_secrets_of(merged, stored)
 
 
@@ -92,6 +95,8 @@ def _rebuilt(
         schema = merged_schema(model, schema)
     for model in running:
         _add_presets(schema, model)
+        if BASES_MARK in model:  # they matter to editors as long as any release reads them
+            schema[BASES_MARK] = model[BASES_MARK]
     return with_secrets_of(schema, stored)
 
 

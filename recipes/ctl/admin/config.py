@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import TypeVar, cast
 
 from kvserver.errors import Code
@@ -14,10 +14,12 @@ from kvserver.system.bounded_input import InputTooLargeError, read_file, read_st
 from kvserver.system.textfile import decode_text, readable
 from recipes.client.client import Client
 from recipes.client.types import Json
+from recipes.config._bases import bases_in
+from recipes.config._stored_bases import MergedField, inherited_from, merged_view, read_bases
 from recipes.config.command_store import CommandStore
-from recipes.config.document import HIDDEN, DocumentFormat, Path, flatten, format_of, nest, read_document
-from recipes.config.editing import assignments, describe_changes, is_dropped, parse_value
-from recipes.config.field_names import field_at, path_of
+from recipes.config.document import HIDDEN, DocumentFormat, Path, format_of, read_document
+from recipes.config.editing import assignments, is_dropped, parse_value
+from recipes.config.field_names import field_at, has_field, path_of
 from recipes.config.history import Action, ConfigVersion
 from recipes.config.internals import readers_of, usable_schema
 from recipes.config.keys import schema_key
@@ -25,9 +27,11 @@ from recipes.config.presets import unknown_defaults
 from recipes.config.reader import BOM
 from recipes.config.reports import ConfigRefusal
 from recipes.config.rollout import describe_reach
-from recipes.config.schema import coerce_scalars, rules_at
+from recipes.config.schema import coerce_scalars, properties_at, rules_at
 from recipes.config.status import ReaderStatus, notes_on
 from recipes.config.store import DOCUMENT_BYTES_MAX, ConfigStore
+from recipes.ctl.admin._config.changes import changed_fields, is_equal
+from recipes.ctl.admin._config.waiting import NAMED_MAX, wait_until_applied
 from recipes.ctl.core.application import connected, show
 from recipes.ctl.core.arguments import pairs_of
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
@@ -36,6 +40,9 @@ from recipes.errors import ClientError, ConfigInvalidError
 
 T = TypeVar("T")
 
+EXIT_DRIFT = 6
+"""``config diff`` found that a file differs from the active version. No error has this code."""
+
 _COMMENT = re.compile(r"(^|\s)#")
 
 
@@ -43,12 +50,16 @@ def get(invocation: Invocation) -> None:
     """Print the active document, or one field."""
     _arguments(invocation, 1, 2, "a key, and optionally a field such as db.pool_size")
     key, *field = invocation.words
+    if invocation.flags.on("merged"):
+        _get_merged(invocation)
+        return
 
     async def read(store: ConfigStore) -> tuple[int, str, Json]:
         current = await store.current()
         schema = await usable_schema(store)
         if current is None:
-            raise LookupError(f"there is no configuration at {_full_key(invocation)}{_namespace_hint(invocation)}")
+            hint = ": --merged shows what its bases set" if bases_in(schema) else _namespace_hint(invocation)
+            raise LookupError(f"there is no configuration at {_full_key(invocation)}{hint}")
         text = current.document if invocation.flags.on("show-secrets") else store.show(current)
         is_redacted = text != current.document
         try:
@@ -63,7 +74,9 @@ def get(invocation: Invocation) -> None:
             try:
                 shown = field_at(shown, path_of(field[0], shown, schema))
             except (KeyError, ValueError):
-                raise LookupError(f"{key} does not set {field[0]}: programs use its default, if it has one") from None
+                fallback = "a base's value (see --merged), or " if bases_in(schema) else ""
+                message = f"{key} does not set {field[0]}: programs use {fallback}its default, if it has one"
+                raise LookupError(message) from None
             text = shown if isinstance(shown, str) else json.dumps(shown, ensure_ascii=False)
         lost_comments = not field and store._format in ("yaml", "toml") and _COMMENT.search(current.document)
         if is_redacted and (HIDDEN in text or lost_comments):
@@ -75,6 +88,37 @@ def get(invocation: Invocation) -> None:
         show(invocation, [{"key": key, "version": version, "value": value}], ())
     else:
         invocation.line(readable(text.replace("\r\n", "\n").removesuffix("\n"), keep="\n\t"))
+
+
+def _get_merged(invocation: Invocation) -> None:
+    """Print the document merged over its bases, or one field of it, with the source of each value."""
+    key, *field = invocation.words
+
+    async def read(store: ConfigStore) -> tuple[Json, list[MergedField]]:
+        view = await merged_view(store, show_secrets=invocation.flags.on("show-secrets"))
+        if view.problems:
+            raise CommandError(EXIT_ERROR, f"the layers of {key} cannot be merged: {'; '.join(view.problems)}")
+        if view.document is None:
+            raise LookupError(f"there is no configuration at {_full_key(invocation)}{_namespace_hint(invocation)}")
+        if not field:
+            return view.document, list(view.fields)
+        try:
+            path = path_of(field[0], view.document, await usable_schema(store))
+            value = field_at(view.document, path)
+        except (KeyError, ValueError):
+            message = f"neither {key} nor a base sets {field[0]}: programs use its default, if it has one"
+            raise LookupError(message) from None
+        return value, [one for one in view.fields if one.path[: len(path)] == path[: len(one.path)]]
+
+    value, fields = _with_store(invocation, read)
+    if invocation.printer().name == "json":
+        sources: dict[str, Json] = {one.name: {"key": one.source, "version": one.version} for one in fields}
+        show(invocation, [{"key": key, "value": value, "sources": sources}], ())
+        return
+    rows: list[dict[str, Json]] = [
+        {"field": one.name, "value": one.text, "source": one.source, "version": one.version} for one in fields
+    ]
+    show(invocation, rows, ("field", "value", "source", "version"))
 
 
 def set_fields(invocation: Invocation) -> None:
@@ -130,12 +174,25 @@ def unset_fields(invocation: Invocation) -> None:
     async def change(store: CommandStore) -> int:
         before = await store.current()
         _warn_of_comments(store, before)
+        await _warn_of_entries(store, before, names)
         version = await store.unset(names, why=why, who=who, check=not invocation.flags.on("unchecked"))
         if store.document is None:
             invocation.eprint(readable(f"{store.key} does not set {', '.join(names)}, so nothing changed"))
         return version
 
     _change(invocation, "updated", change)
+
+
+async def _warn_of_entries(store: CommandStore, before: ConfigVersion | None, names: list[str]) -> None:
+    """Warn of the names that are entries of a mapping. Unlike a field, an entry has no default that takes its place."""
+    schema = await usable_schema(store)
+    inherited = inherited_from(await read_bases(store, schema), schema)
+    with suppress(ValueError):  # unset() reports a document that cannot be parsed, or an ambiguous name
+        plain = None if before is None else _plain(store, before.document)
+        for path in (path_of(name, plain, schema) for name in names):
+            is_entry = bool(rules_at(schema, path[:-1])) and not properties_at(schema, path[:-1])
+            if is_entry and has_field(plain, path) and not has_field(inherited, path):
+                store.caveats.append(f"{'.'.join(path)} is an entry of a mapping, so no default takes its place")
 
 
 def _warn_of_comments(store: CommandStore, before: ConfigVersion | None) -> None:
@@ -153,39 +210,29 @@ def status(invocation: Invocation) -> None:
             raise LookupError(f"there is no configuration at {_full_key(invocation)}{_namespace_hint(invocation)}")
         return readers
 
-    readers = _with_store(invocation, read)
+    seconds = invocation.flags.seconds("wait")
+    if "wait" in invocation.flags.given:
+        readers, error = _with_store(invocation, lambda store: wait_until_applied(store, seconds))
+    else:
+        readers, error = _with_store(invocation, read), ""
     records = [asdict(one) for one in readers]
     if invocation.printer().name != "json":
         records = [{**one, "version": "default"} if one["version"] == 0 else one for one in records]
     show(invocation, records, ("service", "host", "pid", "version", "state", "rejection"))
     for note in notes_on(readers):
         invocation.eprint(f"note: {note}")
+    if error:
+        raise CommandError(EXIT_ERROR, readable(error, keep="\n"))
 
 
 def _plain(store: ConfigStore, document: str) -> Json:
     return read_document(document.removeprefix(BOM), store._format or "json")
 
 
-def _difference(store: ConfigStore, old: ConfigVersion | None, document: str) -> list[str]:
-    """Describe the fields that a document changes or resets, without secrets."""
-    if old is None:
-        return describe_changes({}, _plain(store, store.show(ConfigVersion(0, Action.PUBLISH, document))))
-    try:
-        _plain(store, old.document)  # its rendering would be a notice, which is valid YAML
-        before = _plain(store, store.show(old))
-        after = _plain(store, store.show(replace(old, document=document), old))
-        if store._format is None:  # a tree stores 8 and "8" alike
-            before = nest(flatten(before))
-            after = nest(flatten(after))
-    except ValueError:
-        return [f"replaced version {old.version}, which cannot be parsed"]
-    return describe_changes(before, after)
-
-
-def _print_changes(invocation: Invocation, store: ConfigStore, old: ConfigVersion | None, document: str) -> None:
+async def _print_changes(invocation: Invocation, store: ConfigStore, old: ConfigVersion | None, document: str) -> None:
     """Print what a stored document changed. It goes to stderr, because scripts parse stdout."""
     if old is not None and not _is_dry_run(invocation):
-        for line in _difference(store, old, document):
+        for line in await changed_fields(store, old, document):
             invocation.eprint(readable(line))
 
 
@@ -225,14 +272,39 @@ def _record(store: ConfigStore, entry: ConfigVersion) -> dict[str, Json]:
 
 
 def diff(invocation: Invocation) -> None:
-    """Print the diff between two versions."""
-    _arguments(invocation, 2, 3, "a key, a version, and optionally a second version (default: the active one)")
+    """Print the diff between two versions, or between the active version and a file."""
+    _arguments(invocation, 2, 3, "a key and a file, or a key and one or two versions (default: the active one)")
+    if len(invocation.words) == 2 and not re.fullmatch(r"-?\d+", invocation.words[1]):
+        _diff_file(invocation)
+        return
     old, *others = (_version(word) for word in invocation.words[1:])
     difference = _with_store(invocation, lambda store: store.diff(old, others[0] if others else None))
     if invocation.printer().name == "json":
         show(invocation, [{"diff": difference}], ("diff",))
     elif difference:
         invocation.line(readable(difference, keep="\n\t"))
+
+
+def _diff_file(invocation: Invocation) -> None:
+    """Print what publishing a file would change, and exit with :data:`EXIT_DRIFT` if that is anything."""
+    key, source = invocation.words
+    document = _read_file(invocation, source)
+
+    async def compare(store: ConfigStore) -> tuple[int, list[str]]:
+        await store.history(limit=1)  # learns the secrets, even if no version is active
+        old = await store.current()
+        return 0 if old is None else old.version, await changed_fields(store, old, document)
+
+    version, lines = _with_store(invocation, compare)
+    if invocation.printer().name == "json":
+        show(invocation, [{"key": key, "version": version, "changes": [*lines]}], ())
+    else:
+        for line in lines:
+            invocation.line(readable(line))
+    if lines:
+        stored = f"version {version} of {key}" if version else f"{key}, which does not exist"
+        invocation.eprint(readable(f"{'the document' if source == '-' else source} differs from {stored}"))
+        raise CommandError(EXIT_DRIFT, None)
 
 
 def publish(invocation: Invocation) -> None:
@@ -243,11 +315,19 @@ def publish(invocation: Invocation) -> None:
     if expected < 0 and "expect" in invocation.flags.given:
         raise bad_args(f"--expect={expected}: expected a version, or 0 for none")
 
+    async def equal_version(store: ConfigStore) -> int:
+        old = await store.current()
+        return old.version if old is not None and is_equal(store, old, document) else 0
+
+    if invocation.flags.on("if-changed") and (active := _with_store(invocation, equal_version)):
+        _done(invocation, "unchanged", active)
+        return
+
     async def change(store: ConfigStore) -> int:
         old = await store.current()
         replaced = expected if expected >= 0 else 0 if old is None else old.version
         version = await store.publish(document, why=why, who=who, expect_version=replaced)
-        _print_changes(invocation, store, old, document)
+        await _print_changes(invocation, store, old, document)
         return version
 
     _change(invocation, "published", change, document)
@@ -274,7 +354,7 @@ def stage(invocation: Invocation) -> None:
     async def change(store: ConfigStore) -> int:
         old = await store.current()
         version = await store.stage(document, percent=percent, labels=labels, why=why, who=who)
-        _print_changes(invocation, store, old, document)
+        await _print_changes(invocation, store, old, document)
         return version
 
     _change(invocation, "staged", change, document)
@@ -327,7 +407,11 @@ def _change(
         if seconds <= 0 or not expects_reports:
             return version, []
         refusals = await store.wait_refusals(version, seconds=seconds)
-        if is_canary and not refusals:
+        failed = [one for one in await readers_of(store) if one.state == "failed"]
+        for one in failed[:NAMED_MAX]:
+            process = f"{one.service} on {one.host}, PID {one.pid}"
+            invocation.eprint(readable(f"warning: {process} has not applied its settings: {one.rejection}"))
+        if is_canary and not refusals and not failed:
             reached = await store.reached()
             invocation.eprint(("" if reached else "warning: ") + readable(describe_reach(reached)))
         return version, refusals
@@ -359,7 +443,12 @@ def _preview(
         await store.history(limit=1)  # learns the secrets, even if no version is active
         old = await store.current()
         await change(store)
-        return [] if store.document is None else _difference(store, old, store.document)
+        lines = [] if store.document is None else await changed_fields(store, old, store.document)
+        if store.canary is not None:
+            before, after = store.canary
+            in_canary = await changed_fields(store, ConfigVersion(0, Action.STAGE, before), after)
+            lines += [f"in the canary version, {line}" for line in in_canary]
+        return lines
 
     lines = _with_store(invocation, work)
     if invocation.printer().name == "json":
@@ -444,7 +533,7 @@ def _format_hint(invocation: Invocation) -> str:
     key, *files = invocation.words
     flags = invocation.flags
     is_format_given = flags.text("format") or flags.on("tree")
-    reads_file = files and invocation.command.name in ("publish", "stage")
+    reads_file = files and invocation.command.name in ("publish", "stage", "diff")
     if is_format_given or not reads_file:
         return ""
     read_as = format_of(key)
@@ -472,7 +561,10 @@ def _version(word: str) -> int:
 
 def _document(invocation: Invocation) -> str:
     _arguments(invocation, 1, 2, "a key and a file, or the document from stdin")
-    source = invocation.words[1] if len(invocation.words) > 1 else "-"
+    return _read_file(invocation, invocation.words[1] if len(invocation.words) > 1 else "-")
+
+
+def _read_file(invocation: Invocation, source: str) -> str:
     bytes_max = 4 * (DOCUMENT_BYTES_MAX + 1)  # as UTF-32, with a byte order mark
     try:
         return decode_text(read_stream(invocation.stdin, bytes_max) if source == "-" else read_file(source, bytes_max))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Generic, overload
 
 from recipes.config import hot_config as source
@@ -19,7 +20,7 @@ from recipes.sync.bridge import (
 from recipes.sync.config.reloader import Reloader
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Mapping, Sequence
     from datetime import timedelta
     from pathlib import Path
     from typing import Literal
@@ -37,10 +38,13 @@ class HotConfig(Reloader[Model], Generic[Model]):
         client: The client.
         key: The document's key, or the key prefix with ``tree``.
         model: A pydantic model or a dataclass. ``current`` is an instance of it.
+        base: The key of a document that supplies the fields that this one does not set, or several keys from weakest to
+            strongest. Mappings merge by key; lists and scalars replace. Fields that the model does not declare are
+            ignored, and a missing base is empty. A base's format follows the extension of its key.
         format: The document format. Defaults to the key's extension (``.yaml``, ``.toml``), otherwise JSON.
         tree: Store one key per field instead of a single document.
         default: Used while no configuration exists, and at startup if the cluster is unreachable or nothing valid is
-            stored. Without a default, such a startup fails.
+            stored. Without a default, such a startup fails. The fields that a base sets take precedence.
         cache: Path of a file that caches the last good configuration. Used at startup if the cluster is unreachable or
             the stored configuration is invalid.
         labels: This instance's labels, for label-based canary rollouts.
@@ -80,6 +84,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         key: str,
         *,
         model: type[Model],
+        base: str | Sequence[str] | None = None,
         format: DocumentFormat | None = None,
         tree: bool = False,
         default: Model | None = None,
@@ -98,6 +103,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
             inner_client(client),
             key,
             model=model,
+            base=base,
             format=format,
             tree=tree,
             default=default,
@@ -125,12 +131,12 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
     @property
     def version(self) -> int:
-        """The revision at which the active configuration was written, or 0 for the default."""
+        """The revision at which the document in use was written, or 0 for the default. Bases do not affect it."""
         return self._inner.version
 
     @property
     def is_staged(self) -> bool:
-        """Whether this instance is using a canary rollout."""
+        """Whether this instance is using a canary rollout, of its own document or of a base."""
         return self._inner.is_staged
 
     @property
@@ -159,24 +165,29 @@ class HotConfig(Reloader[Model], Generic[Model]):
         return run(self._inner.wait_refused(count, timeout=timeout))
 
     @overload
-    def on_change(self, field: Callable[..., None]) -> Callable[..., None]: ...
+    def on_change(self, field: Callable[..., None], *, initial: bool = False) -> Callable[..., None]: ...
 
     @overload
-    def on_change(self, field: str | None = None) -> Callable[[Callable[..., None]], Callable[..., None]]: ...
+    def on_change(
+        self, field: str | None = None, *, initial: bool = False
+    ) -> Callable[[Callable[..., None]], Callable[..., None]]: ...
 
-    def on_change(self, field: str | Callable[..., None] | None = None) -> object:
+    def on_change(self, field: str | Callable[..., None] | None = None, *, initial: bool = False) -> object:
         """Register ``callback(old, new)`` for changes of a field. A decorator, with or without parentheses.
 
         The callback may be ``async``. Callbacks run sequentially in a dedicated thread, in the order of the changes.
+        One that raises, or runs for more than ten seconds, is a problem, and the process is not listed as current.
 
         Args:
             field: The field name, dotted for nested fields (``"db.pool_size"``). None means the whole configuration.
                 A field of an absent optional group counts as None.
+            initial: Also call it with the first value, with None as ``old``, before ``open()`` or the service's
+                ``start()`` returns. If the configuration is open already, the call follows in the background.
 
         Raises:
             ValueError: The model has no such field.
         """
-        return decorating(self._inner.on_change, field, as_callback)
+        return decorating(partial(self._inner.on_change, initial=initial), field, as_callback)
 
     def on_invalid(self, callback: Callable[[ConfigInvalidError], object]) -> Callable[[ConfigInvalidError], object]:
         """Register ``callback(error)`` for rejected configurations. Usable as a decorator; must not block."""
@@ -195,7 +206,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         """Validate and store a configuration, record it in the history, and return its version.
 
         Stored fields unknown to the model are preserved, because another version of the application may use them.
-        Values that this process read from its environment are not written.
+        Values that this process gets from its environment or from a base are not written.
 
         Args:
             value: The new configuration.
@@ -219,7 +230,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
         The stored document is edited, not this instance's copy, and the update is retried if another client changes it
         concurrently. A canary rollout gets the same change. Comments are dropped. If no document is stored, the default
-        is edited. ``current`` changes shortly after the call returns.
+        is edited. A base is neither changed nor copied. ``current`` changes shortly after the call returns.
 
         Args:
             changes: New values by dotted name, such as ``{"db.pool_size": 8}``.

@@ -78,6 +78,8 @@ class ConfigStore(ConfigReader):
 
         The update is retried if another client changes the document concurrently. A canary rollout gets the same change
         in the same txn. The document is serialized again, which drops comments. If none is stored, it is created.
+        If every process has rejected other fields of the active version, those are restored too, with a warning. The
+        update is refused if the version in use differs in any further field.
 
         Args:
             changes: The new values by dotted field name, such as ``{"db.pool_size": 8}``.

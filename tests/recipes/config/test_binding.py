@@ -12,6 +12,7 @@ import pytest
 from pydantic import BaseModel, Field, create_model
 
 from recipes import Client, ConfigInvalidError, HotConfig, sync
+from recipes.config._editing.model_editor import ModelEditor
 from recipes.config.binding import Binding
 from recipes.config.document import read_document, write_document
 from recipes.config.schema import problems
@@ -32,18 +33,18 @@ def test_config_serialization_rejects_a_model_field_that_would_not_round_trip(
     pool = create_model("Pool", size=(int, Field(default=4, **option)))
     model = create_model("App", pool=(pool, pool()))
     with pytest.raises(ConfigInvalidError, match=r"pool\.size would not be read back"):
-        Binding("app", model, format).write(model(pool={"size": 50, "SIZE": 50}))
+        ModelEditor(Binding("app", model, format)).write(model(pool={"size": 50, "SIZE": 50}))
 
 
 def test_config_serialization_to_toml_rejects_a_none_value() -> None:
     with pytest.raises(ConfigInvalidError, match="cannot represent None"):
-        Binding("app", Settings, "toml").write(Settings(size=None))
+        ModelEditor(Binding("app", Settings, "toml")).write(Settings(size=None))
 
 
 @pytest.mark.parametrize("value", [{"size": 8}, Settings().model_copy(update={"size": "8"})])
 def test_config_serialization_accepts_a_value_that_round_trips_after_type_coercion(value: Any) -> None:
     binding = Binding("app", Settings, "json")
-    assert binding.read({b"": binding.write(value).encode()}) == Settings(size=8)
+    assert binding.read({b"": ModelEditor(binding).write(value).encode()}) == Settings(size=8)
 
 
 @pytest.mark.parametrize(
@@ -94,7 +95,7 @@ def test_ambiguous_yaml_number_is_rejected_by_config_schema_check_and_config_loa
 ) -> None:
     binding = Binding("app", create_model("App", at=(kind, ...)), "yaml")
     assert said in problems(read_document(f"at: {written}", "yaml"), binding.schema(), is_yaml=True)[0]
-    assert said in binding.load({b"": f"at: {written}".encode()}, 1).new_errors(None)[0]
+    assert said in binding.parse({b"": f"at: {written}".encode()}).notes.errors[0]
 
 
 class Daemon(BaseModel):

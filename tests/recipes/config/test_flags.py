@@ -10,6 +10,7 @@ import pydantic
 import pytest
 
 from recipes import Client, ConfigInvalidError, Flag, HotConfig
+from recipes.config._editing.model_editor import ModelEditor
 from recipes.config.binding import Binding, raw_of
 from recipes.config.document import DocumentFormat
 
@@ -73,8 +74,8 @@ def test_feature_flag_hash_salt_defaults_to_the_flags_path_in_the_config(
     model: type[Model], format: DocumentFormat | None
 ) -> None:
     binding = Binding("c", model, format)
-    stored = binding.read(raw_of(binding.write(model()), format))
-    default = HotConfig(Client("127.0.0.1:2379"), "c", model=model, default=model())._default
+    stored = binding.read(raw_of(ModelEditor(binding).write(model()), format))
+    default = HotConfig(Client("127.0.0.1:2379"), "c", model=model, default=model())._loader.default
     for settings in (stored, default, pickle.loads(pickle.dumps(stored))):
         assert settings == model()
         assert settings is not None

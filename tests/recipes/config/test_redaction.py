@@ -11,6 +11,7 @@ import pytest
 from pydantic import AliasChoices, AliasPath, BaseModel, Field, SecretStr
 
 from kvserver.proto.kv_pb2 import KeyValue
+from recipes.config._reading.loader import Loader
 from recipes.config.binding import Binding
 from recipes.config.document import DocumentFormat, read_document, write_document
 from recipes.config.redaction import NOT_SHOWN, Redactor
@@ -149,9 +150,9 @@ def test_validation_error_does_not_quote_the_secret(format, raw):
 
 def test_warnings_about_a_valid_document_do_not_quote_secrets():
     document = b"base: &b {password: 0777}\ndb: {<<: *b, password:%s}\npin: 01234" % SECRET.encode()
-    loaded = Binding("c", Settings, "yaml").load({b"": document}, 1)
+    loaded = Loader(Binding("c", Settings, "yaml"), (), None).load([{b"": document}])
     advice = "the secret is ambiguous in YAML: quote it, or write a plain number"
-    assert (loaded.notes.warnings, loaded.notes.errors) == ([f"base.password: {advice}"], [f"pin: {advice}"])
+    assert (loaded.notes[0].warnings, loaded.notes[0].errors) == ([f"base.password: {advice}"], [f"pin: {advice}"])
     assert set(loaded.unknown_fields) == {"base", "db.password:<secret>"}
 
 

@@ -115,7 +115,7 @@ async def test_callback_parameters_are_checked_when_declared(config: Any, caplog
 
 async def test_kill_switch_works_beside_a_parsed_field_and_a_rejected_version(config: Any, store: ConfigStore) -> None:
     await arrives(config, await store.publish("origins: a,b\nprice: 3"))
-    await store.publish("price: 0")
+    await store.publish("origins: a,b\nprice: 0")
     await eventually(store.refusals)
     now = await arrives(config, await store.update({"beta.enabled": False}))
     assert (now.origins, now.price, now.beta.enabled) == (["a", "b"], 3, False)

@@ -11,6 +11,7 @@ import pydantic
 import pytest
 
 from recipes import Client, ConfigConflictError, ConfigInvalidError, ConfigStore, Flag, HotConfig, sync
+from recipes.config._editing.model_editor import ModelEditor
 from recipes.config.binding import Binding
 from tests.recipes.conftest import Connect
 from tests.support.waiting import eventually
@@ -76,7 +77,7 @@ async def test_config_update_leaves_other_fields_as_written(kv: Client, key: str
 
 def test_config_update_merges_into_a_nested_model_but_replaces_a_plain_dict_field() -> None:
     before: Any = {"db": {"host": "a", "newer": 1}, "weights": {"a": 1}, "beta": {"allow": ["qa"], "newer": 2}}
-    after: Any = Binding("c", Settings, "json").edit(
+    after: Any = ModelEditor(Binding("c", Settings, "json")).edit(
         before,
         {"db": {"password": pydantic.SecretStr("pw")}, "weights": {"b": 2}, "beta": Flag(True), "timeout": 9},
         None,
@@ -91,8 +92,8 @@ def test_config_field_edit_stores_needed_defaults_but_no_environment_variable_va
 ) -> None:
     monkeypatch.setenv("PW", "s3cret")
     binding = Binding("c", Settings, "json")
-    assert binding.edit({}, {"db.port": 2}, None) == {"db": {"host": "db", "port": 2}}
-    first: Any = binding.edit(None, {"beta.enabled": True}, Settings(size=9))
+    assert ModelEditor(binding).edit({}, {"db.port": 2}, None) == {"db": {"host": "db", "port": 2}}
+    first: Any = ModelEditor(binding).edit(None, {"beta.enabled": True}, Settings(size=9))
     assert (first["size"], first["beta"]["percent"]) == (9, 5)
     assert "s3cret" not in json.dumps(first)
 

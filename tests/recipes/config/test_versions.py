@@ -12,6 +12,7 @@ from pydantic_settings import BaseSettings
 
 from recipes import Client, ConfigInvalidError, ConfigStore, HotConfig
 from recipes.config import reports
+from recipes.config._editing.model_editor import ModelEditor
 from recipes.config.binding import Binding
 from recipes.config.document import read_document
 from recipes.config.schema import field_paths
@@ -65,7 +66,7 @@ def test_config_publish_keeps_unknown_fields_of_list_items_and_fails_if_it_would
 
     def published(*hosts: str) -> object:
         pool = Pool(servers=[Server(host=host) for host in hosts])
-        return json.loads(Binding("app", Pool, "json").write(pool, stored))["servers"]
+        return json.loads(ModelEditor(Binding("app", Pool, "json")).write(pool, stored))["servers"]
 
     assert published("c", "b", "a") == [{"host": "c"}, {"host": "b", "weight": 3}, {"host": "a", "weight": 2}]
     assert published("b") == [{"host": "b", "weight": 3}]
@@ -75,7 +76,7 @@ def test_config_publish_keeps_unknown_fields_of_list_items_and_fails_if_it_would
 
 def test_config_serialization_keeps_unknown_yaml_fields_as_written() -> None:
     stored = {b"": b"version: 1.10\ncountry: no\nzip: 01234\nquoted: '010'\n"}
-    assert Binding("app", Server, "yaml").write(Server(), stored) == f"host: a\n{stored[b''].decode()}"
+    assert ModelEditor(Binding("app", Server, "yaml")).write(Server(), stored) == f"host: a\n{stored[b''].decode()}"
 
 
 @pytest.mark.asyncio
@@ -174,9 +175,9 @@ async def test_config_values_from_the_environment_are_neither_stored_nor_require
 @pytest.mark.usefixtures("_environment")
 def test_config_serialization_stores_an_explicit_value_that_overrides_an_environment_variable() -> None:
     binding = Binding("app", FromEnvironment, "json")
-    document = binding.write(FromEnvironment(token="shared"))
+    document = ModelEditor(binding).write(FromEnvironment(token="shared"))
     assert json.loads(document) == {"token": "shared"}
-    assert "s3cret" not in binding.write(FromEnvironment(pool=5), {b"": document.encode()})
+    assert "s3cret" not in ModelEditor(binding).write(FromEnvironment(pool=5), {b"": document.encode()})
 
 
 @pytest.mark.usefixtures("_environment")
@@ -188,8 +189,8 @@ def test_config_serialization_stores_constant_defaults_but_not_environment_varia
         password: SecretStr = SecretStr(os.environ["SHOP_DB__PASSWORD"])
 
     binding = Binding("app", Plain, "json")
-    assert json.loads(binding.write(Plain())) == {"pool": 4, "tags": []}
-    assert json.loads(binding.write(Plain(password="other")))["password"] == "other"
+    assert json.loads(ModelEditor(binding).write(Plain())) == {"pool": 4, "tags": []}
+    assert json.loads(ModelEditor(binding).write(Plain(password="other")))["password"] == "other"
 
 
 @pytest.mark.asyncio
@@ -211,4 +212,4 @@ def test_settings_are_not_written_if_validation_ignores_the_environment(monkeypa
     class Affected(FromEnvironment): ...
 
     with pytest.raises(ConfigInvalidError, match="upgrade it"):
-        Binding("app", Affected, "json").write(Affected())
+        ModelEditor(Binding("app", Affected, "json")).write(Affected())

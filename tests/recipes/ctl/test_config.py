@@ -260,7 +260,9 @@ async def test_config_dry_run_prints_the_redacted_difference_and_writes_nothing(
     for line in ("set token=s3cret-1", "unset token", "publish", "stage --percent=5", f"rollback {old}", "promote"):
         command, *words = line.split()
         out = await kvctl("config", command, "c", *words, "--dry-run", stdin=other)
-        assert re.fullmatch(r"(changed|reset) token.*<secret.*\nc: dry run, nothing was stored\n", out)
+        assert re.fullmatch(
+            r"(changed|reset) token.*<secret.*\n(in the canary version, .*\n)?c: dry run, nothing was stored\n", out
+        )
         assert "s3cret" not in out
     assert "at most 100" in await kvctl("config", "set", "c", "beta.percent=101", "--dry-run", code=1)
     assert list(await kv.range("c", prefix=True)) == before

@@ -1,0 +1,8 @@
+"""The read path of a configuration. :meth:`recipes.config.reloader.Reloader._reload` shows its steps.
+
+- ``watched_key``: mirrors the document and the canary rollout of one key;
+- ``trigger``: decides when to reload;
+- ``layer``: offers the versions of one key, and reports what became of them;
+- ``selection``: chooses one version of each layer, so that the result is valid;
+- ``loader``: parses, merges and validates the chosen versions.
+"""

@@ -1,0 +1,133 @@
+"""Turns one stored version of each layer into the application's model: parse, merge and validate. No I/O.
+
+It runs the application's validators, so call it through ``call_user_code``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Generic, NamedTuple
+
+from recipes.config._bases import Base, merge, sources
+from recipes.config.binding import Binding, Model, ParsedDocument
+from recipes.config.document import Raw
+from recipes.config.editing import is_about
+from recipes.config.schema import ScalarNotes
+from recipes.errors import ConfigInvalidError
+
+
+class Candidate(NamedTuple):
+    """A version of one layer that a process might use.
+
+    Attributes:
+        raw: The stored form, which is empty if nothing is stored.
+        version: The revision at which it was written, or 0 if nothing is stored.
+        is_staged: Whether it is a canary version.
+        is_fallback: Whether it stands in for a rejected version.
+        defect: Why it is rejected whatever the other layers hold, if it is.
+    """
+
+    raw: Raw
+    version: int
+    is_staged: bool = False
+    is_fallback: bool = False
+    defect: ConfigInvalidError | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedConfig(Generic[Model]):
+    """A validated configuration.
+
+    Attributes:
+        model: The model instance.
+        raws: The stored form of each layer.
+        unknown_fields: Maps each ignored field of the own document to the closest known name, or "".
+        notes: The warnings and errors about each layer's ambiguous YAML scalars.
+    """
+
+    model: Model
+    raws: tuple[Raw, ...]
+    unknown_fields: dict[str, str] = field(default_factory=dict)
+    notes: tuple[ScalarNotes, ...] = ()
+
+    def new_ambiguities(self, layer: int, before: LoadedConfig[Model] | None) -> list[str]:
+        """Return a layer's errors about ambiguous scalars that ``before`` did not have."""
+        known = [] if before is None else before.notes[layer].errors
+        return [note for note in self.notes[layer].errors if note not in known]
+
+
+class Invalid(NamedTuple):
+    """Why a combination of versions cannot be used, and the index of the layer at fault, if the error shows that."""
+
+    error: ConfigInvalidError
+    layer: int | None
+
+
+class Loader(Generic[Model]):
+    """Loads the layers of one configuration. They are ordered from weakest to strongest, so its own comes last.
+
+    Args:
+        binding: The binding of the application's model.
+        bases: The bases.
+        default: The configuration to use while no own document is stored.
+    """
+
+    def __init__(self, binding: Binding[Model], bases: Sequence[Base], default: Model | None) -> None:
+        self.binding = binding
+        self.bases = tuple(bases)
+        self.default = None if default is None else binding.with_flag_paths(default)
+        binding.generated.remember(self.default)
+
+    def load(self, raws: Sequence[Raw]) -> LoadedConfig[Model] | Invalid:
+        """Return the configuration that one stored version of each layer results in."""
+        binding = self.binding
+        if not any(raws):
+            return self._load_default(raws)
+
+        # 1. Parse each layer.
+        documents: dict[int, ParsedDocument] = {}
+        for index, raw in enumerate(raws):
+            try:
+                if raw:
+                    documents[index] = self._parse(index, raw)
+            except ConfigInvalidError as error:
+                return Invalid(error, index)
+
+        # 2. Merge them.
+        own = documents.get(len(self.bases))
+        plains = [document.plain for document in documents.values()]
+        merged = merge(plains, binding.own_schema)
+        if own is None and self.default is not None and isinstance(merged, dict):
+            merged = binding.preset_fields(self.default) | merged
+
+        # 3. Validate the result.
+        try:
+            model = binding.validate(merged, list(documents.values()))
+        except ConfigInvalidError as error:
+            return Invalid(error, self._at_fault(error, documents))
+        notes = [binding.notes_on(documents[index], model) if raw else ScalarNotes() for index, raw in enumerate(raws)]
+        unknown = {} if own is None else binding.ignored_names(own, merged)
+        return LoadedConfig(model, tuple(raws), unknown, tuple(notes))
+
+    def inherited(self, raws: Sequence[Raw]) -> list[ParsedDocument]:
+        """Return the stored bases as the model sees them.
+
+        Raises:
+            ConfigInvalidError: A base cannot be parsed.
+        """
+        return [self._parse(index, raw) for index, raw in enumerate(raws) if raw]
+
+    def _load_default(self, raws: Sequence[Raw]) -> LoadedConfig[Model] | Invalid:
+        if self.default is not None:
+            return LoadedConfig(self.default, tuple(raws), {}, tuple(ScalarNotes() for _ in raws))
+        message = f"there is no configuration at {self.binding.key}: store one, or pass default="
+        return Invalid(ConfigInvalidError(message, reason="it does not exist"), None)
+
+    def _parse(self, index: int, raw: Raw) -> ParsedDocument:
+        return self.binding.parse(raw, self.bases[index] if index < len(self.bases) else None)
+
+    def _at_fault(self, error: ConfigInvalidError, documents: dict[int, ParsedDocument]) -> int | None:
+        """Return the layer that supplies a rejected field. An error about several fields names none."""
+        supplied = sources({index: one.plain for index, one in documents.items()}, self.binding.own_schema)
+        return next((index for path, index in supplied.items() if is_about(error.reason, [".".join(path)])), None)

@@ -1,0 +1,99 @@
+"""Decides when a configuration reloads: one reload at a time, and one for a burst of changes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from recipes._base.lifecycle import start_detached
+from recipes.client.event_loops.forking import keep
+from recipes.client.event_loops.loop_shutdown import start_later
+
+
+class ReloadTrigger:
+    """Runs a reload after each change, with debouncing.
+
+    Args:
+        reload: Reads the stored state and applies it.
+        is_ready: Whether the stored state may be read. When that becomes true, another change must be reported.
+        debounce: Seconds without further changes to wait for.
+        debounce_max: Maximum seconds that debouncing can delay a change.
+    """
+
+    def __init__(
+        self, reload: Callable[[], Awaitable[None]], is_ready: Callable[[], bool], debounce: float, debounce_max: float
+    ) -> None:
+        self._reload = reload
+        self._is_ready = is_ready
+        self._debounce = debounce
+        self._debounce_max = debounce_max
+        self._is_started = False
+        self._is_outdated = False
+        self._burst_since: float | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._task: asyncio.Task[None] | None = None
+
+    def changed(self) -> None:
+        """Note that the stored state has changed."""
+        if not self._is_started or not self._is_ready():
+            self._is_outdated = True
+            return
+        self._cancel_timer()
+        if self._debounce <= 0:
+            self._fire()
+            return
+        now = asyncio.get_running_loop().time()
+        if self._burst_since is None:
+            self._burst_since = now
+        delay = min(self._debounce, max(0.0, self._burst_since + self._debounce_max - now))
+        self._timer = start_later(delay, self._fire)
+
+    async def reload_now(self) -> None:
+        """Reload in the calling task."""
+        self._is_outdated = False
+        await self._reload()
+
+    def start(self) -> None:
+        """Reload in the background from now on, beginning with any change since the last reload."""
+        self._is_started = True
+        if self._is_outdated:
+            self.changed()
+
+    def forget(self) -> None:
+        """Drop the parent's timer and task in a forked child."""
+        keep((self._timer, self._task))
+        self._is_started = False
+        self._burst_since = None
+        self._timer = None
+        self._task = None
+
+    def stop(self) -> None:
+        """Cancel any reload, and start no other."""
+        self._is_started = False
+        self._burst_since = None
+        self._cancel_timer()
+        if self._task is not None:
+            self._task.cancel()
+
+    async def close(self) -> None:
+        """Stop, and wait until a cancelled reload has ended."""
+        self.stop()
+        task, self._task = self._task, None
+        if task is not None:
+            await asyncio.wait({task})
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _fire(self) -> None:
+        self._timer = None
+        self._burst_since = None
+        self._is_outdated = True
+        if self._task is None or self._task.done():
+            self._task = start_detached(self._reload_until_current())
+
+    async def _reload_until_current(self) -> None:
+        while self._is_outdated and self._is_ready():
+            await self.reload_now()
