@@ -21,7 +21,7 @@ from recipes.config.secret_fields import ALIASES_MARK
 T = TypeVar("T")
 
 BASES_MARK = "x-bases"
-"""In a configuration's schema: the keys of its bases, weakest first."""
+"""In a configuration's schema: the keys of its bases, weakest first. Releases before 0.8.0 drop the mark."""
 
 DEPENDENTS_MARK = "x-dependents"
 """In a base's schema: the format of each configuration that has used the base, by key."""
@@ -150,11 +150,10 @@ def check_inherited_lists(inherited: Json, stored: Json, named: Collection[Path]
 # stored schemas
 
 
-def schema_for_dependent(schema: dict[str, Json], bases: Sequence[Base]) -> dict[str, Json]:
-    """Return the schema to store for a configuration with bases. No field is required, since a base may supply it."""
-    if not bases:
-        return schema
-    return {**without_values(schema, ("required",)), BASES_MARK: [base.key for base in bases]}
+def schema_with_bases(schema: dict[str, Json], bases: Sequence[Base]) -> dict[str, Json]:
+    """Return the schema to store for a configuration. With bases, no field is required, since they may supply it."""
+    rules = without_values(schema, ("required",)) if bases else schema
+    return {**rules, BASES_MARK: [base.key for base in bases]}
 
 
 def schema_for_base(schema: dict[str, Json], key: str, format: DocumentFormat | None) -> dict[str, Json]:

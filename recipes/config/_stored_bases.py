@@ -10,12 +10,14 @@ from typing import NamedTuple
 
 from kvserver.errors import Code
 from recipes.client.types import Json
-from recipes.config._bases import bases_in, declared_only, dependents_in, leaves, merge, sources
+from recipes.config._bases import BASES_MARK, bases_in, declared_only, dependents_in, leaves, merge, sources
 from recipes.config.document import DocumentFormat, Path, read_document
 from recipes.config.field_names import has_field
 from recipes.config.history import ConfigVersion
+from recipes.config.keys import models_prefix
 from recipes.config.reader import BOM, ConfigReader
 from recipes.config.schema import Schema, coerce_scalars
+from recipes.config.stored_schema import MODELS_MAX, decode_schema
 from recipes.errors import ClientError, ConfigInvalidError
 
 _FORMATS: tuple[DocumentFormat, ...] = ("json", "yaml", "toml")
@@ -28,11 +30,13 @@ class StoredLayer(NamedTuple):
         store: The reader of its key.
         current: The version, or None if there is none or it cannot be used.
         problem: Why it cannot be used, or "".
+        is_denied: Whether that is because this user may not read it.
     """
 
     store: ConfigReader
     current: ConfigVersion | None
     problem: str = ""
+    is_denied: bool = False
 
 
 class MergedField(NamedTuple):
@@ -59,14 +63,21 @@ class MergedView:
     """A configuration's active document merged over its bases.
 
     Attributes:
+        schema: The configuration's stored schema, which may be empty.
         layers: The bases from weakest to strongest, and then the configuration itself.
         document: The merged document, or None if nothing is stored.
         fields: Its values with their sources.
     """
 
+    schema: Schema
     layers: Sequence[StoredLayer]
     document: Json
     fields: Sequence[MergedField]
+
+    @property
+    def bases(self) -> list[str]:
+        """The keys of the bases, from weakest to strongest."""
+        return [layer.store.key for layer in self.layers[:-1]]
 
     @property
     def problems(self) -> list[str]:
@@ -76,12 +87,22 @@ class MergedView:
 
 async def read_bases(store: ConfigReader, schema: Schema) -> list[StoredLayer]:
     """Return the bases that a configuration's schema names, from weakest to strongest."""
-    return await asyncio.gather(*(_read_layer(ConfigReader(store._client, base.key)) for base in bases_in(schema)))
+    keys = await _base_keys(store, schema)
+    return await asyncio.gather(*(_read_layer(ConfigReader(store._client, key)) for key in keys))
+
+
+async def _base_keys(store: ConfigReader, schema: Schema) -> list[str]:
+    schemas = [schema]
+    if schema and BASES_MARK not in schema:  # an earlier release stored it last, but services keep copies of their own
+        schemas = [
+            decode_schema(item) for item in await store._if_permitted(models_prefix(store.key), limit=MODELS_MAX)
+        ]
+    return next(([base.key for base in bases] for bases in map(bases_in, schemas) if bases), [])
 
 
 def inherited_from(bases: Sequence[StoredLayer], schema: Schema) -> Json:
     """Return what the bases supply to a configuration with this schema, or None if none is stored."""
-    plains = [_parse(store, current.document) for store, current, _ in bases if current is not None]
+    plains = [_parse(store, current.document) for store, current, *_ in bases if current is not None]
     return merge([declared_only(plain, schema) for plain in plains], schema)
 
 
@@ -92,7 +113,7 @@ async def merged_view(store: ConfigReader, *, show_secrets: bool = False) -> Mer
     secrets = {path for layer in layers for path in layer.store._redactor.paths}
     plains: dict[int, Json] = {}
     versions: dict[int, int] = {}
-    for index, (reader, current, _) in enumerate(layers):
+    for index, (reader, current, *_) in enumerate(layers):
         if current is not None:
             text = (
                 current.document
@@ -109,7 +130,7 @@ async def merged_view(store: ConfigReader, *, show_secrets: bool = False) -> Mer
         # An empty mapping has no value of its own, so it belongs to the strongest layer that has it.
         index = supplied.get(path, max((one for one in plains if has_field(plains[one], path)), default=max(plains)))
         fields.append(MergedField(path, value, layers[index].store.key, versions[index]))
-    return MergedView(layers, document, fields)
+    return MergedView(schema, layers, document, fields)
 
 
 async def describe_overrides(base: ConfigReader, schema: Schema, paths: Collection[Path]) -> list[str]:
@@ -117,12 +138,12 @@ async def describe_overrides(base: ConfigReader, schema: Schema, paths: Collecti
 
     async def overrides(key: str, format: Json) -> dict[str, list[str]]:
         dependent = ConfigReader(base._client, key, format=next((one for one in _FORMATS if one == format), None))
-        keys = [one.key for one in bases_in(await dependent._usable_schema(None) or {})]
+        keys = await _base_keys(dependent, await dependent._usable_schema(None) or {})
         if base.key not in keys:  # the mark outlives the dependency
             return {}
         stronger = [ConfigReader(base._client, one) for one in keys[keys.index(base.key) + 1 :]]
         found = {}
-        for store, current, _ in await asyncio.gather(*map(_read_layer, (*stronger, dependent))):
+        for store, current, *_ in await asyncio.gather(*map(_read_layer, (*stronger, dependent))):
             plain = None if current is None else _parse(store, current.document)
             if names := [".".join(path) for path in paths if has_field(plain, path)]:
                 found[store.key] = names
@@ -144,7 +165,7 @@ async def _read_layer(store: ConfigReader) -> StoredLayer:
     except ClientError as error:
         if error.code != Code.PERMISSION_DENIED:
             raise
-        return StoredLayer(store, None, f"this user may not read {store.key} and its history")
+        return StoredLayer(store, None, f"this user may not read {store.key} and its history", is_denied=True)
     except (ValueError, ConfigInvalidError):
         return StoredLayer(store, None, f"{store.key} cannot be parsed")
     return StoredLayer(store, current)

@@ -32,7 +32,7 @@ from recipes.client.event_loops.background import call_user_code
 from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.idempotent_writes import shielded
 from recipes.client.types import Json
-from recipes.config._bases import Base, schema_for_base, schema_for_dependent
+from recipes.config._bases import Base, schema_for_base, schema_with_bases
 from recipes.config._reading.layer import Instance, Layer, Stored
 from recipes.config._reading.loader import Invalid, LoadedConfig, Loader
 from recipes.config._reading.selection import Choice, Selection
@@ -92,6 +92,9 @@ class Reloader(Openable, Generic[Model]):
         if on_deleted not in ("default", "keep"):
             raise ValueError(f'on_deleted={on_deleted!r}: must be "default" or "keep"')
         self.store = store
+        self.refused = 0
+        self.last_error: ConfigInvalidError | None = None
+        self.unknown_fields: dict[str, str] = {}
         self._client = client
         self._trigger = ReloadTrigger(
             self._reload,
@@ -127,8 +130,8 @@ class Reloader(Openable, Generic[Model]):
             layer.reset()
         self._callbacks.reset()
         self.refused = 0
-        self.last_error: ConfigInvalidError | None = None
-        self.unknown_fields: dict[str, str] = {}
+        self.last_error = None
+        self.unknown_fields = {}
         self._active: _Active[Model] = _Active()
         self._applied: LoadedConfig[Model] | None = None  # the application gets a copy, which it may edit
         self._condition = Condition()
@@ -282,7 +285,7 @@ class Reloader(Openable, Generic[Model]):
         loader = self._loader
         schema = loader.binding.shared_schema(loader.default)
         for_bases = [schema_for_base(schema, self.store.key, loader.binding.format) for _ in loader.bases]
-        return [*for_bases, schema_for_dependent(schema, loader.bases)]
+        return [*for_bases, schema_with_bases(schema, loader.bases)]
 
     def _start_tasks(self) -> None:
         self._callbacks.start()

@@ -27,7 +27,7 @@ async def store_schema(client: Client, key: str, own: dict[str, Json]) -> None:
     """Merge a starting process's schema into the stored one."""
     while True:
         item = await client.get(schema_key(key))
-        writes = _replace(key, item, merged_schema(own, _decode(item)))
+        writes = _replace(key, item, merged_schema(own, decode_schema(item)))
         if not writes or await client.txn(when=[is_still(schema_key(key), item)], then=writes):
             return
 
@@ -46,8 +46,8 @@ async def retire_models(client: Client, key: str) -> None:
         if not started:
             return
         retired = [one for one in models if one not in started]
-        running = [_decode(models[one]) for one in sorted(started, key=started.__getitem__)]
-        schema = _rebuilt(_decode(item), running, [_decode(models[one]) for one in retired])
+        running = [decode_schema(models[one]) for one in sorted(started, key=started.__getitem__)]
+        schema = _rebuilt(decode_schema(item), running, [decode_schema(models[one]) for one in retired])
         writes = [*_replace(key, item, schema), *(Delete(models[one].raw_key) for one in retired)]
         unchanged = [is_still(schema_key(key), item), *(Version(one, prefix=True) == 0 for one in retired)]
         if not writes or await client.txn(when=unchanged, then=writes):
@@ -77,6 +77,8 @@ def merged_schema(own: dict[str, Json], stored: dict[str, Json]) -> dict[str, Js
         merged["$defs"] = copy.deepcopy(stored_definitions) | definitions
     if not own.get(PRESETS_MARK) and stored.get(PRESETS_MARK):  # such as a script that passes no default
         merged[PRESETS_MARK] = stored[PRESETS_MARK]
+    if BASES_MARK in stored:  # the contribution to a base says nothing about the bases of that key's own readers
+        merged.setdefault(BASES_MARK, stored[BASES_MARK])
     if dependents := dependents_in(stored) | dependents_in(own):
         merged[DEPENDENTS_MARK] = dict(sorted(dependents.items()))
     return with_secrets_of(merged, stored)
@@ -95,7 +97,7 @@ def _rebuilt(
         schema = merged_schema(model, schema)
     for model in running:
         _add_presets(schema, model)
-        if BASES_MARK in model:  # they matter to editors as long as any release reads them
+        if model.get(BASES_MARK):  # they matter to editors as long as any release reads them
             schema[BASES_MARK] = model[BASES_MARK]
     return with_secrets_of(schema, stored)
 
@@ -110,7 +112,7 @@ def _add_presets(schema: dict[str, Json], model: dict[str, Json]) -> None:
             target[PRESETS_MARK] = [*known, *(one for one in marks if one not in known)]
 
 
-def _decode(item: KeyValue | None) -> dict[str, Json]:
+def decode_schema(item: KeyValue | None) -> dict[str, Json]:
     """Return a stored schema. It is empty if it is missing or corrupt."""
     try:
         stored = None if item is None else orjson.loads(item.value)
@@ -121,4 +123,4 @@ def _decode(item: KeyValue | None) -> dict[str, Json]:
 
 def _replace(key: str, item: KeyValue | None, schema: dict[str, Json]) -> list[Operation]:
     text = orjson.dumps(schema, option=orjson.OPT_INDENT_2)
-    return [] if orjson.loads(text) == _decode(item) else [Put(schema_key(key), text)]
+    return [] if orjson.loads(text) == decode_schema(item) else [Put(schema_key(key), text)]

@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from recipes._base.arguments import author
+from recipes.config._bases import dependents_in
+from recipes.config._stored_bases import merged_view
 from recipes.config.document import format_of
 from recipes.config.internals import kept_version, readers_of
 from recipes.config.reports import ConfigRefusal
@@ -49,6 +51,7 @@ async def show(ctx: RequestContext) -> Page:
         store.current(), store.history(limit=VERSIONS), store.staged(), store.refusals()
     )
     readers = sorted(await readers_of(store), key=lambda one: one.state in ("current", "canary"))
+    merged = await merged_view(store)
     listed_readers, pager = paged(ctx, readers)
     details: dict[str, object] = {
         "key": key,
@@ -65,7 +68,9 @@ async def show(ctx: RequestContext) -> Page:
         "states": Counter(one.state for one in readers),
         "reader_notes": notes_on(readers),
         "lines": None,
-        "flags": await read_flags(store, current),
+        "flags": read_flags(merged),
+        "merged": merged,
+        "is_base": bool(dependents_in(merged.schema)),
         "reach": "" if staged is None else describe_reach(await store.reached()),
     }
     if staged is not None and current is not None:
@@ -80,7 +85,9 @@ async def show(ctx: RequestContext) -> Page:
         details["compared"] = compare(pretty_print(store.show(before)), pretty_print(store.show(after, before)))
         details["before"] = before
         details["after"] = after
-    return Page("configuration.html", key, details, follows(ctx, key))
+    readable_bases = [layer.store.key for layer in merged.layers[:-1] if not layer.is_denied]
+    of_bases = (target for base in readable_bases for target in _follows_document(ctx, base))
+    return Page("configuration.html", key, details, (*follows(ctx, key), *of_bases))
 
 
 def _rejections(refusals: Sequence[ConfigRefusal]) -> dict[tuple[int, int | None, str], Counter[str]]:
@@ -103,6 +110,10 @@ def follows(ctx: RequestContext, key: str) -> tuple[WatchTarget, ...]:
     """Return the watch targets for a configuration and its auxiliary keys."""
     if ctx.query.text("tree"):
         return ctx.below(f"{key}/"), ctx.below(f"{key}@")
+    return _follows_document(ctx, key)
+
+
+def _follows_document(ctx: RequestContext, key: str) -> tuple[WatchTarget, ...]:
     return WatchTarget(ctx.below(key).key, prefix=False), ctx.below(f"{key}@")
 
 
@@ -145,7 +156,7 @@ async def change(ctx: RequestContext) -> Page | Done:
     name = readable(store.key)
     if ctx.form.text("flag"):
         field, value = requested_change(ctx.form)
-        if ctx.form.text("flag") not in await read_flags(store, await store.current()):
+        if ctx.form.text("flag") not in read_flags(await merged_view(store)):
             raise RequestError("This feature flag no longer exists.", 404)
         done = f"{field} to {json.dumps(value).removesuffix('.0')}"
         version = await store.update({field: value}, why=f"set {done}", who=who(ctx))

@@ -6,30 +6,24 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from recipes.client.types import Json
+from recipes.config._stored_bases import MergedView
 from recipes.config.document import Path
 from recipes.config.flags import Flag, flag_from_fields
-from recipes.config.history import ConfigVersion
-from recipes.config.internals import parse_document, usable_schema
 from recipes.config.presets import shared_default
-from recipes.config.schema import FLAG_MARK, Schema, coerce_scalars, field_paths, rules_at
-from recipes.config.store import ConfigStore
+from recipes.config.schema import FLAG_MARK, Schema, field_paths, rules_at
 from recipes.console.urls import Query, RequestError
-from recipes.errors import ConfigInvalidError
 
 
-async def read_flags(store: ConfigStore, current: ConfigVersion | None) -> dict[str, Flag]:
-    """Return the valid flags of the active version by dotted name. The stored schema says which fields are flags."""
-    schema = await usable_schema(store)
-    try:
-        plain = {} if current is None else coerce_scalars(parse_document(store, store.show(current)), schema)
-    except ConfigInvalidError:
+def read_flags(view: MergedView) -> dict[str, Flag]:
+    """Return the valid flags of a configuration by dotted name. The stored schema says which fields are flags."""
+    if view.problems:
         return {}
+    schema = view.schema
+    plain = view.document
     flags: dict[str, Flag] = {}
     for pattern in (path[:-1] for path in field_paths(schema) if path[-1] == "enabled"):
         for path, stored in _matches(plain, pattern, ()):
-            fields = (
-                shared_default(schema, None if current is None else plain, path) or {} if stored is None else stored
-            )
+            fields = shared_default(schema, plain, path) or {} if stored is None else stored
             if _is_flag(schema, path) and isinstance(fields, dict):
                 with suppress(ValueError):  # the page shows the rejection of an invalid flag
                     flags[".".join(path)] = flag_from_fields(fields)

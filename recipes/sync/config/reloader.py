@@ -12,6 +12,7 @@ from recipes.sync.bridge import Call, finish
 if TYPE_CHECKING:
     from typing import Self
 
+    from recipes.errors import ConfigInvalidError
     from recipes.sync.config.store import ConfigStore
 
 
@@ -23,6 +24,18 @@ class Reloader(Openable, Generic[Model]):
     @property
     def store(self) -> ConfigStore:
         return cast("ConfigStore", self._wrap(self._inner.store))
+
+    @property
+    def refused(self) -> int:
+        return self._inner.refused
+
+    @property
+    def last_error(self) -> ConfigInvalidError | None:
+        return self._inner.last_error
+
+    @property
+    def unknown_fields(self) -> dict[str, str]:
+        return self._inner.unknown_fields
 
     def open(self) -> Self:
         """Load the configuration and start watching for changes. A closed configuration can be opened again.
