@@ -1,13 +1,19 @@
 """Hot reload, through an operator's commands, canary rollouts, and deploys that change the settings model.
 
-- Convergence: each process uses the version intended for it, and its callback has seen that; or it has a problem.
+The service may have a base, which it shares with another service that has a different model. Its callbacks raise or
+hang for some values.
+
+- Convergence: each process uses the versions intended for it, and its callback has seen that; or it has a problem. A
+  rejected layer does not hold back the other one.
 - Commands: an update changes only its field, and is not rejected if all running releases accept the result.
-- No false alarm: a process that uses the intended version has no problems.
+- Status: a process is listed as up to date, for its own key and for its base, exactly if it has applied its settings.
+- No false alarm: a process that has applied the intended versions has no problems.
 """
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import logging
 import re
@@ -21,6 +27,9 @@ from typing import Any
 from pydantic import BaseModel, Field, create_model
 
 from recipes import ConfigStore
+from recipes.config.callbacks import HUNG_SECONDS
+from recipes.config.document import walk
+from recipes.config.internals import readers_of
 from recipes.errors import ConfigInvalidError
 from tests.campaigns.engine_model.fleet import Worker, new_service
 from tests.campaigns.engine_model.permissions import Permissions, Revoke
@@ -28,39 +37,61 @@ from tests.campaigns.engine_model.script import Deploy, Drain, Kill, Outage, Rec
 from tests.campaigns.engine_model.simulation import Simulation
 
 KEY = "config/model"
+BASE = "config/common"
 
 CONVERGE_SECONDS = 30.0
 
 SCHEMA_SECONDS = 0.3
 """How long a new process may take to store its schema."""
 
-OTHER_BASE = re.compile(r"this change starts from (?:version (\d+)|the default)")
-"""An update's warning that it edits what the processes use, since they have all rejected the active version."""
+RESTORED = re.compile(
+    r"configuration (\S+): no process accepts .* also restores (.+) from (?:version (\d+)|the default)"
+)
+"""An update's warning that it also restores the fields for which all processes have rejected the active version."""
 
 Values = dict[str, int]
 """Settings by dotted name."""
 
 DEFAULTS: Values = {"pool": 1, "db.port": 6432, "db.timeout": 5, "plans.free": 1, "plans.pro": 9}
+BASE_DEFAULTS: Values = {"level": 0, "quota": 0}
+
+OVERRIDES = ("level", "tags.own")
+"""Fields of the service's own document that merge with the base's."""
+
+NEIGHBOUR_LEVEL_MAX = 100
+
+FAILING_PORTS = range(50, 600)
+HANGING_TIMEOUTS = range(500, 600)
 
 
 @record
 class Release(Record):
-    """A settings model: the bound of one field, and whether it has another that is never stored."""
+    """A settings model: the bound of two fields, and whether it has another that is never stored.
+
+    Attributes:
+        has_base: Whether it reads the base.
+        is_initial: Whether the failing callback also applies the first value.
+    """
 
     pool_max: int = 10
     has_flag: bool = False
+    has_base: bool = False
+    is_initial: bool = False
 
     def accepts(self, values: Values) -> bool:
-        return values["pool"] <= self.pool_max
+        return max(values.get("pool", 0), values.get("level", 0)) <= self.pool_max
 
 
+@record
 class Command(Step):
-    """A change by the operator, who makes one at a time."""
+    """A change by the operator, who makes one at a time, to the service's own document or to the base."""
+
+    base: bool = dataclasses.field(default=False, kw_only=True)
 
 
 @record
 class Publish(Command):
-    """Publish a document with one field, without validation."""
+    """Publish a document with only the bounded field, without validation."""
 
     pool: int = 2
 
@@ -103,20 +134,26 @@ def generate(seed: int) -> Script:
 
 
 def _release(rng: Random, previous: Release | None) -> Release:
-    return Release(rng.choice([10, 100]), has_flag=rng.random() < 0.5)
+    return Release(
+        rng.choice([10, 100]), rng.random() < 0.5, has_base=rng.random() < 0.7, is_initial=rng.random() < 0.5
+    )
 
 
 def _step(rng: Random, kind: type[Step], at: float) -> Step:
     value = rng.choice([0, 0, 0, 50, 50, 500]) + rng.randint(2, 9)
+    base = rng.random() < 0.4
     if kind is Set:
-        return Set(at, rng.choice(["pool", "pool", *DEFAULTS]), value)
+        name = rng.choice(
+            ["level", "level", "quota", "tags.base"] if base else ["pool", "db.port", *DEFAULTS, *OVERRIDES]
+        )
+        return Set(at, name, value % 10 if name in OVERRIDES and not base else value, base=base)
     if kind in (Publish, Stage):
-        return kind(at, value)
+        return kind(at, value, base=base)
     if kind is Rollback:
-        return Rollback(at, rng.randrange(3))
+        return Rollback(at, rng.randrange(3), base=base)
     if kind is Revoke:
         return Revoke(at, rng.choice([0.5, 3, 8]))
-    return kind(at)
+    return kind(at, base=base)
 
 
 class Database(BaseModel):
@@ -127,19 +164,28 @@ class Database(BaseModel):
 class Common(BaseModel):
     db: Database = Database(port=DEFAULTS["db.port"], timeout=DEFAULTS["db.timeout"])
     plans: dict[str, int] = {"free": DEFAULTS["plans.free"], "pro": DEFAULTS["plans.pro"]}
+    tags: dict[str, int] = {}
     nonce: str = Field(default_factory=lambda: secrets.token_hex(4))
+
+
+class Neighbour(BaseModel, extra="forbid"):
+    """The model of the other service, which has only the base."""
+
+    level: int = Field(0, le=NEIGHBOUR_LEVEL_MAX)
+    quota: int = 0
 
 
 @cache
 def _model(release: Release) -> type[Common]:
-    flag = {"flag": (bool, False)} if release.has_flag else {}
-    return create_model("Settings", __base__=Common, pool=(int, Field(DEFAULTS["pool"], le=release.pool_max)), **flag)
+    fields: dict[str, Any] = {"flag": (bool, False)} if release.has_flag else {}
+    fields["pool"] = (int, Field(DEFAULTS["pool"], le=release.pool_max))
+    fields["level"] = (int, Field(0, le=release.pool_max))
+    return create_model("Settings", __base__=Common, **fields)
 
 
 def _values(settings: Any) -> Values:
-    plain = settings.model_dump()
-    nested = {f"{group}.{name}": value for group in ("db", "plans") for name, value in plain[group].items()}
-    return {"pool": settings.pool, **nested}
+    plain = settings.model_dump(exclude={"nonce", "flag"})
+    return {".".join(path): value for path, value in walk(plain) if isinstance(value, int)}
 
 
 def _labels(worker: Worker) -> dict[str, str]:
@@ -155,35 +201,67 @@ class _Canary:
     is_stale: bool = False
 
 
+class _Document:
+    """What the operator intends one key to hold.
+
+    Args:
+        bounded: The field that releases may reject.
+    """
+
+    def __init__(self, store: ConfigStore, defaults: Values, bounded: str) -> None:
+        self.store = store
+        self.defaults = defaults
+        self.bounded = bounded
+        self.active = defaults
+        self.canary: _Canary | None = None
+        self.history: list[tuple[int, Values]] = []
+
+    def intended_for(self, worker: Worker) -> Values:
+        is_canary = self.canary is not None and self.canary.labels.items() <= _labels(worker).items()
+        return self.canary.values if is_canary else self.active
+
+
 class HotReload(Simulation):
     """Keeps what the operator intends, and compares the workers with it."""
 
     generate = staticmethod(generate)
-    warm_up = Script(0, Release(), (Set(0), Stage(0, 50), Revoke(1, 0.5)))
+    warm_up = Script(
+        0, Release(has_base=True), (Set(0, "db.port", 50), Stage(0, 50), Set(0, base=True), Revoke(1, 0.5))
+    )
+    extra_slots = 1
 
     def __init__(self, script: Script, trace: Callable[[str], None] | None) -> None:
         super().__init__(script, trace)
         self._permissions = Permissions(self)
         self._one_command = asyncio.Lock()
-        self._active = DEFAULTS
-        self._canary: _Canary | None = None
-        self._history: list[tuple[int, Values]] = []
+        self._has_overridden = False
         self._configs: dict[Worker, Any] = {}
         self._notified: dict[Worker, Values] = {}
+        self._failed: set[Worker] = set()
+        self._has_hung: set[Worker] = set()
 
     # the application
 
+    def _is_neighbour(self, worker: Worker) -> bool:
+        return worker.slot == self.script.workers
+
     def declare(self, worker: Worker) -> Any:
         self._permissions.log_in()
-        service = new_service(is_blocking=self.script.blocking)
-        model = _model(worker.release)
-        config = service.config(KEY, model, default=model(), labels=_labels(worker))
+        if self._is_neighbour(worker):
+            service = new_service("neighbour", is_blocking=self.script.blocking)
+            config = service.config("config/other", Neighbour, default=Neighbour(), base=BASE, labels=_labels(worker))
+        else:
+            service = new_service(is_blocking=self.script.blocking)
+            model = _model(worker.release)
+            base = BASE if worker.release.has_base else None
+            config = service.config(KEY, model, default=model(), base=base, labels=_labels(worker))
+            self._add_failing_callbacks(worker, config)
         self._configs[worker] = config
 
         @config.on_change()
-        def changed(old: Common, new: Common) -> None:
+        def changed(old: Any, new: Any) -> None:
             self.log(f"uses {_values(new)}")
-            if old.nonce != new.nonce:
+            if getattr(old, "nonce", None) != getattr(new, "nonce", None):
                 self.report("commands/default", f"a reload changes a generated default in {worker.name}")
             if self._notified.get(worker, _values(old)) != _values(old):
                 self.report("convergence/callback", f"the callback of {worker.name} has missed {_values(old)}")
@@ -191,89 +269,119 @@ class HotReload(Simulation):
 
         return service
 
+    def _add_failing_callbacks(self, worker: Worker, config: Any) -> None:
+        @config.on_change("db.port", initial=worker.release.is_initial)
+        def reconnect(old: int | None, new: int) -> None:
+            self._failed.discard(worker)
+            if new in FAILING_PORTS:
+                self._failed.add(worker)
+                raise ConnectionError(f"nothing listens on port {new}")
+
+        async def hang_once(old: int, new: int) -> None:
+            if new in HANGING_TIMEOUTS and worker not in self._has_hung:
+                self._has_hung.add(worker)
+                await asyncio.sleep(HUNG_SECONDS + 1)
+                if "config_not_applied" not in self.problems(worker):
+                    self.report("convergence/silent", f"a callback of {worker.name} hangs, and it has no problem")
+
+        if not self.script.blocking:
+            config.on_change("db.timeout")(hang_once)
+
     # the steps
 
     async def set_up(self) -> None:
-        self._store = ConfigStore(await self._permissions.set_up(), KEY)
+        client = await self._permissions.set_up()
+        self._own = _Document(ConfigStore(client, KEY), DEFAULTS, "pool")
+        self._base = _Document(ConfigStore(client, BASE), BASE_DEFAULTS, "level")
 
     async def take(self, step: Step) -> None:
         match step:
             case Command():
                 async with self._one_command:
-                    await self._command(step)
+                    await self._command(self._base if step.base else self._own, step)
             case Revoke():
                 await self._permissions.revoke(step)
             case _:
                 await super().take(step)
 
-    async def _command(self, step: Command) -> None:
-        store = self._store
-        canary = self._canary
+    async def _command(self, document: _Document, step: Command) -> None:
+        store = document.store
+        canary = document.canary
         match step:
             case Set():
-                await self._set(step.field, step.value)
+                await self._set(document, step.field, step.value)
             case Publish():
-                self._activate(await store.publish({"pool": step.pool}), DEFAULTS | {"pool": step.pool})
+                published = {document.bounded: step.pool}
+                self._activate(document, await store.publish(published), document.defaults | published)
                 if canary is not None:
                     canary.is_stale = True
-            case Rollback() if self._history:
-                version, values = self._history[-1 - step.versions % len(self._history)]
-                self._activate(await store.rollback(version), values)
-                self._canary = None
+            case Rollback() if document.history:
+                version, values = document.history[-1 - step.versions % len(document.history)]
+                self._activate(document, await store.rollback(version), values)
+                document.canary = None
             case Stage():
-                self._canary = _Canary(DEFAULTS | {"pool": step.pool}, {"slot": "0"})
-                await store.stage({"pool": step.pool}, labels=self._canary.labels)
+                staged = {document.bounded: step.pool}
+                document.canary = _Canary(document.defaults | staged, {"slot": "0"})
+                await store.stage(staged, labels=document.canary.labels)
             case Widen() if canary is not None:
                 canary.labels = {"zone": "a"}
                 await store.widen(labels=canary.labels)
             case Promote() if canary is not None and not canary.is_stale:
-                self._activate(await store.promote(), canary.values)
-                self._canary = None
+                self._activate(document, await store.promote(), canary.values)
+                document.canary = None
             case Abort() if canary is not None:
                 await store.abort()
-                self._canary = None
+                document.canary = None
 
-    def _activate(self, version: int, values: Values) -> None:
-        self.log(f"version {version} is {values}")
-        self._active = values
-        self._history.append((version, values))
+    def _activate(self, document: _Document, version: int, values: Values) -> None:
+        self.log(f"version {version} of {document.store.key} is {values}")
+        document.active = values
+        document.history.append((version, values))
 
-    async def _set(self, field: str, value: int) -> None:
+    async def _set(self, document: _Document, field: str, value: int) -> None:
+        canary = document.canary
+        self._has_overridden |= document is self._own and field == "level"
         try:
-            version, change = await self._update(field, value)
+            version, change = await self._update(document, field, value)
         except ConfigInvalidError as error:
             self.log(f"the update is rejected: {error}")
-            documents = [self._active] if self._canary is None else [self._active, self._canary.values]
-            if all(self._must_accept(values | {field: value}) for values in documents):
+            results = [values | {field: value} for values in (document.active, *([canary.values] if canary else []))]
+            if document is self._own and all(map(self._must_accept, results)):
                 self.report("commands/rejected", f"all running releases accept {field}={value}, but {error}")
             return
-        self._activate(version, self._active | change)
-        if self._canary is not None:
-            self._canary.values = self._canary.values | change
+        self._activate(document, version, document.active | change)
+        if canary is not None:
+            canary.values = canary.values | change
 
-    async def _update(self, field: str, value: int) -> tuple[int, Values]:
+    async def _update(self, document: _Document, field: str, value: int) -> tuple[int, Values]:
         """Return the new version and what it sets. If the error advises to set the field's whole group, do that."""
         try:
-            return await self._store.update({field: value}), {field: value}
+            return await document.store.update({field: value}), {field: value}
         except ConfigInvalidError as error:
             if "is not stored yet" not in str(error):
                 raise
         group = field.partition(".")[0]
-        change = {name: old for name, old in self._active.items() if name.startswith(group)} | {field: value}
+        change = {name: old for name, old in document.active.items() if name.startswith(group)} | {field: value}
         members = {name.partition(".")[2]: new for name, new in change.items()}
-        return await self._store.update({group: members}), change
+        return await document.store.update({group: members}), change
 
     def on_warning(self, record: logging.LogRecord) -> None:
         super().on_warning(record)
-        if base := OTHER_BASE.search(record.getMessage()):
+        if restored := RESTORED.search(record.getMessage()):
+            key, fields, version = restored.groups()
+            document = self._base if key == BASE else self._own
+            if fields != document.bounded:
+                self.report("commands/restored", f"an update of {key} restores {fields}, which no release rejects")
+            kept = dict(document.history)[int(version)] if version else document.defaults
             for worker in self.fleet.running:
-                if self._intended(worker) is self._active and self._notified.get(worker) == self._active:
-                    self.report("commands/base", f"an update discards the version that {worker.name} uses")
-            self._active = dict(self._history)[int(base[1])] if base[1] else DEFAULTS
+                uses_active = self._notified.get(worker, {}).get(document.bounded) == document.active[document.bounded]
+                if document is self._own and document.intended_for(worker) is document.active and uses_active:
+                    self.report("commands/restored", f"an update discards the version that {worker.name} uses")
+            document.active = document.active | {document.bounded: kept[document.bounded]}
 
     def _must_accept(self, values: Values) -> bool:
         since = self.world.now - SCHEMA_SECONDS
-        recent = [worker for worker in self.fleet.workers if worker.ended_at > since]
+        recent = [worker for worker in self.fleet.workers if worker.ended_at > since and not self._is_neighbour(worker)]
         is_known = any(worker.created_at < since for worker in recent) and not self.fleet.had_fault(None, since)
         return is_known and all(worker.release.accepts(values) for worker in recent)
 
@@ -283,27 +391,62 @@ class HotReload(Simulation):
         await self.wait_for_fleet()
         await self.converge(self._differences, CONVERGE_SECONDS)
 
-    def _intended(self, worker: Worker) -> Values:
-        is_canary = self._canary is not None and self._canary.labels.items() <= _labels(worker).items()
-        return self._canary.values if is_canary else self._active
+    def _intended(self, worker: Worker) -> tuple[Values, list[_Document]]:
+        """Return the values that a worker must use, and the layers that it must reject."""
+        base = self._base.intended_for(worker)
+        if self._is_neighbour(worker):
+            is_valid = base["level"] <= NEIGHBOUR_LEVEL_MAX
+            return ({name: base[name] for name in BASE_DEFAULTS}, []) if is_valid else ({}, [self._base])
+        own = self._own.intended_for(worker)
+        inherited = {name: value for name, value in base.items() if name != "quota"}
+        if not worker.release.has_base:
+            inherited = {"level": 0}
+        if worker.release.accepts(inherited | own):
+            return inherited | own, []
+        if self._has_overridden:  # then either layer may be the one that cannot be used
+            return {}, [self._own, self._base]
+        layers = ((self._own, own), (self._base, inherited))
+        valid = {
+            name: value for _, values in layers if worker.release.accepts(values) for name, value in values.items()
+        }
+        return valid, [document for document, values in layers if not worker.release.accepts(values)]
 
     async def _differences(self) -> dict[str, str]:
-        found = {}
+        found: dict[str, str] = {}
         for worker in self.fleet.running:
-            intended = self._intended(worker)
-            used = _values(await worker.read(self._configs[worker], "current"))
-            problems = self.problems(worker)
-            if not worker.release.accepts(intended):
-                if not problems:
-                    found["convergence/silent"] = f"{worker.name} cannot use {intended}, and has no problem"
-            elif used != intended:
-                found["convergence/version"] = f"{worker.name} uses {used} instead of {intended}"
-            elif problems:
-                found["false alarm/problem"] = f"{worker.name} has {problems}"
-            if self._notified.get(worker, used) != used:
-                found["convergence/callback"] = f"the callback of {worker.name} has not seen {used}"
+            found |= await self._differences_of(worker)
         probe = {"pool": 50}
-        report = await self._store.check(json.dumps(probe))
+        report = await self._own.store.check(json.dumps(probe))
         if self.fleet.release.accepts(probe) == bool(report.problems):
             found["convergence/schema"] = f"the stored schema is not that of {self.fleet.release}"
+        return found
+
+    async def _differences_of(self, worker: Worker) -> dict[str, str]:
+        found = {}
+        intended, rejected = self._intended(worker)
+        used = _values(await worker.read(self._configs[worker], "current"))
+        is_right = intended.items() <= used.items() if rejected else used == intended
+        if not is_right:
+            found["convergence/version"] = f"{worker.name} uses {used} instead of {intended}"
+        if self._notified.get(worker, used) != used:
+            found["convergence/callback"] = f"the callback of {worker.name} has not seen {used}"
+        if worker.release.is_initial and (used.get("db.port") in FAILING_PORTS) != (worker in self._failed):
+            found["convergence/initial"] = f"the initial callback of {worker.name} has not seen {used}"
+
+        problems = self.problems(worker)
+        expected = {"config_rejected"} if rejected else set()
+        expected |= {"config_not_applied"} if worker in self._failed else set()
+        if expected - problems.keys():
+            found["convergence/silent"] = f"{worker.name} has {problems} instead of {expected}"
+        if problems.keys() - expected:
+            found["false alarm/problem"] = f"{worker.name} has {problems}"
+
+        documents = [] if self._is_neighbour(worker) else [self._own]
+        documents += [self._base] if self._is_neighbour(worker) or worker.release.has_base else []
+        for document in documents:
+            states = [one.state for one in await readers_of(document.store) if one.host == worker.name]
+            is_applied = document not in rejected and worker not in self._failed
+            is_certain = is_applied or worker in self._failed or not self._has_overridden
+            if is_certain and [state in ("current", "canary") for state in states] != [is_applied]:
+                found["status/state"] = f"{worker.name} is listed as {states} for {document.store.key}"
         return found

@@ -6,6 +6,7 @@ import asyncio
 import json
 import logging
 import os
+import shutil
 import socket
 from collections.abc import Callable
 from typing import Any
@@ -245,3 +246,32 @@ async def test_views_resume_when_the_permission_returns(
             await root.put("services/pay/1", '{"address": "127.0.0.1:1"}')
             await waiting
     assert caplog.text.count("not updating") == 4
+
+
+async def test_schema_is_stored_again_after_all_keys_are_deleted(kv: Client, declare: Declare) -> None:
+    store = ConfigStore(kv, "c")
+    version = await store.publish({"size": 5})
+    async with declare("shop", Settings())[0]:
+        await shows(kv, ("shop", version, "current"))
+        await kv.delete("c", prefix=True)
+        await shows(kv, ("shop", 0, "current"))
+        with pytest.raises(ConfigInvalidError, match="should be an integer"):
+            await store.update({"size": "abc"})
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+async def test_schemas_and_records_are_stored_again_after_the_store_is_wiped() -> None:
+    with NodeProcess() as node:
+        svc = Service("shop", endpoints=node.endpoint)
+        svc.config("c", Settings, default=Settings(), base="common")
+        async with Client(node.endpoint, timeout=SECONDS) as kv:
+            await kv.put("older", "1")  # clients recognize a store by its revision
+            async with svc:
+                await shows(kv, ("shop", 0, "current"))
+                await asyncio.to_thread(node.stop)
+                shutil.rmtree(node.data_dir)
+                await asyncio.to_thread(node.start)
+                await shows(kv, ("shop", 0, "current"))
+                for key in ("c", "common"):
+                    await eventually(ConfigStore(kv, key).schema)

@@ -1,0 +1,72 @@
+"""A process of 0.7.0 and a current one share a configuration, which the current one reads with a base."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+from pydantic import BaseModel
+
+from recipes.sync import ConfigStore, Service
+from recipes.testing import EmbeddedNode
+from tests.recipes.inventory.test_commands import kvctl
+from tests.released.checkout import SEVENTH, checkout
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+PROGRAM = """
+import sys
+from pydantic import BaseModel
+from recipes.sync import Service
+
+class Settings(BaseModel):
+    price: int = 10
+    level: str = "INFO"
+
+svc = Service("old", endpoints=sys.argv[1])
+settings = svc.config("c", Settings, default=Settings())
+with svc:
+    settings.wait_for(lambda now: now.price == 12)
+    settings.update(price=13)
+    sys.stdin.read()
+"""
+
+
+class Settings(BaseModel):
+    price: int = 10
+    level: str = "INFO"
+
+
+def test_old_and_new_processes_share_a_key_and_each_kvctl_lists_both() -> None:
+    old = {**os.environ, "PYTHONPATH": str(checkout(SEVENTH))}
+    with EmbeddedNode() as node:
+
+        def states_by_old_kvctl() -> list[str]:
+            command = ["-m", "recipes.ctl", "--endpoints", node.endpoint, "config", "status", "c", "-w", "json"]
+            done = subprocess.run([sys.executable, "-P", *command], env=old, capture_output=True, check=True)
+            return [row["state"] for row in json.loads(done.stdout)]
+
+        svc = Service("new", endpoints=node.endpoint)
+        settings = svc.config("c", Settings, default=Settings(), base="common")
+
+        @settings.on_change("level")
+        def apply(old: str, new: str) -> None:
+            raise ValueError(new)
+
+        ConfigStore(svc.client, "common").publish({"level": "DEBUG"})
+        command = [sys.executable, "-P", "-c", PROGRAM, node.endpoint]
+        with svc, subprocess.Popen(command, env=old, stdin=subprocess.PIPE) as process:
+            try:
+                settings.update(price=12)
+                assert settings.wait_for(lambda now: now.price == 13, timeout=60).level == "DEBUG"
+                until(lambda: states_by_old_kvctl() == ["current", "current"])
+                assert "old" in kvctl(node.endpoint, "config", "status", "c", "--wait=60s")[0]
+                assert "DEBUG" in kvctl(node.endpoint, "config", "get", "c", "--merged")[0]
+                ConfigStore(svc.client, "common").update({"level": "ERROR"})
+                until(lambda: states_by_old_kvctl() == ["rejected", "current"])
+            finally:
+                process.kill()
