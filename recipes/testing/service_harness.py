@@ -79,6 +79,8 @@ class ServiceHarness:
     def run_until_idle(self, *, allow_dead_letters: bool = False, timeout: float | timedelta = 30.0) -> None:
         """Run tasks, subscriptions and dead-letter hooks until none has work left, skipping delays and backoff.
 
+        The committed rows of the service's outboxes are relayed too, including those that the handlers write.
+
         Delayed calls run in the order in which they are due, once nothing else is left. So do those with ``at``, and
         debounced ones, with their latest arguments.
 
@@ -162,6 +164,7 @@ class ServiceHarness:
         if not declared:
             raise ValueError(f"{job!r} is not a cron job of {self._service!r}: pass the @svc.cron function")
         name = declared[-1].name
+        assert declared[-1].invoke is not None
         invoke = declared[-1].invoke.handler()
         async with Lock(self._client, f"harness/{name}") as held:  # supplies a real guard and fencing token
             await invoke(Fire(name, (at or datetime.now(UTC)).astimezone(UTC), held.fencing_token, held.guard()))
@@ -187,18 +190,25 @@ class ServiceHarness:
         async with TimeLimit(timeout, lambda limit: f"work is left after {limit} in {', '.join(sorted(set(busy)))}"):
             while True:
                 revision = await self._revision()
+                outboxes = await self._relay_outboxes()
                 ready = await self._items(READY)
                 delayed = await self._items(DELAYED)
                 subscriptions = self._runtime.declarations.of_kind("subscription")
                 topics = [one.name for one in subscriptions if await self._lags(one.name, one.group)]
                 topics += await self._unread_broadcasts()
-                busy[:] = [*topics, *(name for name, _ in ready + delayed)] or busy
+                busy[:] = [*outboxes, *topics, *(name for name, _ in ready + delayed)] or busy
                 # Work may have moved between the reads, unless nothing was written meanwhile.
                 if not ready and not topics and await self._revision() == revision:
-                    if not delayed:
+                    if delayed:
+                        await self._make_due(*min(delayed, key=lambda item: item[1]))
+                    elif not outboxes:
                         return
-                    await self._make_due(*min(delayed, key=lambda item: item[1]))
                 await asyncio.sleep(POLL_SECONDS)
+
+    async def _relay_outboxes(self) -> list[str]:
+        """Store the committed rows of the service's outboxes, and describe those that cannot be stored yet."""
+        left = [await one.relay_now() for one in self._runtime.declarations if one.relay_now is not None]
+        return list(filter(None, left))
 
     async def _revision(self) -> int:
         return (await self._client.range(QUEUES)).revision
