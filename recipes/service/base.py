@@ -15,7 +15,7 @@ from recipes._base.arguments import as_tuple, duration, plain_name, whole_number
 from recipes.config.binding import Model
 from recipes.config.document import DocumentFormat
 from recipes.config.hot_config import HotConfig
-from recipes.config.internals import service_config
+from recipes.config.internals import keys_read_by, service_config
 from recipes.discovery.discovery import Discovery
 from recipes.discovery.health_check import Check
 from recipes.discovery.own_address import LOOPBACK, PORT_MAX, is_bare_host, join_host_port
@@ -79,6 +79,7 @@ RECORDED_USES_MAX = 1024
 class ConfigOptions(TypedDict, total=False):
     """The arguments of :class:`~recipes.HotConfig` that ``svc.config`` passes on."""
 
+    base: str | Sequence[str] | None
     format: DocumentFormat | None
     tree: bool
     cache: str | Path | None
@@ -590,7 +591,7 @@ class BaseService(Generic[Enqueued]):
         self._runtime.check_not_running("config")
         config = service_config(self._runtime.name, self._runtime.client, key, model, options)
         self._runtime.resources.append(config)
-        self._runtime.uses.add(RecipeUse("config", key))
+        self._runtime.uses.update(RecipeUse("config", one) for one in keys_read_by(config))
         return config
 
     def _discover(self, service: str, **options: Any) -> Discovery:

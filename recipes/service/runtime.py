@@ -26,6 +26,7 @@ from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.config.hot_config import HotConfig
+from recipes.config.internals import hold_initial_callbacks, run_initial_callbacks
 from recipes.config.reader_record import ReaderRecord
 from recipes.locks.election import Leadership
 from recipes.service.app_resources import AppResource, EnteredResources
@@ -279,14 +280,18 @@ class Runtime:
         self._run = run
         coordinator.join(self)
         async with run.starting:
+            configs = [one for one in self.resources if isinstance(one, HotConfig)]
             try:
                 if self.loop is None:
+                    hold_initial_callbacks(configs)
                     await self._open()
                 self.connection.attach()
                 run.resources = EnteredResources(self.name, self.app_resources, run.hurried)
                 await run.resources.enter()
                 run.supervisor = Supervisor(self.name)
                 run.problem_record = ProblemRecord(self.client, self.name, self.ttl, run.supervisor)
+                if configs and not run.hurried.is_set():
+                    await first_of(run_initial_callbacks(configs), run.hurried.wait())
                 run.broadcasts = BroadcastLoops(self.broadcasts, self.drain_seconds, run.hurried, run.supervisor)
                 await run.broadcasts.start()
                 if workload is not None and not run.is_draining:
@@ -315,7 +320,6 @@ class Runtime:
             if run.loops is not None:
                 run.loops.start()
             shared = self.host.shared_session if run.loops is not None and run.loops.has_handlers else None
-            configs = [one for one in self.resources if isinstance(one, HotConfig)]
             run.reader_records = [ReaderRecord(config, self.name, shared) for config in configs]
 
     async def _stop_with_loop(self, run: _Run) -> None:
