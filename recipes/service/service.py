@@ -23,7 +23,7 @@ from recipes.primitives.rate_limiter.limit import Limit, OnOutage
 from recipes.pubsub.arguments import Publishable
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService, ConfigOptions
-from recipes.service.declarations.service_lock import WOULD_BLOCK, ServiceLock
+from recipes.service.declarations.service_lock import WOULD_BLOCK, ServiceLock, block_spec
 from recipes.service.handlers._dual_view import DualView, has_blocked, settle
 from recipes.service.handlers.nested_locks import with_callers_locks
 from recipes.service.handlers.workload import Workload
@@ -108,7 +108,9 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         """Return a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
         return self._discover(service, strategy=strategy, tags=tags, ejection=ejection, cache=cache)
 
-    def lock(self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1) -> ServiceLock:
+    def lock(
+        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, **values: object
+    ) -> ServiceLock:
         """Return a distributed lock for a block: ``async with svc.lock(f"orders/{order_id}") as held:``.
 
         In a plain function, use ``with``. The lock needs no start, and excludes :meth:`locked` and
@@ -116,11 +118,13 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         block is cancelled, and either kind raises ``SessionLostError``.
 
         Args:
-            name: The lock's name, without placeholders. Lock ``a`` also waits for lock ``a/b``.
+            name: The lock's name, or a template for ``values``. Lock ``a`` also waits for lock ``a/b``.
             timeout: Seconds to wait before raising ``AcquireTimeoutError``; 0 makes one attempt. Defaults to no limit.
             limit: How many blocks may run concurrently in the cluster; see :meth:`locked`.
+            values: The values of the template's placeholders: ``svc.lock("repos/{repo}", repo=repo)``. They are filled
+                in as :meth:`locked` does it, with ``/`` and ``%`` percent-encoded.
         """
-        return ServiceLock(self._lock_spec(name, timeout, limit))
+        return ServiceLock(block_spec(self._runtime, name, timeout, limit, values))
 
     def limit(
         self,

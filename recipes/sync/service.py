@@ -22,6 +22,7 @@ from recipes.primitives.rate_limiter.limit import OnOutage
 from recipes.pubsub.arguments import Publishable
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService, ConfigOptions
+from recipes.service.declarations.service_lock import block_spec
 from recipes.service.handlers.workload import Workload
 from recipes.service.shutdown import coordinator
 from recipes.service.worker_info import WorkerInfo
@@ -89,9 +90,11 @@ class Service(BaseService[str]):
         view = self._discover(service, strategy=strategy, tags=tags, ejection=ejection, cache=cache)
         return cast("Discovery", wrap(view))
 
-    def lock(self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1) -> ServiceLock:
+    def lock(
+        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, **values: object
+    ) -> ServiceLock:
         """Return a distributed lock for a ``with`` block; see :meth:`recipes.Service.lock`."""
-        return ServiceLock(self._lock_spec(name, timeout, limit))
+        return ServiceLock(block_spec(self._runtime, name, timeout, limit, values))
 
     def limit(
         self,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from types import TracebackType
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from recipes._base.arguments import whole_number
 from recipes._core.blocking_block import entering, leave
-from recipes._core.owner import current_caller
+from recipes._core.owner import current_caller, is_running
 from recipes._core.stop_signal import unless_stopped
 from recipes._core.with_statement import watched
 from recipes.client.event_loops.background import background_loop
@@ -20,8 +21,13 @@ from recipes.locks.declared_semaphore import DeclaredSemaphore
 from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
 from recipes.service.handlers._dual_view import DualView
+from recipes.service.handlers.lock_name import fill_template, has_memory_address, warn_if_unfilled
 from recipes.service.handlers.nested_locks import LockedCall
+from recipes.service.recipe_use import RecipeUse
 from recipes.service.runtime import Runtime
+
+RECORDED_USES_MAX = 1024
+"""Bounds the lock names kept for ``grant-service``, which needs only those that are known at import."""
 
 WOULD_BLOCK = "this call would block the service's event loop: use an async def, and await it"
 
@@ -44,6 +50,27 @@ class LockSpec:
         if whole_number("limit", self.limit) == 1:
             return Lock(runtime.client, self.name, ttl=runtime.ttl, timeout=self.timeout)
         return DeclaredSemaphore(runtime.client, self.name, self.limit, ttl=runtime.ttl, timeout=self.timeout)
+
+
+def block_spec(
+    runtime: Runtime, name: str, timeout: float | timedelta | None, limit: int, values: Mapping[str, object]
+) -> LockSpec:
+    """Validate the arguments of ``svc.lock``, and record its name for ``kvctl role grant-service``."""
+    if not isinstance(name, str) or not name:
+        raise TypeError('lock() takes a lock name: write svc.lock(f"orders/{order_id}")')
+    if values:
+        template = name
+        name = fill_template(template, values)
+    else:
+        template = name.replace("{", "{{").replace("}", "}}")
+        warn_if_unfilled(name)
+    spec = LockSpec(runtime, f"svc.lock({name!r})", name, timeout, limit)
+    if has_memory_address(name):
+        raise TypeError(f"{spec.label}: a memory address differs between processes; use an id in the name")
+    spec.create()
+    if len(runtime.uses) < RECORDED_USES_MAX:
+        runtime.uses.add(RecipeUse("lock", template))
+    return spec
 
 
 class LockEntry:
@@ -143,10 +170,17 @@ class BaseServiceLock:
         raise NotImplementedError
 
     def _callers_entry(self) -> LockEntry:
-        """Return the caller's innermost entry, or else its context's: another task closes a dropped generator."""
-        entries = self._entered[::-1]
+        """Return the caller's innermost entry.
+
+        Another task or thread closes a dropped generator. For that, return the entry of its context, or else one whose
+        owner has ended.
+        """
         caller = current_caller()
-        return max(entries, key=lambda entry: (entry.call.owner is caller, entry.call.is_in_context))
+
+        def likelihood(entry: LockEntry) -> tuple[bool, bool, bool]:
+            return entry.call.owner is caller, entry.call.is_in_context, not is_running(entry.call.owner)
+
+        return max(self._entered[::-1], key=likelihood)
 
     if not TYPE_CHECKING:  # a type checker should still reject it
 

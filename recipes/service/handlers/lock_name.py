@@ -1,9 +1,10 @@
-"""The lock name of a call to a ``@locked`` function, built from a template and the call's arguments."""
+"""Lock names that are built from a template: by ``@svc.locked`` from a call's arguments, or by ``svc.lock``."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from string import Formatter
 from typing import Any
 
@@ -14,34 +15,68 @@ logger = get_logger(__name__)
 
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,16}>")
 
+_PLACEHOLDER = re.compile(r"(?<!\{)\{[^\W\d][\w.\[\]]*(?:![rsa])?(?::[^{}]*)?\}")
+
+_LOCK_PARAMETERS = ("name", "timeout", "limit")
+"""``svc.lock`` cannot take values of these names."""
+
+_WARNED_PREFIXES_MAX = 1024
+
 
 def has_memory_address(text: str) -> bool:
     """Return whether a text contains the default ``repr`` of an object."""
     return _ADDRESS.search(text) is not None
 
 
-class LockNameTemplate(Formatter):
-    """A ``str.format`` template over a function's parameters and extra keywords.
+class _Template(Formatter):
+    """A ``str.format`` template for a lock's name.
 
     ``/`` in a value is percent-encoded, because lock ``a`` also waits for lock ``a/b``. So is ``%``, which keeps
     different values apart.
+
+    Attributes:
+        variables: The names that the placeholders begin with, in order.
+
+    Raises:
+        ValueError: The template is malformed.
+    """
+
+    def __init__(self, template: str, label: str) -> None:
+        self._template = template
+        self._label = label
+        try:
+            self._fields = [field for _, field, _, _ in self.parse(template) if field is not None]
+        except ValueError as error:
+            raise ValueError(f"{label}: {error}") from None
+        self.variables = [re.split(r"[.\[]", field)[0] for field in self._fields]
+
+    def format_field(self, value: object, format_spec: str) -> str:
+        """Format and escape one value."""
+        text = format(value, format_spec)
+        if text == object.__repr__(value):
+            raise TypeError(
+                f"{self._label}: a {type(value).__name__} has no stable text; use an attribute, such as its id"
+            )
+        return self._encode(text)
+
+    def _encode(self, text: str) -> str:
+        return text.replace("%", "%25").replace("/", "%2F")
+
+
+class LockNameTemplate(_Template):
+    """The template of a ``@locked`` function, over its parameters and extra keywords.
 
     Raises:
         ValueError: The template is malformed or names something that is not a parameter.
     """
 
     def __init__(self, template: str, signature: HandlerSignature) -> None:
-        self._template = template
-        self._has_warned = False
-        self._label = f"{signature.label}: lock name {template!r}"
-        try:
-            fields = [field for _, field, _, _ in self.parse(template) if field is not None]
-        except ValueError as error:
-            raise ValueError(f"{self._label}: {error}") from None
+        super().__init__(template, f"{signature.label}: lock name {template!r}")
+        self._has_warned_of_address = False
+        self._has_warned_of_encoding = False
         parameters = signature.public.parameters.values()
         self._keywords = next((one.name for one in parameters if one.kind is one.VAR_KEYWORD), None)
-        for field in fields:
-            name = re.split(r"[.\[]", field)[0]
+        for field, name in zip(self._fields, self.variables, strict=True):
             # Only a call shows what **kwargs holds. Django's method_decorator first tries such a function.
             may_be_keyword = self._keywords is not None and name.isidentifier()
             if name not in signature.public.parameters and not may_be_keyword:
@@ -68,17 +103,67 @@ class LockNameTemplate(Formatter):
             )
         return kwargs[str(key)]
 
-    def format_field(self, value: object, format_spec: str) -> str:
-        """Format and escape one value."""
-        text = format(value, format_spec)
-        if text == object.__repr__(value):
-            raise TypeError(
-                f"{self._label}: a {type(value).__name__} has no stable text; use an attribute, such as its id"
-            )
-        if has_memory_address(text) and not self._has_warned:
-            self._has_warned = True
+    def _encode(self, text: str) -> str:
+        if has_memory_address(text) and not self._has_warned_of_address:
+            self._has_warned_of_address = True
             logger.warning(
                 "%s contains a memory address, so the lock excludes no other process; use an attribute, such as an id",
                 self._label,
             )
-        return text.replace("%", "%25").replace("/", "%2F")
+        encoded = super()._encode(text)
+        if encoded != text and not self._has_warned_of_encoding:
+            self._has_warned_of_encoding = True
+            logger.warning(
+                "%s has a value with a slash or a percent sign, which is percent-encoded, so an f-string names "
+                "another lock; for the same lock, write %s",
+                self._label,
+                self._as_block(),
+            )
+        return encoded
+
+    def _as_block(self) -> str:
+        """Return the call of ``svc.lock`` that takes the same lock."""
+        template = self._template
+        keywords = []
+        for name in dict.fromkeys(self.variables):
+            keyword = f"{name}_" if name in _LOCK_PARAMETERS else name
+            template = re.sub(rf"\{{{name}\b", f"{{{keyword}", template)
+            keywords.append(f"{keyword}={name}")
+        return f"svc.lock({template!r}, {', '.join(keywords)})"
+
+
+def fill_template(template: str, values: Mapping[str, object]) -> str:
+    """Return the name of ``svc.lock(template, **values)``, which is the one that ``@svc.locked`` would take.
+
+    Raises:
+        TypeError: A placeholder has no value, a value has no placeholder, or a value has no stable text.
+        ValueError: The template is malformed.
+    """
+    label = f"svc.lock({template!r})"
+    parsed = _Template(template, label)
+    for name in values:
+        if name not in parsed.variables:
+            raise TypeError(
+                f"{label}: unexpected keyword {name!r}; it takes timeout, limit, and a value for each placeholder"
+            )
+    for name in parsed.variables:
+        if name not in values:
+            is_usable = name.isidentifier() and name not in _LOCK_PARAMETERS
+            fix = f"pass {name}=" if is_usable else "give the placeholder another name, and pass that keyword"
+            raise TypeError(f"{label}: {{{name}}} has no value; {fix}")
+    return parsed.vformat(template, (), values)
+
+
+def warn_if_unfilled(name: str) -> None:
+    """Warn if the name of ``svc.lock`` has a placeholder although no values were passed."""
+    if "{" in name and (found := _PLACEHOLDER.search(name)) is not None:
+        _warn_of_placeholder(name[: found.end()])
+
+
+@lru_cache(maxsize=_WARNED_PREFIXES_MAX)
+def _warn_of_placeholder(start: str) -> None:
+    logger.warning(
+        "svc.lock got no value for the placeholder in %r, so the braces are part of the lock's name; pass the value "
+        "as a keyword, or use an f-string",
+        start,
+    )

@@ -1,0 +1,76 @@
+"""``svc.lock`` and ``@svc.locked`` build the same name from the same template."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from recipes import Service, sync
+from recipes.service.recipe_use import RecipeUse
+
+
+def name_of(held) -> str:
+    return held.key.rpartition("/")[0]
+
+
+@pytest.mark.parametrize("kind", [Service, sync.Service], ids=["async", "blocking"])
+@pytest.mark.parametrize(("repo", "stored"), [("api", "api"), ("acme/api", "acme%2Fapi"), ("5%", "5%25")])
+def test_block_fills_a_template_as_the_decorator_does(make, kind, repo, stored):
+    svc = make(kind)
+    template = "repos/{repo}/{build.id:03d}"
+
+    @svc.locked(template)
+    def repack(held: sync.HeldLock, repo: str, build):
+        return name_of(held)
+
+    build = SimpleNamespace(id=7)
+    with svc.lock(template, repo=repo, build=build) as held:
+        assert name_of(held) == repack(repo, build) == f"repos/{stored}/007"
+
+
+@pytest.mark.parametrize("parameter", ["repo", "name"])
+def test_encoded_value_is_reported_once_with_a_call_that_takes_the_same_lock(make, caplog, parameter):
+    svc = make(sync.Service)
+
+    @svc.locked(f"repos/{{{parameter}}}")
+    def repack(held: sync.HeldLock, **_: str):
+        return name_of(held)
+
+    repack(**{parameter: "api"})
+    assert not caplog.messages
+    repack(**{parameter: "acme/web"})
+    stored = repack(**{parameter: "acme/api"})
+    (warning,) = caplog.messages
+    with eval(warning.partition("for the same lock, write ")[2], {"svc": svc, parameter: "acme/api"}) as held:
+        assert name_of(held) == stored
+
+
+def test_placeholder_without_values_stays_in_the_name_with_one_warning(make, caplog):
+    svc = make(sync.Service)
+    for name in ("forgotten/{id}", "forgotten/{id}", '{"json": 1}', "set/{1, 2}"):
+        with svc.lock(name) as held:
+            assert name_of(held) == name
+    (warning,) = caplog.messages
+    assert "no value for the placeholder in 'forgotten/{id}'" in warning
+
+
+@pytest.mark.parametrize(
+    ("template", "values", "message"),
+    [
+        ("orders/7", {"ttl": 30}, "unexpected keyword 'ttl'"),
+        ("orders/{id}/{line}", {"id": 7}, "{line} has no value; pass line="),
+        ("orders/{id}/{limit}", {"id": 7, "limit": 2}, "give the placeholder another name"),
+        ("orders/{id}", {"id": object()}, "has no stable text"),
+        ("orders/{id}", {"id": [object()]}, "memory address"),
+    ],
+)
+def test_values_that_do_not_fit_the_template_are_rejected(template, values, message):
+    with pytest.raises(TypeError, match=message):
+        Service("shop").lock(template, **values)
+
+
+def test_template_is_granted_for_all_values():
+    svc = Service("shop")
+    svc.lock("repos/{repo}", repo="api")
+    assert RecipeUse("lock", "repos/{repo}") in svc._runtime.uses
