@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from types import TracebackType
 from typing import Generic, Literal, TypedDict, TypeVar, overload
 from weakref import WeakSet
@@ -30,6 +31,7 @@ from recipes.errors import (
     SessionLostError,
     UnavailableError,
 )
+from recipes.locks._blocked_loop import refuse_deadlock, warn_if_loop_is_blocked
 from recipes.locks.acquisition import Acquisition
 from recipes.locks.contender import Contender
 from recipes.locks.keys import queue_of
@@ -211,9 +213,11 @@ class Acquirable(Generic[H]):
         self._check_caller(who)
         if (again := self._enter_again(who)) is not None:
             return again
-        acquisition = Acquisition(self._client, self._shared, self._ttl, waits=True)
+        check_wait = partial(refuse_deadlock, self._what, has_timeout=timeout is not None)
+        acquisition = Acquisition(self._client, self._shared, self._ttl, waits=True, check_wait=check_wait)
         if self._traced_as is None:
             return await self._wait(who, acquisition, timeout)
+        warn_if_loop_is_blocked(self._what)
         with LockWait(*self._traced_as):
             return await self._wait(who, acquisition, timeout)
 
@@ -381,8 +385,12 @@ class Acquirable(Generic[H]):
                     )
 
     def _body_of(self, who: object) -> int:
-        """Return the index of the caller's body, else the last: one task may enter a generator and another leave it."""
-        return next((index for index in reversed(range(len(self._bodies))) if self._bodies[index][0].caller is who), -1)
+        """Return the index of the caller's body. One task or thread may enter a generator, and another leave it.
+
+        For such a caller, return the last body whose owner has ended, or else the last of all.
+        """
+        owners = [holding.caller for holding, _ in self._bodies]
+        return max(range(len(owners)), key=lambda index: (owners[index] is who, not is_running(owners[index]), index))
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._what}, {'held' if self._holdings else 'not held'})"

@@ -8,7 +8,8 @@ acquisition owns its lease, the lease is revoked, which deletes any key whose st
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TypeAlias
 
 from recipes._base.loggers import get_logger
@@ -19,6 +20,7 @@ from recipes.client.lease_clock import SessionState, now
 from recipes.client.own_session import OwnSession
 from recipes.client.session import ATTEMPT_SECONDS_MIN, Session
 from recipes.errors import SessionLostError
+from recipes.locks._blocked_loop import record_contender
 from recipes.locks.contender import Contender
 
 logger = get_logger("recipes._parts.acquisition")
@@ -34,6 +36,7 @@ class Acquisition:
         shared: The session to use, or None to create one.
         ttl: The TTL of a created session.
         waits: Whether to wait in the queue.
+        check_wait: Raises if a contender that has joined its queue must not wait there.
 
     Attributes:
         session: The session that owns the keys.
@@ -42,9 +45,18 @@ class Acquisition:
         was_overdue: Whether the session's keep-alive was overdue when the acquisition was abandoned.
     """
 
-    __slots__ = ("_client", "_own", "_until", "_waits", "behind", "places", "session", "was_overdue")
+    __slots__ = ("_check_wait", "_client", "_own", "_until", "_waits", "behind", "places", "session", "was_overdue")
 
-    def __init__(self, client: Client, shared: Session | None, ttl: int, *, waits: bool) -> None:
+    def __init__(
+        self,
+        client: Client,
+        shared: Session | None,
+        ttl: int,
+        *,
+        waits: bool,
+        check_wait: Callable[[Contender], Awaitable[None]] | None = None,
+    ) -> None:
+        self._check_wait = check_wait
         self._client = client
         self._waits = waits
         self._until = 0.0
@@ -91,21 +103,29 @@ class Acquisition:
         for place in contenders(self.session):
             place.owns_session = self._own is not None
             self.places.append(place)
+            record_contender(place)
             if self._waits:
-                holds = await place.enter(None if self.behind else self._until - now())
-            elif not (holds := await place.enter_if_free()):
+                seconds = None if self.behind else self._until - now()
+                await place.acquire(seconds, partial(self._begin_waiting, place, is_spare=is_spare))
+            elif not await place.enter_if_free():
                 self.places.pop()
                 await self.release()
                 return False
-            relies_on_spare = is_spare and self.behind is None
-            if relies_on_spare and self.session.state is not SessionState.CONNECTED:
-                raise SessionLostError("its renewal is overdue")  # after an outage; a new lease has its full TTL
-            if not holds:
-                self.behind = place
-                await place.wait_until_first()
+            self._check_spare(is_spare)
         for place in self.places[:-1]:
             await place.confirm()  # it may have been lost while the later ones were acquired
         return True
+
+    async def _begin_waiting(self, place: Contender, *, is_spare: bool) -> None:
+        self._check_spare(is_spare)
+        self.behind = place
+        if self._check_wait is not None:
+            await self._check_wait(place)
+
+    def _check_spare(self, is_spare: bool) -> None:
+        """Give up a spare lease whose renewal is overdue, as after an outage, unless a wait has already begun on it."""
+        if is_spare and self.behind is None and self.session.state is not SessionState.CONNECTED:
+            raise SessionLostError("its renewal is overdue")  # a new lease has its full TTL
 
     async def abandon(self) -> None:
         """Undo what :meth:`take` did before it failed."""

@@ -4,7 +4,7 @@ Each contender for a name puts a key ``<name>/<lease hex>-<unique id>`` under it
 election, the key with the smallest create revision is the holder. Every other contender watches only its predecessor's
 key, so a release wakes one waiter. :mod:`recipes.locks.wait_rules` has the rules for the other recipes. Many waiters on
 one client count deletions instead (:mod:`recipes.locks.countdown`). The create revision of a contender's key is its
-fencing token.
+fencing token. :meth:`Contender.acquire` shows the whole algorithm.
 
 etcd's ``concurrency`` package, ``etcdctl lock`` and ``elect``, and the server's lock and election services use the same
 layout and order, so all of them can contend for one name. Unlike them, a contender ignores keys without a lease, which
@@ -27,13 +27,13 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence, Set
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 from kvserver.proto import rpc_pb2
-from kvserver.proto.conventions import prefix_end
 from recipes._base.lifecycle import result_of
 from recipes._base.loggers import get_logger
 from recipes._core.late_puts import delete_if_put_late
@@ -59,11 +59,12 @@ from recipes.errors import (
     SessionLostError,
     may_have_written,
 )
-from recipes.locks.countdown import Countdown, Waiter, is_crowded, waiting_in
+from recipes.locks._join_txn import JoinTxn, add_queue_reads, blocker_in
+from recipes.locks.countdown import Countdown, Waiter, waiting_in
 from recipes.locks.keys import queue_prefix
-from recipes.locks.leased_range import compare_leases, leased_keys, oldest_leased
-from recipes.locks.uncontended import remember_uncontended, take_uncontended
-from recipes.locks.wait_rules import UNKNOWN, Before, Blocker, Exclusive, Standby, newest
+from recipes.locks.leased_range import leased_keys, oldest_leased
+from recipes.locks.uncontended import remember_uncontended
+from recipes.locks.wait_rules import UNKNOWN, Before, Blocker, Exclusive, Standby, has_data, newest
 
 T = TypeVar("T")
 
@@ -72,10 +73,6 @@ logger = get_logger("recipes._parts.contender")
 
 HOLDERS_SECONDS = 0.1
 """Timeout for reading the holders' names for an error message."""
-
-
-_COUNT = Get("any", count_only=True).message(b"")
-_NEWEST = newest(b"any", 0, 1).message(b"")
 
 
 class Contender(LeasedKey):
@@ -109,6 +106,7 @@ class Contender(LeasedKey):
         self._blocker: Blocker | None = None
         self._blocker_revision = 0
         self._saw_data = False
+        self._has_counted_down = False
         self._was_uncontended = False
         self._unknown = 0  # join attempts whose response was lost and that may still be applied
         self._entering = False  # whether the key may exist
@@ -118,6 +116,45 @@ class Contender(LeasedKey):
         self._wake_error: ClientError | None = None
         self._saw_nothing = False  # whether a timer or a compaction caused the wake-up, not an event
         self.owns_session = False
+
+    async def acquire(
+        self, seconds: float | None = None, before_waiting: Callable[[], Awaitable[None]] | None = None
+    ) -> bool:
+        """Join the queue, and wait for this contender's turn. Return whether it came without waiting.
+
+        Args:
+            seconds: How long to retry joining during an outage. None retries for the life of the session.
+            before_waiting: Awaited once the contender has joined, unless it holds immediately.
+
+        Raises:
+            SessionLostError: the session or the key was lost.
+            SizeConflictError: the other contenders use a different size.
+            ClientError: the server rejected a request, or did not respond within ``seconds``.
+        """
+        # 1. Enqueue, and 2. find the predecessor. One txn does both, and sets ``_blocker``.
+        if await self.enter(seconds):
+            return True
+        if before_waiting is not None:
+            await before_waiting()
+        with self._as_waiter() as countdown:
+            while (blocker := self._blocker) is not None:
+                if blocker is UNKNOWN:
+                    await self._find_blocker(countdown, self._queue_read())
+                elif blocker.departures:  # only the number of predecessors is known
+                    await self._wait_by_counting(countdown, blocker.departures)
+                else:
+                    # The lock is idle from the wake-up to the response of the read. So that request is built before
+                    # the wait, and the watches are closed after it.
+                    request = self._queue_read()
+                    with ExitStack() as watches:
+                        # 3. Watch the predecessor.
+                        self._watch_blocker(blocker, self._blocker_revision, watches)
+                        # 4. Wait until it may be gone.
+                        await self._sleep()
+                        # 5. Verify that this contender's key still exists, and see who precedes it now.
+                        await self._find_blocker(countdown, request, watched=blocker)
+            await self._take_turn()
+        return False
 
     def _write(self, step: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Return an awaitable for a write. The write survives the caller's cancellation, and leaving waits for it."""
@@ -139,96 +176,28 @@ class Contender(LeasedKey):
             unnamed_leases.discard(self._lease_id)
 
     async def enter(self, seconds: float | None = None) -> bool:
-        """Join the queue. Return True if this contender is known to hold immediately.
-
-        Args:
-            seconds: How long to retry during an outage. None retries for the life of the session.
-
-        Raises:
-            SessionLostError: the session was lost.
-            SizeConflictError: the other contenders use a different size.
-            ClientError: the server rejected the request, or did not respond within ``seconds``.
-        """
+        """Join the queue, as the first step of :meth:`acquire`. Return True if this contender is known to hold."""
         self._begin_entering()
         holds = await self._write(self._enter(seconds))
         self._follow(self._blocker_revision, is_waiting=not holds)
         return holds
 
-    def _add_initial_reads(self, add: Callable[[], rpc_pb2.RequestOp], *, crowded: bool) -> None:
-        """Add a new contender's initial reads to a txn. Hot: copying a message is several times faster than building
-        it.
-
-        Servers count a queue much faster than they sort it. A crowded queue also skips the check for data keys.
-        """
-        turn = self._turn
-        namespace = self._client.namespace
-        for prefix in turn.prefixes if turn.reads_queue else ():
-            start = namespace + prefix
-            end = prefix_end(start)
-            if crowded or turn.stride:
-                read = add().request_range
-                read.CopyFrom(_COUNT)
-                if not crowded:
-                    compare_leases(add().request_txn, start, end, leased=True)
-            else:
-                free = add().request_txn
-                compare_leases(free, start, end, leased=False)
-                read = free.failure.add().request_range
-                read.CopyFrom(_NEWEST)
-                read.limit = turn.lookback
-            read.key = start
-            read.range_end = end
-
-    def _initial_blocker(self, responses: Sequence[rpc_pb2.ResponseOp], *, crowded: bool) -> Blocker | None:
-        """Return the blocker, given the responses to :meth:`_add_initial_reads`."""
-        turn = self._turn
-        if crowded or turn.stride:
-            blocker = turn.behind(responses[0].response_range.count)
-            is_certain = blocker is None or crowded or responses[1].response_txn.succeeded
-            return blocker if is_certain else UNKNOWN
-        cut = len(self._client.namespace)
-        before = [RangeResult(read.response_range, cut) for one in responses for read in one.response_txn.responses]
-        return UNKNOWN if _has_data(before) else turn.blocker(before, self.token)
-
-    def _join_request(self, *, crowded: bool) -> rpc_pb2.TxnRequest:
-        """Return the txn that reads the queue and puts the key, unless the key exists."""
-        request = self._if_unchanged()
-        self._turn.add_terms(request, self._client.namespace)
-        self._add_initial_reads(request.success.add, crowded=crowded)
-        return self._with_put(request)
-
-    def _optimistic_request(self) -> rpc_pb2.TxnRequest:
-        """Return the txn that puts the key only if the queue is empty."""
-        request = rpc_pb2.TxnRequest()
-        start = self._client.namespace + self._prefix
-        compare_leases(request, start, prefix_end(start), leased=False)
-        return self._with_put(request)
-
     async def _enter(self, seconds: float | None) -> bool:
         attempts = Attempts(self._session, self.key, on=is_outage, seconds=seconds, extra=self._fields)
-        turn = self._turn
-        crowded = (self._is_mutex or turn.stride > 0) and is_crowded(self._client, self._prefix)
-        optimistic = self._is_mutex and take_uncontended(self._client, self._prefix)
-        request = self._optimistic_request() if optimistic else self._join_request(crowded=crowded)
+        txn = JoinTxn(self._client, self._prefix, self._full_key, self._turn, self._with_put, is_mutex=self._is_mutex)
         while True:
             self._session.check()
             try:
-                result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
+                result = await self._client.rpc.kv.txn(txn.request, timeout=attempts.timeout)
                 if result.succeeded:
                     break
-                if optimistic:
-                    optimistic = False
-                    request = self._join_request(crowded=crowded)
-                    continue
-                if not request.failure:  # rare, so the reason is only requested now
-                    request.failure.add().request_range.key = self._full_key
+                if txn.widen():
                     continue
                 if result.responses[0].response_range.kvs:
                     break
-                # The only remaining cause is that ``terms`` failed.
-                await turn.settle(self._client, attempts.timeout)
-                request = self._join_request(crowded=crowded)
-                continue
+                # The key does not exist, so the rule's preconditions have failed.
+                await self._turn.settle(self._client, attempts.timeout)
+                txn.rebuild()
             except LeaseNotFoundError:
                 raise self._lease_gone() from None
             except RecipeError as error:
@@ -241,7 +210,7 @@ class Contender(LeasedKey):
         if result.succeeded:
             self.token = result.header.revision
             self._blocker_revision = self.token
-            self._blocker = None if optimistic else self._initial_blocker(result.responses[:-1], crowded=crowded)
+            self._blocker = txn.blocker(result)
             self._was_uncontended = self._is_mutex and self._blocker is None
             return self._blocker is None
         # An earlier attempt whose response was lost created the key; others may already be queued behind it.
@@ -274,7 +243,7 @@ class Contender(LeasedKey):
                 ]
                 request = self._with_put(Txn(uncontended).message(self._client.namespace))
                 turn.add_terms(request, self._client.namespace)
-                self._add_initial_reads(request.failure.add, crowded=False)
+                add_queue_reads(request.failure.add, turn, self._client.namespace)
                 result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
                 if not result.succeeded and revision:
                     await turn.settle(self._client, attempts.timeout)
@@ -290,7 +259,7 @@ class Contender(LeasedKey):
                 self.token = result.header.revision
                 return True
             self._entering = False
-            blocker = self._initial_blocker(result.responses, crowded=False)
+            blocker = blocker_in(result.responses, turn, self._client.namespace, token=0)
             if blocker is UNKNOWN:
                 blocker = turn.behind(len(await leased_keys(self._client, *turn.prefixes, timeout=attempts.timeout)))
             if blocker is not None:
@@ -300,60 +269,34 @@ class Contender(LeasedKey):
 
     # waiting
 
-    async def wait_until_first(self) -> None:
-        """Wait for this contender's turn. Call only if :meth:`enter` returned False.
-
-        Raises:
-            SessionLostError: the session or the key was lost while waiting.
-        """
+    @contextmanager
+    def _as_waiter(self) -> Iterator[Countdown]:
+        """Wake up if the session is lost, and count as one of the client's waiters in this queue."""
         add_unchecked_listener(self._session, self._session_changed)
         try:
             with waiting_in(self._client, self._prefix, POLL_SECONDS) as countdown:
-                counted = await self._wait(countdown)
-            if self._turn.announces:
-                self._blocker_revision = await self._announce()
-            elif counted:
-                self._blocker_revision = await self.confirm()
-                if self.deleted or self._session.state is SessionState.LOST:
-                    raise self._lost("its key was deleted while it waited")
-            self._follow(self._blocker_revision)
+                if countdown.has_data and self._blocker is not None and self._blocker.departures:
+                    self._blocker = UNKNOWN  # the count may include data keys
+                yield countdown
         finally:
             self._session.remove_listener(self._session_changed)
 
-    async def _wait(self, countdown: Countdown) -> bool:
-        """Wait for the turn. Return True if counting detected it, so that no read has confirmed that the key exists."""
+    async def _find_blocker(
+        self, countdown: Countdown, request: rpc_pb2.TxnRequest, watched: Blocker | None = None
+    ) -> None:
+        """Read the queue, and set ``_blocker``. ``watched`` is the blocker for which the contender has just slept."""
+        is_one_key = watched is not None and not watched.puts and not watched.range_end
+        likely = watched if is_one_key and self._saw_nothing else None
+        self._blocker, self._blocker_revision = await self._poll(request, likely)
+        if self._saw_data:
+            countdown.saw_data()
+
+    async def _wait_by_counting(self, countdown: Countdown, departures: int) -> None:
+        """Wait until ``departures`` predecessors have left, or find a better blocker. Either sets ``_blocker``."""
         stride = self._turn.stride
-        if countdown.has_data and self._blocker is not None and self._blocker.departures:
-            self._blocker = UNKNOWN
-        while (blocker := self._blocker) is not None:
-            counts = blocker.departures > 0 and (not stride or countdown.is_worthwhile(blocker.departures, stride))
-            watched = UNKNOWN
-            if not counts:
-                watched = await self._stride_predecessor() if blocker.departures else blocker
-            elif await self._count(countdown, blocker.departures):
-                return True
-            polling = self._poll(self._queue_read()) if watched is UNKNOWN else self._poll_after(watched)
-            self._blocker, self._blocker_revision = await polling
-            if self._saw_data:
-                countdown.saw_data()
-            if counts and self._blocker is None:
-                countdown.invalidate()
-        return False
-
-    async def _poll_after(self, watched: Blocker) -> tuple[Blocker | None, int]:
-        """Wait until ``watched`` may be gone, and poll.
-
-        The lock is idle from the wake-up to the response. So the request is built before, and the watches end after.
-        """
-        self._follow(self._blocker_revision, is_waiting=True)
-        request = self._queue_read()
-        with ExitStack() as watches:
-            await self._until_gone(watched, self._blocker_revision, watches)
-            is_likely = self._saw_nothing and not (watched.puts or watched.range_end)
-            return await self._poll(request, watched if is_likely else None)
-
-    async def _count(self, countdown: Countdown, departures: int) -> bool:
-        """Return True once ``departures`` predecessors have left, or False if the queue must be read again."""
+        if stride and not countdown.is_worthwhile(departures, stride):
+            self._blocker = await self._stride_predecessor()
+            return
         self._unfollow()  # the countdown also sees this key's deletion
         waiter = Waiter(self.token, departures, self._blocker_revision, self._woken)
         self._prepare_wakeup()
@@ -362,7 +305,23 @@ class Contender(LeasedKey):
             await self._sleep()
         finally:
             countdown.remove(waiter)
-        return waiter.departures <= 0
+        if waiter.departures <= 0:
+            self._blocker = None
+            self._has_counted_down = True
+            return
+        await self._find_blocker(countdown, self._queue_read())
+        if self._blocker is None:  # the countdown has missed a deletion, so its other waiters are late too
+            countdown.invalidate()
+
+    async def _take_turn(self) -> None:
+        """Become a holder, once no predecessor is left."""
+        if self._turn.announces:
+            self._blocker_revision = await self._announce()
+        elif self._has_counted_down:  # no read has verified that the key still exists
+            self._blocker_revision = await self.confirm()
+            if self.deleted or self._session.state is SessionState.LOST:
+                raise self._lost("its key was deleted while it waited")
+        self._follow(self._blocker_revision)
 
     async def _stride_predecessor(self) -> Blocker:
         """Return the waiter that was one stride ahead of this one when it joined, or ``UNKNOWN``."""
@@ -375,7 +334,7 @@ class Contender(LeasedKey):
             return UNKNOWN
         if not response.kvs or not all(kv.lease for kv in response.kvs):
             return UNKNOWN
-        return Blocker(response.kvs[-1].key[len(namespace) :], puts=True)
+        return self._turn.following(response.kvs[-1].key[len(namespace) :])
 
     async def _poll(self, request: rpc_pb2.TxnRequest, likely: Blocker | None = None) -> tuple[Blocker | None, int]:
         """Return the blocker and the revision of the read, which also proves that this key exists.
@@ -391,10 +350,10 @@ class Contender(LeasedKey):
                 if likely is not None:
                     reads = [Get(key, max_create_revision=self.token - 1) for key in likely.keys]
                     before, revision = await self._read(self._guarded(reads), attempts.timeout)
-                    if all(before) and not _has_data(before):
+                    if all(before) and not has_data(before):
                         return likely, revision
                 before, revision = await self._read(request, attempts.timeout)
-                if turn.reads_queue and _has_data(before):
+                if turn.reads_queue and has_data(before):
                     return await self._poll_past_data(attempts), revision
                 return turn.blocker(before, self.token), revision
             except ClientError as error:
@@ -444,23 +403,23 @@ class Contender(LeasedKey):
                 raise self._lost("its key was deleted while it waited")
             return result.header.revision
 
-    async def _until_gone(self, blocker: Blocker, revision: int, watches: ExitStack) -> None:
-        """Sleep until ``blocker`` may be gone. ``watches`` closes the subscriptions."""
+    def _watch_blocker(self, blocker: Blocker, revision: int, watches: ExitStack) -> None:
+        """Have :meth:`_sleep` return once ``blocker`` or this key may be gone after ``revision``.
+
+        ``watches`` closes the subscriptions.
+        """
+        self._follow(revision, is_waiting=True)
         self._prepare_wakeup()
+        polls = self._turn.polls or blocker.puts
+        if polls:
+            poll = asyncio.get_running_loop().call_later(POLL_SECONDS * random.uniform(0.5, 1), self._poll_is_due)
+            watches.callback(poll.cancel)
         namespace = self._client.namespace
         end = blocker.range_end and namespace + blocker.range_end
-        specs = [WatchSpec(namespace + key, end, puts=blocker.puts) for key in blocker.keys]
-        poll = None
-        if self._turn.polls or blocker.puts:
-            poll = asyncio.get_running_loop().call_later(POLL_SECONDS * random.uniform(0.5, 1), self._poll_is_due)
-        start = revision if poll is None else revision + 1
-        for spec in specs:
+        start = revision + 1 if polls else revision
+        for key in blocker.keys:
+            spec = WatchSpec(namespace + key, end, puts=blocker.puts)
             watches.callback(self._client._core.watches.add(spec, WakeSink(self._woken), start).close)
-        try:
-            await self._sleep()
-        finally:
-            if poll is not None:
-                poll.cancel()
 
     def _poll_is_due(self) -> None:
         self._woken(None)
@@ -495,6 +454,26 @@ class Contender(LeasedKey):
     def _session_changed(self, state: SessionState) -> None:
         if state is SessionState.LOST:
             self._woken(None)
+
+    async def is_blocked_by(self, keys: Set[bytes]) -> bool:
+        """Return whether this contender cannot get its turn while these keys remain. They include the namespace."""
+        namespace = self._client.namespace
+        is_in_queue = any(key.startswith(namespace + prefix) for key in keys for prefix in self._turn.prefixes)
+        if not is_in_queue or not self._turn.reads_queue:  # a barrier's members do not wait for each other to leave
+            return False
+        queue = await self._reliably(partial(leased_keys, self._client, *self._turn.prefixes))
+        ahead = [item for item in queue if item.create_revision < self.token and namespace + item.raw_key in keys]
+        return len(ahead) >= self._turn.places
+
+    async def _reliably(self, read: Callable[..., Awaitable[T]]) -> T:
+        """Return ``read(timeout=...)``, retrying through outages for the life of the session."""
+        attempts = Attempts(self._session, self.key, on=is_outage, extra=self._fields)
+        while True:
+            self._session.check()
+            try:
+                return await read(timeout=attempts.timeout)
+            except ClientError as error:
+                await attempts.after(error)
 
     async def holders(self, most: int) -> list[KeyValue]:
         """Return up to ``most`` holder keys, with a short timeout because they are only for an error message."""
@@ -581,7 +560,3 @@ class Contender(LeasedKey):
         if self._session.state is SessionState.LOST:
             return self._session.lost_error()
         return SessionLostError(f"{self.key.decode(errors='replace')} lost its place: {reason}")
-
-
-def _has_data(before: Before) -> bool:
-    return any(not item.lease_id for found in before for item in found)

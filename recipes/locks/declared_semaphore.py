@@ -10,7 +10,7 @@ the older keys of the mutex.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from contextlib import ExitStack
 
 from kvserver.proto import rpc_pb2
@@ -20,7 +20,6 @@ from recipes.client.session import Attempts, Session
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError
 from recipes.locks.contender import HOLDERS_SECONDS, Contender
-from recipes.locks.countdown import Countdown
 from recipes.locks.keys import PERMITS, limit_suffix, mutex_range, queue_of, queue_prefix
 from recipes.locks.leased_range import compare_leases, leased_keys
 from recipes.locks.semaphore import Semaphore
@@ -80,11 +79,15 @@ class _Permit(Contender):
             return permits
         return [item for item in permits if item.create_revision < mutexes[0].create_revision] or mutexes[:1]
 
-    async def _wait(self, countdown: Countdown) -> bool:
-        counted = await super()._wait(countdown)
+    async def is_blocked_by(self, keys: Set[bytes]) -> bool:
+        mutexes = await self._reliably(self._older_mutexes) if self._turn.may_follow_mutex else []
+        namespace = self._client.namespace
+        return any(namespace + item.raw_key in keys for item in mutexes) or await super().is_blocked_by(keys)
+
+    async def _take_turn(self) -> None:
         if self._turn.may_follow_mutex:
             await self._wait_for_mutex()
-        return counted
+        await super()._take_turn()
 
     async def _wait_for_mutex(self) -> None:
         attempts = Attempts(self._session, self.key, on=is_outage, extra=self._fields)
@@ -97,9 +100,9 @@ class _Permit(Contender):
                 continue
             if not mutexes:
                 return
-            self._follow(revision, is_waiting=True)
             with ExitStack() as watches:
-                await self._until_gone(Blocker(mutexes[-1].raw_key), revision, watches)
+                self._watch_blocker(Blocker(mutexes[-1].raw_key), revision, watches)
+                await self._sleep()
 
     async def _older_mutexes(self, timeout: float) -> list[KeyValue]:
         """Return the mutex's keys that precede this one, oldest first. Locks with longer names do not count."""

@@ -25,9 +25,11 @@ from typing import TypeAlias
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes.client.client import Client
+from recipes.client.key_ranges import to_text
 from recipes.client.txn import Compare, Get, Put, Value, Version
 from recipes.client.types import KeyValue, RangeResult
 from recipes.errors import OutcomeUnknownError, SizeConflictError
+from recipes.locks.keys import limit_in
 
 Before: TypeAlias = Sequence[RangeResult | list[KeyValue]]
 """The keys found by each read of :meth:`Exclusive.before`."""
@@ -110,6 +112,10 @@ class Exclusive:
         if count < self.places:
             return None
         return Blocker(self.prefixes[0], prefix_end(self.prefixes[0]), departures=count - self.places + 1)
+
+    def following(self, key: bytes) -> Blocker:
+        """Return the blocker of a waiter that is far from the front, given the key that is one stride ahead of it."""
+        return Blocker(key, puts=True)
 
     def add_terms(self, request: rpc_pb2.TxnRequest, namespace: bytes) -> None:
         """Add the preconditions to a txn that joins the queue."""
@@ -196,7 +202,16 @@ class Permits(SizedRule):
         (found,) = before
         if len(found) < self._size + self.stride:
             return self.behind(len(found))
-        return Blocker(found[self.stride - 1].raw_key, puts=True)
+        return self.following(found[self.stride - 1].raw_key)
+
+    def following(self, key: bytes) -> Blocker:
+        limit = limit_in(to_text(key))
+        has_same_limit = self._size_key is not None if limit is None else limit == self._size
+        if has_same_limit:
+            return super().following(key)
+        # A deploy has changed the limit. That contender may be a holder already, or get its turn after this one, so
+        # its key says nothing. Until it has left, read the queue after every release.
+        return Blocker(self.prefixes[0], prefix_end(self.prefixes[0]))
 
 
 class Admission(SizedRule):
@@ -265,6 +280,11 @@ async def agree_on_size(
 def newest(prefix: bytes, revision: int, limit: int) -> Get:
     """Return a read of the newest keys with their leases, newest first, created up to ``revision`` unless it is 0."""
     return Get(prefix, prefix=True, max_create_revision=revision, sort_by="create", descending=True, limit=limit)
+
+
+def has_data(before: Before) -> bool:
+    """Return whether the reads have found a key without a lease, which is no contender."""
+    return any(not item.lease_id for found in before for item in found)
 
 
 def _created(item: KeyValue) -> int:

@@ -108,11 +108,17 @@ class Acquisition:
         if flags.on("try"):
             if not (was_free := await contender.enter_if_free()):
                 raise await self._not_free(session.client, name)
-        elif not (was_free := await contender.enter()):
+        else:
+
+            async def limit_wait() -> None:  # a free lock is taken even after the deadline
+                limit.reschedule(deadline)
+
             try:
-                async with asyncio.timeout_at(deadline):
-                    await contender.wait_until_first()
+                async with asyncio.timeout(None) as limit:
+                    was_free = await contender.acquire(before_waiting=limit_wait)
             except TimeoutError:
+                if not limit.expired():  # a request has timed out, not the wait
+                    raise
                 await session.close()
                 raise await self._not_free(session.client, name) from None
         found = await session.client.rpc.kv.range(rpc_pb2.RangeRequest(key=contender.key), timeout=session.ttl)

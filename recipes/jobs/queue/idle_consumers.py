@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 
 from recipes._base.lifecycle import start_detached
@@ -67,13 +67,14 @@ class IdleConsumers:
     async def turn(self, session: Session) -> AsyncIterator[None]:
         """Join the list and wait to reach its head. Leave it at the end of the block."""
         place = Place(self._name, session, self._owner)
+
+        async def start_checks() -> None:
+            checks = start_detached(self._check_first(place.rule, session), name="recipes-line-check")
+            while_waiting.callback(checks.cancel)
+
         try:
-            if not await place.enter():
-                checks = start_detached(self._check_first(place.rule, session), name="recipes-line-check")
-                try:
-                    await place.wait_until_first()
-                finally:
-                    checks.cancel()
+            with ExitStack() as while_waiting:
+                await place.acquire(before_waiting=start_checks)
             yield
         finally:
             await place.abandon(end_session=False)

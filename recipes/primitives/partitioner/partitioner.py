@@ -329,8 +329,7 @@ class Partitioner(Openable):
         """Wait in a partition's lock queue until this member owns it."""
         contender = Contender(self._client, f"{self._base}{PARTITION_CLAIMS}{number}", session, self.member)
         try:
-            if not await contender.enter():
-                await contender.wait_until_first()
+            await contender.acquire()
             session.check()
         except BaseException as error:
             await contender.abandon(end_session=False)

@@ -115,6 +115,26 @@ async def test_changed_limit_never_exceeds_the_larger_one_and_then_applies(make,
 
 
 @pytest.mark.asyncio
+@pytest.mark.parametrize("old", [4, 8])
+async def test_waiter_with_a_lowered_limit_starts_without_polling(make, monkeypatch, old):
+    async def is_queued():
+        return len(await svc.client.range("exports/", prefix=True)) > old
+
+    monkeypatch.setattr("recipes.locks.contender.POLL_SECONDS", 600)
+    svc = make()
+    async with Holders() as holders:
+        tasks = [await holders.add(svc.lock("exports", limit=old)) for _ in range(old)]
+        waiter = asyncio.create_task(holders.add(svc.lock("exports", limit=2)))
+        await eventually(is_queued)
+        del tasks[-2]  # the holder that is one stride ahead of the waiter stays
+        for task in tasks:
+            assert not waiter.done()
+            task.cancel()
+            await asyncio.wait({task})
+        await asyncio.wait_for(waiter, SECONDS_MAX)
+
+
+@pytest.mark.asyncio
 async def test_permit_waits_for_the_mutex_but_not_for_longer_names_or_data(make, kv: Client):
     await kv.put("exports/7", "data")
     async with Holders() as holders, Lock(kv, "exports/7") as nested:
