@@ -232,7 +232,28 @@ class Registration(Openable):
 
     # reconciliation
 
+    async def _register(self) -> None:
+        """Make the stored record match the desired one. :meth:`_reconcile` repeats this after every change."""
+        # 1. An unhealthy instance has no record.
+        if not self.healthy:
+            await self._withdraw()
+            return
+        # 2. Get a lease, so that the record disappears if this process dies.
+        session = await self._live_session()
+        # 3. Put the record.
+        instance = self._instance
+        self._put_revision = await self._put(session)
+        self.registrations += 1
+        # 4. Watch its key. A deletion, a foreign write or the loss of the session marks the record as dirty.
+        if self._subscription is None or self._subscription.closed:
+            spec = WatchSpec(self._client.namespace + self._key)
+            self._subscription = self._client._core.watches.add(spec, _Sink(self), self._put_revision + 1)
+        # 5. Wake the callers of registered().
+        self._stored = instance
+        self._condition.notify_all()
+
     async def _reconcile(self) -> None:
+        """Call :meth:`_register` whenever the record is out of date, with backoff after a failure."""
         retry = Retry(logger, f"registration of {self._instance}", level=logging.WARNING)
         while self._state is RegistrationState.PENDING:
             awaits_health = not self.healthy and self._session is None
@@ -241,10 +262,7 @@ class Registration(Openable):
                 await self._wakeup.wait()
                 continue
             try:
-                if self.healthy:
-                    await self._store()
-                else:
-                    await self._withdraw()
+                await self._register()
             except LeaseNotFoundError as error:
                 logger.info("registration of %s: %s; requesting a new lease", self._instance, error)
                 await retry.backoff()
@@ -260,37 +278,34 @@ class Registration(Openable):
                 asyncio.get_running_loop().call_soon(self._condition.notify_all)
                 return
 
-    async def _store(self) -> None:
-        """Open a session if needed, put the current record and watch its key."""
+    async def _live_session(self) -> Session:
+        """Return the session, after replacing it if it is lost or missing."""
         session = self._session
-        if session is None or session.state is SessionState.LOST:
-            self._unwatch()
-            if session is not None:
-                self._session = None
-                logger.info("registration of %s: %s", self._instance, session.lost_error())
-                await session.close()
-            session = Session(self._client, ttl=self._ttl, tied_to_loop=self._check is not None)
-            session.add_listener(self._session_changed)
-            await session.open()
-            self._session = session
-        instance = self._instance
-        self._dirty = False
-        # This put is safe to retry after an unknown outcome: it writes the desired state, and the watch below detects
-        # an earlier attempt that arrives late.
+        if session is not None and session.state is not SessionState.LOST:
+            return session
+        if session is not None:
+            logger.info("registration of %s: %s", self._instance, session.lost_error())
+        await self._withdraw()
+        session = Session(self._client, ttl=self._ttl, tied_to_loop=self._check is not None)
+        session.add_listener(self._session_changed)
+        await session.open()
+        self._session = session
+        return session
+
+    async def _put(self, session: Session) -> int:
+        """Write the desired record, and return the revision. After a failure the record stays dirty.
+
+        The write is safe to retry after an unknown outcome: it stores the desired state, and the watch detects an
+        earlier attempt that arrives late.
+        """
+        self._dirty = False  # before the write, so that a change during it is not forgotten
         try:
-            revision = await self._write(self.instance, session)
+            return await self._write(self.instance, session)
         except BaseException as error:
             self._dirty = True
             if isinstance(error, LeaseNotFoundError):
                 session.probe()
             raise
-        self._put_revision = revision
-        self.registrations += 1
-        if self._subscription is None or self._subscription.closed:
-            spec = WatchSpec(self._client.namespace + self._key)
-            self._subscription = self._client._core.watches.add(spec, _Sink(self), start_revision=revision + 1)
-        self._stored = instance
-        self._condition.notify_all()
 
     async def _write(self, instance: Instance, session: Session) -> int:
         """Put the record, or delete it if the format stores none for this status. Return the revision."""
@@ -307,7 +322,7 @@ class Registration(Openable):
         return (await self._client.txn(when=when, then=then)).revision
 
     async def _withdraw(self) -> None:
-        """Close the session, which deletes the record, until the health check passes again."""
+        """Close the session, if there is one, which deletes the record."""
         self._unwatch()
         session = self._session
         self._session = None
@@ -402,8 +417,7 @@ class Registration(Openable):
             if self._wait:
                 if self._check is not None:
                     await self._check.check_first()
-                if self.healthy:
-                    await self._store()
+                await self._register()
         except BaseException:
             await self._end()
             raise
