@@ -1,6 +1,7 @@
 """``locks`` and ``elections``: list holders and waiters.
 
-Locks and elections have the same key layout, so both commands list both, with different labels.
+A mutex and an election have the same key layout, so both commands list both, with different labels. Only ``locks``
+lists semaphores and read-write locks.
 """
 
 from __future__ import annotations
@@ -74,11 +75,22 @@ async def _leader_hints(client: Client, name: str) -> list[str]:
     return suggestions(name, [queue.name for queue in found if f"/{name}/" in f"{queue.name}/"])
 
 
+def _may_be_election(queue: Queue, prefix: str) -> bool:
+    """Return False for the queue of a semaphore or a read-write lock, such as ``exports/permits`` or ``db/write``.
+
+    An election may have such a name too. That is assumed for a service's leaders, and if the user has asked for it.
+    """
+    _, side = split_name(queue.name)
+    return not side or queue.name.startswith("leaders/") or queue.name == prefix
+
+
 def _run(invocation: Invocation, what: str, first: str, others: str, value: str) -> None:
     prefix = one_name(invocation, "prefix") or ""
 
     async def read(client: Client) -> tuple[list[Queue], set[str]]:
         found, holding = await _read(client, prefix)
+        if what == "election":
+            found = [queue for queue in found if _may_be_election(queue, prefix)]
         if prefix and not found and what == "election" and invocation.printer().name != "json":
             for hint in await _leader_hints(client, prefix):
                 invocation.eprint(readable(hint))

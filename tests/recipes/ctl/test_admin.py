@@ -25,6 +25,8 @@ from recipes import (
     Put,
     Queue,
     Registry,
+    RWLock,
+    Semaphore,
     Service,
     Status,
     Topic,
@@ -186,6 +188,20 @@ async def test_kvctl_locks_and_elections_list_their_holders(
     async with Election(kv, "reports", ttl=600).lead("10.0.0.5:80"):
         (leader,) = json.loads(await kvctl("elections", "reports", "-w", "json"))
         assert (leader["election"], leader["state"], leader["value"]) == ("reports", "leads", "10.0.0.5:80")
+
+
+async def test_kvctl_elections_omits_semaphores_and_read_write_locks(kv: Client, kvctl: Kvctl) -> None:
+    async def listed(*prefix: str) -> list[str]:
+        return [one["election"] for one in json.loads(await kvctl("elections", *prefix, "-w", "json"))]
+
+    async with (
+        Semaphore(kv, "exports", 2),
+        RWLock(kv, "db").read_lock(),
+        Election(kv, "leaders/shop/write").lead(),
+        Election(kv, "cache/write").lead(),
+    ):
+        assert await listed() == ["leaders/shop/write"]
+        assert await listed("cache/write") == ["cache/write"]
 
 
 async def test_kvctl_topics_shows_offsets_and_group_lag(kv: Client, kvctl: Kvctl) -> None:
