@@ -14,7 +14,7 @@ from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, CompactedError
 from recipes.jobs.queue.job import QueueItem
-from recipes.jobs.queue.keys import CLAIMS, COUNTED_SEGMENTS, DEAD, DELAYED, PARKED, id_in, segment_end
+from recipes.jobs.queue.keys import CLAIMS, COUNTED_SEGMENTS, DEAD, DELAYED, PARKED, id_in, is_parked, segment_end
 from recipes.jobs.queue.pause import Pause
 from recipes.jobs.queue.search import Search
 from recipes.jobs.queue.store import QueueStore, Tries
@@ -134,7 +134,7 @@ class StoredJob:
     @property
     def is_running(self) -> bool:
         """Whether a worker holds it."""
-        return not self.is_dead and self.claim is not None and self.claim.value != PARKED
+        return not self.is_dead and self.claim is not None and not is_parked(self.claim)
 
     @property
     def due_ms(self) -> int:
@@ -251,7 +251,7 @@ async def read_counts(store: QueueStore, time_ms: int = 0, timeout: float | time
         otherwise=[*reads, Get(store.base + CLAIMS, prefix=True), pause],  # a claim is parked, or there is none
         timeout=timeout,
     )
-    parked = 0 if result else sum(claim.value == PARKED for claim in result.range(len(reads)))
+    parked = 0 if result else sum(is_parked(claim) for claim in result.range(len(reads)))
     ready, delayed, claims, dead, idle, later = (result.range(index).count for index in range(len(reads)))
     return QueueCounts(ready, delayed, later, claims - parked, dead, idle, Pause.decode(result.range(-1).first), parked)
 
