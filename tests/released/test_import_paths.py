@@ -1,4 +1,7 @@
-"""The import paths and logger names of the releases keep working, wherever the modules are now."""
+"""The import paths and logger names of the releases keep working, wherever the modules are now.
+
+Up to 0.7.0, that is a promise for every module. A later module is private, and may move, unless it is listed here.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ import recipes
 import recipes.sync
 from kvserver import _moved_modules
 from recipes._base import moved_modules
-from tests.released.checkout import FIFTH, FOURTH, RELEASES, SEVENTH, SIXTH, THIRD, checkout
+from tests.released.checkout import FIFTH, FOURTH, RELEASES, ROOT, SEVENTH, SIXTH, THIRD, checkout
 
 MOVED = {**_moved_modules.MOVED, **moved_modules.MOVED}
 
@@ -27,10 +30,24 @@ DISSOLVED = {"recipes.service.scheduler_loop"}
 NOT_IMPORTED = ("__main__", "windows", "windows_fs", "_build")
 """These run a program, or load only on Windows or under setuptools."""
 
+NEW_PUBLIC_MODULES = {
+    "recipes.integrations.django.outbox",
+    "recipes.integrations.django.outbox.apps",
+    "recipes.integrations.django.outbox.migrations",
+    "recipes.integrations.django.outbox.migrations.0001_initial",
+    "recipes.integrations.django.outbox.models",
+    "recipes.integrations.sqlalchemy",
+}
+"""The modules since 0.7.0 that users import, or that Django finds by name."""
+
 
 def modules(commit: str) -> dict[str, Path]:
-    root = checkout(commit)
-    found = {".".join(path.relative_to(root).with_suffix("").parts): path for path in root.rglob("*.py")}
+    return modules_in(checkout(commit))
+
+
+def modules_in(root: Path) -> dict[str, Path]:
+    paths = [path for package in ("kvserver", "recipes") for path in (root / package).rglob("*.py")]
+    found = {".".join(path.relative_to(root).with_suffix("").parts): path for path in paths}
     return {
         name.removesuffix(".__init__"): path
         for name, path in found.items()
@@ -38,9 +55,14 @@ def modules(commit: str) -> dict[str, Path]:
     }
 
 
-@pytest.mark.parametrize("commit", [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH])
+@pytest.mark.parametrize("commit", [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH])  # later releases promise no further paths
 def test_every_module_of_a_recent_release_imports(commit: str) -> None:
     assert len([import_module(name) for name in modules(commit)]) > 550
+
+
+def test_new_modules_are_private() -> None:
+    added = modules_in(ROOT).keys() - modules(SEVENTH).keys()
+    assert {name for name in added if "._" not in name} == NEW_PUBLIC_MODULES, "begin a new module's name with _"
 
 
 @pytest.mark.parametrize("commit", RELEASES)

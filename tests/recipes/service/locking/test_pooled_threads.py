@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -98,6 +99,43 @@ async def test_endpoint_reenters_the_lock_of_its_dependency(make, store, shared)
             return inner == outer
 
     assert await get(app) is True
+
+
+def locked_by_async_dependency(lock):
+    async def dependency():
+        async with lock:
+            yield
+
+    return fastapi.FastAPI(dependencies=[fastapi.Depends(dependency)])
+
+
+@pytest.mark.asyncio
+async def test_async_dependency_serves_more_waiting_requests_than_the_pool_has_threads(make):
+    app = locked_by_async_dependency(make().lock("exports"))
+    app.get("/")(lambda: "exported")
+    to_thread.current_default_thread_limiter().total_tokens = 2  # for this test's loop only
+    assert await asyncio.gather(*(get(app) for _ in range(6))) == ["exported"] * 6
+
+
+@pytest.mark.asyncio
+async def test_async_dependency_holds_its_lock_until_a_download_is_cancelled(make, store):
+    app = locked_by_async_dependency(make().lock("exports"))
+    app.get("/")(lambda: fastapi.responses.StreamingResponse(itertools.repeat("row")))
+    is_streaming = asyncio.Event()
+    holders = []
+
+    async def send(message):
+        if message.get("body") and not is_streaming.is_set():
+            holders.extend(store.range("exports/", prefix=True))
+            is_streaming.set()
+
+    async def receive():
+        await is_streaming.wait()
+        return {"type": "http.disconnect"}
+
+    await app({"type": "http", "method": "GET", "path": "/", "query_string": b"", "headers": []}, receive, send)
+    assert len(holders) == 1
+    assert not store.range("exports/", prefix=True)
 
 
 @pytest.mark.asyncio
