@@ -34,7 +34,7 @@ from recipes.ctl.admin._config.changes import changed_fields, is_equal
 from recipes.ctl.admin._config.waiting import NAMED_MAX, wait_until_applied
 from recipes.ctl.core.application import connected, show
 from recipes.ctl.core.arguments import pairs_of
-from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.exit_codes import EXIT_ERROR, EXIT_NOT_FREE, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import ClientError, ConfigInvalidError
 
@@ -222,7 +222,8 @@ def status(invocation: Invocation) -> None:
     for note in notes_on(readers):
         invocation.eprint(f"note: {note}")
     if error:
-        raise CommandError(EXIT_ERROR, readable(error, keep="\n"))
+        may_succeed_later = not any(one.state in ("rejected", "failed") for one in readers)
+        raise CommandError(EXIT_NOT_FREE if may_succeed_later else EXIT_ERROR, readable(error, keep="\n"))
 
 
 def _plain(store: ConfigStore, document: str) -> Json:

@@ -17,3 +17,7 @@ def test_discovery_tutorial(tmp_path: Path, form: str) -> None:
 @both_forms
 def test_hot_reload_tutorial(tmp_path: Path, form: str) -> None:
     follow("tutorials/hot-configuration.md", tmp_path, form)
+
+
+def test_guide_to_settings_from_git(tmp_path: Path) -> None:
+    follow("how-to/publish-settings-from-git.md", tmp_path)
