@@ -58,11 +58,11 @@ class DualView(BlockingView):
     def _call_off_loop(self, call: partial[Coroutine[Any, Any, object]]) -> object:
         self._view_on_call()
         if call.func is not wait_for_event:
-            return _as_coroutine(super()._call_off_loop(call))
+            return _finished(super()._call_off_loop(call))
         has_timeout = len(call.args) > 1 or bool(call.keywords)
         may_get_timeout = not has_timeout and threading.get_ident() == self._view_thread
         if may_get_timeout or running_loop() is not None:  # async code on another loop must not block it for long
-            return _DeferredWait(call, self._view_loop)
+            return _DeferredWait(call, self._view_loop, self._view_thread)
         return super()._call_off_loop(call)
 
 
@@ -79,7 +79,7 @@ class ContextAdapter:
         if type(context) is not DualView or signature.context is None or signature.is_async:
             return context
         if signature.wants_blocking_context:
-            return BlockingView(context._inner, context._view_loop, signature.context_class)
+            return BlockingView(context._target, context._view_loop, signature.context_class)
         # The same object, because a reentered lock has the same handle.
         vars(context).update(_view_on_call=self._warn)
         return context
@@ -146,21 +146,23 @@ class _FinishedInt(_Finished, int):
     """The same for a revision or a boolean."""
 
 
-def _as_coroutine(result: object) -> object:
+def _finished(result: object) -> object:
     return _FinishedInt(result) if isinstance(result, int) else _Finished(result)
 
 
 class _DeferredWait(Coroutine[Any, Any, object]):
-    """A wait that runs as a coroutine on any loop, or else blocks the thread that has created it."""
+    """A wait that runs as a coroutine on any loop, or else blocks. Only ``thread`` blocks by dropping it."""
 
     _is_used = True  # until the constructor has ended
 
-    def __init__(self, wait: Callable[[], Coroutine[Any, Any, object]], loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, wait: Callable[[], Coroutine[Any, Any, object]], loop: asyncio.AbstractEventLoop, thread: int
+    ) -> None:
         self._wait = wait
         self._loop = loop
         self._coroutine: Coroutine[Any, Any, object] | None = None
         self._is_set: bool | None = None
-        self._thread = threading.get_ident()
+        self._thread = thread
         self._owner = blocking_caller()
         self._is_used = False
 

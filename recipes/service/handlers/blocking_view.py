@@ -36,21 +36,23 @@ class BlockingView:
         kind: The class that the view passes for in ``isinstance``. Defaults to the object's.
     """
 
-    _inner: Any
+    _target: Any
     _view_loop: asyncio.AbstractEventLoop
     _view_kind: type
 
     def __init__(self, target: object, loop: asyncio.AbstractEventLoop, kind: type | None = None) -> None:
-        vars(self).update(_inner=target, _view_loop=loop, _view_kind=kind or type(target))
+        vars(self).update(_target=target, _view_loop=loop, _view_kind=kind or type(target))
 
     def __getattr__(self, name: str) -> object:
-        value = getattr(object.__getattribute__(self, "_inner"), name)  # copy() probes an uninitialized object
+        if name == "_inner":  # what a blocking recipe reads from its session
+            raise AttributeError(f"{self!r} belongs to an async service, so recipes.sync cannot use it; omit session=")
+        value = getattr(object.__getattribute__(self, "_target"), name)  # copy() probes an uninitialized object
         if name.startswith("_"):
             return value
         if isinstance(value, asyncio.Event | Session):
             return self._view_of(value)
-        if name == "wait" and isinstance(self._inner, asyncio.Event):
-            value = partial(wait_for_event, self._inner)
+        if name == "wait" and isinstance(self._target, asyncio.Event):
+            value = partial(wait_for_event, self._target)
         return partial(self._call, value) if inspect.iscoroutinefunction(value) else value
 
     def _view_of(self, attribute: object) -> BlockingView:
@@ -65,17 +67,17 @@ class BlockingView:
         return run_blocking(call(), self._view_loop)
 
     def __setattr__(self, name: str, value: object) -> None:
-        setattr(self._inner, name, value)
+        setattr(self._target, name, value)
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
         return self._view_kind
 
     def __enter__(self) -> object:
-        undoable = entering(self, self._inner, self._view_loop)
+        undoable = entering(self, self._target, self._view_loop)
         try:
             entered = undoable.run()
-            return self if entered is self._inner else entered
+            return self if entered is self._target else entered
         except BaseException:
             undoable.abandon()
             raise
@@ -84,22 +86,22 @@ class BlockingView:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
-        return leave(self._inner, kind, error, traceback, self._view_loop)
+        return leave(self._target, kind, error, traceback, self._view_loop)
 
     async def __aenter__(self) -> object:
-        return await self._inner.__aenter__()
+        return await self._target.__aenter__()
 
     async def __aexit__(self, *exception: object) -> object:
-        return await self._inner.__aexit__(*exception)
+        return await self._target.__aexit__(*exception)
 
     def __bool__(self) -> bool:
-        return bool(self._inner)
+        return bool(self._target)
 
     def __eq__(self, other: object) -> bool:
-        return bool(other == self._inner)
+        return bool(other == self._target)
 
     def __hash__(self) -> int:
-        return hash(self._inner)
+        return hash(self._target)
 
     def __repr__(self) -> str:
-        return repr(self._inner)
+        return repr(self._target)

@@ -262,6 +262,19 @@ def test_wait_that_is_dropped_on_another_thread_does_not_block_it():
     assert not other.is_alive()
 
 
+def test_wait_in_a_task_that_is_cancelled_before_it_starts_does_not_block_that_loop():
+    async def give_up():
+        waiting = asyncio.create_task(asyncio.wait_for(event.wait(), 600))
+        waiting.cancel()
+        await asyncio.wait({waiting})
+
+    event = DualView(asyncio.Event(), background_loop())
+    other = threading.Thread(target=asyncio.run, args=[give_up()], daemon=True)
+    other.start()
+    other.join(30)
+    assert not other.is_alive()
+
+
 @pytest.mark.parametrize("value", [None, True, False, 7])
 def test_result_behaves_as_its_value_and_as_a_coroutine(value):
     class Target:
