@@ -44,7 +44,6 @@ from recipes.service.handlers.around_hooks import HandlerCall
 from recipes.service.handlers.declaration_record import DEFAULT_POOL
 from recipes.service.handlers.declaration_site import DeclarationSite
 from recipes.service.handlers.handler_signature import F, HandlerSignature
-from recipes.service.handlers.lock_name import has_memory_address
 from recipes.service.handlers.workload import TASK_CONCURRENCY, Workload
 from recipes.service.health import Health
 from recipes.service.http_clients import HttpClients
@@ -71,9 +70,6 @@ DEFAULT_RETRY_DELAY = 1.0
 
 CACHED_LIMITS = 1024
 """How many limits a service remembers. A program may compute their arguments, for example per customer."""
-
-RECORDED_USES_MAX = 1024
-"""Bounds the lock names kept for ``grant-service``, which needs only those that are known at import."""
 
 
 class ConfigOptions(TypedDict, total=False):
@@ -452,7 +448,8 @@ class BaseService(Generic[Enqueued]):
         ``@contextmanager`` or ``@asynccontextmanager``, it holds the lock for the whole ``with`` block.
 
         Args:
-            name: The lock's name, with placeholders for the function's parameters, such as ``"orders/{id}"``.
+            name: The lock's name, with placeholders for the function's parameters, such as ``"orders/{id}"``. A ``/``
+                or ``%`` in a value is percent-encoded, as in ``svc.lock("orders/{id}", id=id)``.
             timeout: Seconds to wait for the lock before raising ``AcquireTimeoutError``. Defaults to no limit.
             limit: How many calls may run concurrently in the cluster. Above 1 the lock is a semaphore. A deploy may
                 change it; while both releases run, the larger limit holds.
@@ -611,17 +608,6 @@ class BaseService(Generic[Enqueued]):
         created = self._http_clients.create(library, services, options)
         self._runtime.uses.update(RecipeUse("discovery", name) for name in self._http_clients.listed_names)
         return created
-
-    def _lock_spec(self, name: str, timeout: float | timedelta | None, limit: int) -> LockSpec:
-        if not isinstance(name, str) or not name:
-            raise TypeError('lock() takes a lock name: write svc.lock(f"orders/{order_id}")')
-        spec = LockSpec(self._runtime, f"svc.lock({name!r})", name, timeout, limit)
-        if has_memory_address(name):
-            raise TypeError(f"{spec.label}: a memory address differs between processes; use an id in the name")
-        spec.create()  # validates the arguments now
-        if len(self._runtime.uses) < RECORDED_USES_MAX:
-            self._runtime.uses.add(RecipeUse("lock", name.replace("{", "{{").replace("}", "}}")))
-        return spec
 
     def _limit(
         self, name: str, calls: int, per: float | timedelta, on_outage: OnOutage, timeout: float | timedelta | None
