@@ -14,8 +14,9 @@ from tests.campaigns.trust.__main__ import PAGE, RESULTS, update
 from tests.campaigns.trust.catalog import CAMPAIGNS, Campaign, Lane
 from tests.campaigns.trust.runner import ROOT, Result
 from tests.campaigns.trust.table import Run, load, render, save
+from tests.support.platforms import needs_linux
 
-pytestmark = [pytest.mark.processes, pytest.mark.skipif(sys.platform != "linux", reason="the campaigns need Linux")]
+pytestmark = [pytest.mark.processes, needs_linux("the campaigns")]
 
 
 def campaign(name: str, code: str) -> Campaign:
