@@ -540,6 +540,32 @@
         A blocking service runs the coroutine on the handler's thread, where `await job.ack()` fails. Remove `async`
         and `await` from the function, or use `recipes.Service`.
     - messages:
+        - … is a plain function, but its parameter …
+      fix: |
+        Write `from recipes.sync import Job`, or `Leadership`, `Delivery` or `HeldLock`, also for an async service. Then
+        replace `svc.from_thread(job.ack())` with `job.ack()`, and pass a timeout directly: `revoked.wait(5)`.
+    - messages:
+        - blocking … was used in async code
+      fix: |
+        No other request is served while it waits, and it raises if one of them holds the lock. Use `recipes.Service`
+        with `async with svc.lock(...)`, or make the endpoint a plain `def`.
+    - messages:
+        - the request that entered …
+      fix: |
+        A generator still holds a lock after its request, usually a cancelled download, and your code refers to it. Close
+        it, or [take the lock in a dependency](service.md#locks-in-fastapi).
+    - messages:
+        - this version of AnyIO does not show …
+      fix: |
+        A request may not be able to reenter or release its own lock.
+        [An async dependency](service.md#locks-in-fastapi) works with every version.
+    - messages:
+        - … has a value with a slash or a percent sign
+        - svc.lock got no value for the placeholder in …
+      fix: |
+        Two places that look alike may take different locks. Pass the template and its values to both; see
+        [lock names](service.md#locks).
+    - messages:
         - … contains a memory address
       fix: |
         An argument is formatted with a default `repr`, so each process locks another name. Write `{order.id}` instead
