@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 from weakref import ref
 
@@ -30,6 +30,8 @@ SCOPE = "recipes"
 
 BUCKETS_SECONDS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600)
 """From an uncontended lock to a nightly job. The SDK's default buckets are meant for milliseconds."""
+
+BUCKETS_MESSAGES = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000)
 
 _created: dict[str, tuple[object, object]] = {}
 """By API module, its provider and the tracer or instruments created from it."""
@@ -51,17 +53,21 @@ class Instruments:
     def __init__(self, provider: MeterProvider) -> None:
         meter = provider.get_meter(SCOPE, __version__)
 
-        def histogram(name: str, description: str) -> Histogram:
+        def histogram(
+            name: str, description: str, unit: str = "s", buckets: Sequence[float] = BUCKETS_SECONDS
+        ) -> Histogram:
             try:
-                return meter.create_histogram(
-                    name, "s", description, explicit_bucket_boundaries_advisory=BUCKETS_SECONDS
-                )
+                return meter.create_histogram(name, unit, description, explicit_bucket_boundaries_advisory=buckets)
             except TypeError:  # an SDK before 1.30, which the application may have installed without our extra
-                return meter.create_histogram(name, "s", description)
+                return meter.create_histogram(name, unit, description)
 
         self.process_duration = histogram("messaging.process.duration", "Duration of an attempt at a job or message.")
         self.cron_duration = histogram("recipes.cron.duration", "Duration of an attempt at a cron run.")
         self.lock_wait = histogram("recipes.lock.wait", "Time to acquire a lock or a permit.")
+        self.batch_size = histogram("recipes.batch.size", "Messages in a batch.", "{message}", BUCKETS_MESSAGES)
+        self.ignored_messages = meter.create_counter(
+            "recipes.messages.ignored", "{message}", "Messages of a kind that no handler of their group declares."
+        )
         self.handler_retries = meter.create_counter("recipes.handler.retries", "{attempt}", "Attempts after the first.")
         self.client_retries = meter.create_counter("recipes.client.retries", "{attempt}", "Retried cluster requests.")
         self.lost_sessions = meter.create_counter("recipes.sessions.lost", "{session}", "Sessions lost, not closed.")
