@@ -9,9 +9,11 @@ no state for calls that finish in time, so it adds no cost to them.
 - If the second server responds first, or the first misses a ping, the client fails over and later calls go to another
   server. Reads in flight are hedged. A write that its caller can resend is given up. Other writes keep waiting on the
   old connection, since they must not be sent twice.
-- A client that only waits for events has no pending call. It relies on the connection's periodic pings, and pings
-  early if its lease renewals have left the server. It also pings once when the server falls silent after a call: a
-  lock's waiter has just joined the queue then, and would hold up all others if it missed its turn.
+- Neither a write nor a watch can be hedged, and a partitioned server still answers pings. So the check sends a test
+  read for them: if a write that can be resent is overdue, or if the server is suspected.
+- The server is suspected when lease renewals have left it, and once when it falls silent after a call while a watch is
+  open. A lock's waiter has just joined the queue then, and would hold up all others if it missed its turn. Otherwise a
+  client that only waits for events relies on the connection's periodic pings.
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
+from kvserver.proto import rpc_pb2
 from kvserver.wire.client import GrpcConnection, GrpcError, UnaryFuture
+from recipes._base.error_classification import needs_failover
 from recipes._base.loggers import get_logger
 from recipes.errors import ClientError
 
@@ -35,6 +39,11 @@ HEDGED_READS_MAX = 128
 SLOW_LINK_BYTES_PER_SECOND = 50_000
 """A large write gets the time to cross such a link before it is resent. A ping waits behind it, so a server that is
 still receiving it looks silent."""
+
+TEST_READ_SECONDS = 5.0
+
+_TEST_READ = (b"/etcdserverpb.Cluster/MemberList", rpc_pb2.MemberListRequest(linearizable=True).SerializeToString())
+"""A small linearizable read that every user may make."""
 
 _FAILED_OVER = "the client failed over before the server responded"
 
@@ -74,6 +83,7 @@ class ServerHealthCheck:
         self._included: dict[UnaryFuture, bool] = {}  # whether the call was pending at the last check
         self._response_bytes: dict[UnaryFuture, int] = {}  # of the overdue calls, at the last check
         self._hedges: dict[UnaryFuture, UnaryFuture] = {}  # each hedged read's copy
+        self._test_read: UnaryFuture | None = None
         self._hedged_reads: set[asyncio.Task[None]] = set()
 
     def follow(self, connection: GrpcConnection) -> None:
@@ -91,7 +101,7 @@ class ServerHealthCheck:
             self._included[call] = False
 
     def suspect(self) -> None:
-        """Ping the server even without a pending call, until it responds. Safe on any thread."""
+        """Test the server even without a pending call, until it responds. Safe on any thread."""
         self._is_suspected = True
 
     def on_failover(self) -> None:
@@ -137,32 +147,57 @@ class ServerHealthCheck:
             self._timer = None
             return
         self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check)
-        included = [call for call, is_old in self._included.items() if is_old and not call.done()]
-        self._included = {call: True for call in self._included if not call.done()}
-        waiting = connection.unanswered(self._last_call) + included
-        has_called = connection.last_call != self._last_call
-        self._last_call = connection.last_call
+        overdue = self._overdue_calls(connection)
         is_silent = connection.bytes_received == self._bytes_received
-        self._bytes_received = connection.bytes_received
+        if not is_silent:
+            has_called = connection.last_call != self._last_call
+            self._is_suspected = has_called and connection.stream_count > 0
         was_pinged = self._pinged
         self._pinged = False
-        if not is_silent:
-            self._is_suspected = has_called and connection.stream_count > 0
-        is_arriving = self._is_arriving(waiting)
-        self._response_bytes = {call: call.response_bytes for call in waiting}
-        if is_arriving:
-            for read, second in self._hedges.items():
-                if read.response_bytes > second.response_bytes:  # the first server has responded after all
-                    second.cancel()
-            return
-        if not waiting and not (self._is_suspected and is_silent):
-            return
-        if is_silent and was_pinged:
+        if self._is_arriving(overdue):
+            self._cancel_slower_hedges()
+        elif is_silent and was_pinged and (overdue or self._is_suspected):
             self._leave_silent(connection)
             return
-        if is_silent:
+        else:
+            self._examine(connection, overdue, is_silent=is_silent)
+        self._last_call = connection.last_call
+        self._bytes_received = connection.bytes_received
+        self._response_bytes = {call: call.response_bytes for call in overdue}
+
+    def _overdue_calls(self, connection: GrpcConnection) -> list[UnaryFuture]:
+        """Return the calls that were already pending at the last check."""
+        included = [call for call, is_old in self._included.items() if is_old and not call.done()]
+        self._included = {call: True for call in self._included if not call.done()}
+        return connection.unanswered(self._last_call) + included
+
+    def _examine(self, connection: GrpcConnection, overdue: Sequence[UnaryFuture], *, is_silent: bool) -> None:
+        """Find out by the next check whether a server that keeps the client waiting is at fault."""
+        awaits_event = is_silent and self._is_suspected
+        if is_silent and (overdue or awaits_event):
             self._pinged = connection.probe()
-        self._start_hedging(connection, waiting)
+        if awaits_event or any(call.resend_at is not None for call in overdue):
+            self._start_test_read(connection)
+        self._start_hedging(connection, overdue)
+
+    def _start_test_read(self, connection: GrpcConnection) -> None:
+        """Send a read that needs the quorum. If it hangs, it is hedged like any other."""
+        if self._test_read is not None and self._test_read.connection is connection and not self._test_read.done():
+            return
+        read = connection.unary(*_TEST_READ, timeout_seconds=TEST_READ_SECONDS, metadata=self._metadata())
+        read.request = _TEST_READ
+        read.add_done_callback(partial(self._end_test_read, connection))
+        self._test_read = read
+
+    def _end_test_read(self, connection: GrpcConnection, read: asyncio.Future[bytes]) -> None:
+        error = None if read.cancelled() else read.exception()
+        if isinstance(error, GrpcError) and needs_failover(error.message):
+            self._leave(connection, error.message)
+
+    def _cancel_slower_hedges(self) -> None:
+        for read, second in self._hedges.items():
+            if read.response_bytes > second.response_bytes:  # the first server has responded after all
+                second.cancel()
 
     def _is_arriving(self, calls: Sequence[UnaryFuture]) -> bool:
         """Return whether the response to one of these calls has made progress since the last check."""

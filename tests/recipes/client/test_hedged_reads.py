@@ -14,7 +14,8 @@ from kvserver.wire.client import GrpcConnection, GrpcError, UnaryFuture
 from kvserver.wire.limits import WireLimits
 from recipes.client.transport import health_check
 from recipes.client.transport.health_check import ServerHealthCheck
-from tests.wire.raw import DATA, HEADERS, frame, message, settings
+from tests.support.waiting import eventually
+from tests.wire.raw import DATA, HEADERS, PING, frame, message, settings
 
 pytestmark = pytest.mark.asyncio
 
@@ -41,11 +42,14 @@ class Member:
         if self._sent >= len(RESPONSE):
             self._headers(5, {"grpc-status": "0"})
 
-    def fail(self) -> None:
-        self._headers(5, {":status": "200", "grpc-status": "14"})
+    def fail(self, stream_id: int = 1) -> None:
+        self._headers(5, {":status": "200", "grpc-status": "14", "grpc-message": "etcdserver: no leader"}, stream_id)
 
-    def _headers(self, flags: int, fields: dict[str, str]) -> None:
-        self.connection.data_received(frame(HEADERS, flags, 1, self._encoder.encode(fields)))
+    def acknowledge_ping(self) -> None:
+        self.connection.data_received(frame(PING, 1, 0, bytes(8)))
+
+    def _headers(self, flags: int, fields: dict[str, str], stream_id: int = 1) -> None:
+        self.connection.data_received(frame(HEADERS, flags, stream_id, self._encoder.encode(fields)))
 
 
 class Cluster:
@@ -118,3 +122,34 @@ async def test_read_is_hedged_at_failover_and_given_up_if_that_fails(cluster: Cl
     cluster.second.fail()
     with pytest.raises(GrpcError, match="failed over"):
         await cluster.read
+
+
+@pytest.mark.parametrize("symptom", ["hangs", "is rejected"])
+async def test_overdue_write_leaves_a_member_that_answers_pings_if_a_test_read_fails(
+    cluster: Cluster, symptom: str
+) -> None:
+    write = cluster.read
+    write.request = None
+    write.resend_at = 0.0
+    assert await cluster.check(2) == 0
+    cluster.first.acknowledge_ping()
+    if symptom == "hangs":
+        assert await cluster.check() == 1
+        cluster.second.send(len(RESPONSE))
+    else:
+        cluster.first.fail(cluster.first.connection.last_call)
+    await eventually(lambda: cluster.leave.called)
+    cluster.health.on_failover()
+    with pytest.raises(GrpcError, match="failed over"):
+        await write
+
+
+async def test_server_is_tested_once_when_it_falls_silent_after_a_call(cluster: Cluster) -> None:
+    connection = cluster.first.connection
+    watch = connection.stream(b"/etcdserverpb.Watch/Watch")
+    cluster.first.send(len(RESPONSE))
+    await cluster.check(2)
+    assert connection.last_call == watch.stream_id + 2
+    cluster.first.fail(connection.last_call)
+    await cluster.check(5)
+    assert connection.last_call == watch.stream_id + 2

@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from kvserver.wire import frames
-from recipes import Cache, Client, Lock, Queue, Session
+from recipes import Cache, Client, Lock, Queue, Session, Topic
 from recipes._core import prefix_mirror
 from recipes.client.lease_clock import now
 from recipes.client.retry import AttemptTimeout
@@ -61,6 +61,17 @@ def silence(members: Members, monkeypatch: pytest.MonkeyPatch, fault: Callable[[
 
 
 lost_request_or_response = pytest.mark.parametrize("fault", [FaultProxy.freeze, FaultProxy.hold_answers])
+
+
+@lost_request_or_response
+async def test_publish_is_resent_at_failover_and_stored_once(members: Members, kv: Client, monkeypatch, fault) -> None:
+    topic = Topic(members.client, "orders")
+    await topic.publish("first")
+    silence(members, monkeypatch, fault)
+    async with asyncio.timeout(SECONDS):
+        await topic.publish("second")
+    values = [item.value for item in await kv.range("", prefix=True)]
+    assert sum(b"second" in value for value in values) == 1
 
 
 @lost_request_or_response
