@@ -570,7 +570,7 @@ PEER_BUFFER_BYTES_MAX = PEER_FRAME_BYTES_MAX + 1024 * 1024
 """Buffer limit of a snapshot connection: one frame and the start of the next."""
 
 PEER_CONNECTIONS_MAX = 1000
-"""Maximum concurrent requests on the peer port: two per member, plus monitoring tools."""
+"""Maximum concurrent requests on the peer port: three per member, plus monitoring tools."""
 
 PEER_PAGE_BYTES_MAX = 1024 * 1024
 """Maximum HTTP response size on the peer port: enough to list a thousand members."""

@@ -17,6 +17,8 @@ from kvserver.version import PEER_VERSION
 
 MESSAGES_PATH = "/kvserver/messages"
 """The upgrade path for Raft messages and requests."""
+URGENT_PATH = "/kvserver/urgent"
+"""The upgrade path for the messages and requests that must not wait behind replication."""
 SNAPSHOTS_PATH = "/kvserver/snapshots"
 """The upgrade path for a snapshot transfer."""
 

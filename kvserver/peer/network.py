@@ -5,13 +5,13 @@
     network.start(identity, receiver, ...)  # accepts connections, and dials the peers given to ``set_peers``
     await network.stop()
 
-Implements :class:`kvserver.node.core.transport.Transport`. Each pair of members has two connections, each carrying the
-messages and requests of the member that opened it. Snapshot transfers use separate connections. An unknown member may
-connect if this member has not applied the membership change yet. It is dialled back at the peer URLs that it
+Implements :class:`kvserver.node.core.transport.Transport`. Each member opens a main and an urgent connection to every
+other (``outgoing``), which carry its own messages and requests. Snapshots use separate connections. An unknown member
+may connect if this member has not applied the membership change yet. It is dialled back at the peer URLs that it
 advertises, because otherwise it could never bring this member up to date.
 
 The handshake also detects copied disks. It carries the state that the callee has acknowledged, and the callee is fenced
-if it now has less. Its process id ensures that both connections lead to the same process (``clone_detector``).
+if it now has less. Its process id ensures that all connections lead to the same process (``clone_detector``).
 """
 
 from __future__ import annotations
@@ -21,17 +21,19 @@ import logging
 import secrets
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 from tornado.iostream import IOStream, StreamClosedError
 
 from kvserver import limits
 from kvserver.metrics import Value
+from kvserver.node.core import leader_calls
 from kvserver.node.core.transport import Done, NotSentError, Receiver
 from kvserver.peer import snapshots
 from kvserver.peer.clone_detector import Verdict
 from kvserver.peer.codec import MessageEncoder, PeerProtocolError
 from kvserver.peer.dial import UnreachableError, Upgraded, take_socket, upgrade
-from kvserver.peer.identity import DUPLICATE, MESSAGES_PATH, RETRY, SNAPSHOTS_PATH, Caller, Identity, RefusedError
+from kvserver.peer.identity import DUPLICATE, RETRY, SNAPSHOTS_PATH, Caller, Identity, RefusedError
 from kvserver.peer.incoming import Incoming
 from kvserver.peer.outgoing import Outgoing
 from kvserver.peer.port import Pages, PeerPort, PortHandlers
@@ -42,6 +44,21 @@ from kvserver.system.runtime import Clock, Rng
 from kvserver.web.listener import Handover
 
 log = logging.getLogger(__name__)
+
+_URGENT_CALLS = frozenset({leader_calls.LEASE_KEEP_ALIVE, leader_calls.LEASE_KEEP_ALIVE_BATCH})
+_URGENT_MESSAGES = frozenset(
+    {
+        MessageType.APPEND_RESPONSE,
+        MessageType.HEARTBEAT_RESPONSE,
+        MessageType.READ_INDEX,
+        MessageType.READ_INDEX_RESPONSE,
+    }
+)
+
+
+def _is_urgent(message: Message) -> bool:
+    """Return whether a message may overtake entries. Periodic heartbeats may not: they pace the retransmissions."""
+    return message.type in _URGENT_MESSAGES or (message.force and message.type is MessageType.HEARTBEAT)
 
 
 class Network:
@@ -76,7 +93,8 @@ class Network:
         self._on_removed: Callable[[], None] = lambda: None
         self._named: dict[int, tuple[str, ...]] = {}
         self._outgoing: dict[int, Outgoing] = {}
-        self._incoming: dict[int, Incoming] = {}
+        self._incoming: dict[tuple[int, bool], Incoming] = {}
+        """By member id, and whether the connection is the urgent one."""
         self._releases: dict[int, str] = {}
         self._received_before: dict[int, int] = {}
         self._broken_before: dict[int, int] = {}
@@ -129,7 +147,9 @@ class Network:
         self._is_removed = is_removed
         self._on_removed = on_removed
         self._disk = ThreadPoolExecutor(1, thread_name_prefix="kvserver-received-snapshot")
-        self._port.start(PortHandlers(identity, is_removed, self._admit, self._accept, self._accept_snapshot, pages))
+        urgent = partial(self._listen, is_urgent=True)
+        handlers = PortHandlers(identity, is_removed, self._admit, self._accept, self._accept_snapshot, pages, urgent)
+        self._port.start(handlers)
         self._pinger = self._loop.call_later(limits.PEER_PING_SECONDS, self._ping)
         self._connect()
 
@@ -160,7 +180,7 @@ class Network:
             if member_id not in peers and (member_id in self._named or self._is_removed(member_id)):
                 self._outgoing.pop(member_id).close()
         self._named = dict(peers)
-        for member_id, incoming in list(self._incoming.items()):
+        for (member_id, _), incoming in list(self._incoming.items()):
             if self._is_removed(member_id):
                 incoming.close("removed from the cluster")  # it redials and gets 410 Gone
         if self._identity is not None:
@@ -175,13 +195,13 @@ class Network:
         encode = self._encoder.encode
         if len(messages) == 1:
             message = messages[0]
-            self._write(message.to_id, encode(message))
+            self._write(message.to_id, encode(message), _is_urgent(message))
             return
-        frames: dict[int, list[bytes]] = {}
+        frames: dict[tuple[int, bool], list[bytes]] = {}
         for message in messages:
-            frames.setdefault(message.to_id, []).append(encode(message))
-        for member_id, ours in frames.items():
-            self._write(member_id, b"".join(ours))
+            frames.setdefault((message.to_id, _is_urgent(message)), []).append(encode(message))
+        for (member_id, is_urgent), ours in frames.items():
+            self._write(member_id, b"".join(ours), is_urgent)
 
     def send_soon(self, messages: Sequence[Message]) -> None:
         """Send commit updates after a short delay, unless another append supersedes them; see ``Transport``."""
@@ -211,7 +231,7 @@ class Network:
         if outgoing is None:
             done(NotSentError())
         else:
-            outgoing.call(kind, payload, done)
+            outgoing.call(kind, payload, done, kind in _URGENT_CALLS)
 
     def try_also(self, member_id: int, urls: tuple[str, ...]) -> None:
         """Also dial a disconnected peer at the URLs that it advertises."""
@@ -225,9 +245,9 @@ class Network:
 
     # -- outgoing -------------------------------------------------------------------------------------------------
 
-    def _write(self, member_id: int, frames: bytes) -> None:
+    def _write(self, member_id: int, frames: bytes, is_urgent: bool) -> None:
         outgoing = self._outgoing.get(member_id)
-        if outgoing is not None and outgoing.write(frames):
+        if outgoing is not None and outgoing.write(frames, is_urgent):
             return
         if not self._unreachable:
             self._loop.call_soon(self._report_unreachable)  # deferred: the node is in the middle of a turn
@@ -253,13 +273,10 @@ class Network:
             known.move(urls)
             return
 
-        async def dial(url: str) -> Upgraded:
-            return await self._upgrade(member_id, url, MESSAGES_PATH)
-
         def connected() -> None:
-            incoming = self._incoming.get(member_id)
-            if incoming is not None and self._judge(member_id, incoming.process_id) is not Verdict.ADMIT:
-                incoming.close("another process responds at the member's address")  # a clone will redial
+            for (from_id, _), incoming in self._incoming.items():
+                if from_id == member_id and self._judge(member_id, incoming.process_id) is not Verdict.ADMIT:
+                    incoming.close("another process responds at the member's address")  # a clone will redial
 
         def gone() -> None:
             if self._receiver is not None:
@@ -268,7 +285,7 @@ class Network:
         self._outgoing[member_id] = Outgoing(
             member_id,
             urls,
-            dial=dial,
+            dial=partial(self._upgrade, member_id),
             clock=self._clock,
             rng=self._rng,
             on_removed=self._on_removed,
@@ -339,19 +356,32 @@ class Network:
         self._receiver.check_acknowledged(member_id, caller.acknowledged)
 
     def _accept(self, caller: Caller, stream: IOStream) -> None:
+        member_id = caller.member_id
+        self._releases[member_id] = caller.release
+        self._listen(caller, stream, is_urgent=False)
+        known = self._outgoing.get(member_id)
+        self.try_also(member_id, caller.peer_urls)
+        has_room = len(self._outgoing) < len(self._named) + limits.PEER_UNKNOWN_MAX
+        if member_id not in self._named and caller.peer_urls and (known is not None or has_room):
+            self._reach(member_id, caller.peer_urls)
+
+    def _listen(self, caller: Caller, stream: IOStream, *, is_urgent: bool) -> None:
+        """Receive a peer's messages and requests on a new connection, which replaces the previous one of its kind."""
         assert self._identity is not None
         assert self._receiver is not None
         member_id = caller.member_id
-        self._releases[member_id] = caller.release
-        older = self._incoming.get(member_id)
+        key = (member_id, is_urgent)
+        older = self._incoming.get(key)
         if older is not None:
             older.close("replaced by a newer connection")
         incoming: Incoming
 
         def lost(reason: str) -> None:
             self._received_before[member_id] = self._received_before.get(member_id, 0) + incoming.bytes_received
-            if self._incoming.get(member_id) is incoming:
-                del self._incoming[member_id]
+            if self._incoming.get(key) is not incoming:
+                return
+            del self._incoming[key]
+            if not is_urgent:
                 self._broken_before[member_id] = self._broken_before.get(member_id, 0) + 1
                 log.info("the connection from member %x ended: %s", member_id, reason)
 
@@ -363,12 +393,7 @@ class Network:
             receiver=self._receiver,
             on_lost=lost,
         )
-        self._incoming[member_id] = incoming
-        known = self._outgoing.get(member_id)
-        self.try_also(member_id, caller.peer_urls)
-        has_room = len(self._outgoing) < len(self._named) + limits.PEER_UNKNOWN_MAX
-        if member_id not in self._named and caller.peer_urls and (known is not None or has_room):
-            self._reach(member_id, caller.peer_urls)
+        self._incoming[key] = incoming
 
     def _accept_snapshot(self, caller: Caller, stream: IOStream) -> None:
         self._keep(self._receive_snapshot(caller, stream))
@@ -403,7 +428,7 @@ class Network:
         """Return the metrics of the network; a source for ``metrics.Metrics``."""
         own = f"{self._identity.member_id:x}" if self._identity is not None else ""
         received = dict(self._received_before)
-        for member_id, incoming in self._incoming.items():
+        for (member_id, _), incoming in self._incoming.items():
             received[member_id] = received.get(member_id, 0) + incoming.bytes_received
         outgoing = {(f"{member_id:x}",): one for member_id, one in self._outgoing.items()}
         return {

@@ -1,7 +1,11 @@
-"""The outgoing connection to one peer, with automatic reconnects and in-flight requests.
+"""The outgoing connections to one peer, with automatic reconnects and in-flight requests.
 
 States: *dialling* -> *up* -> *backing off* -> *dialling* ..., until :meth:`Outgoing.close`. Messages and requests fail
 unless the connection is up. They are not queued, because Raft retransmits and a request's caller needs the error.
+
+While the main connection is up, a second one carries the *urgent* traffic: lease renewals, and the small messages that
+confirm the leader for them. They would otherwise wait behind megabytes of entries in the socket buffers. Without the
+second connection, as with a peer of 0.7.0, the main one carries everything.
 
 Reconnects use exponential backoff with jitter. The backoff is cut short when the peer connects to this member, which
 proves that it is running. A connection that had been stable is redialled immediately, because that attempt reveals
@@ -18,22 +22,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import struct
-from collections.abc import Awaitable, Callable, Sequence
-from itertools import count
+from collections.abc import Awaitable, Callable
 
 from tornado.iostream import StreamClosedError
 
 from kvserver import limits
-from kvserver.errors import TimeoutConnectionLostError
 from kvserver.metrics import Histogram
 from kvserver.node.core.transport import Done, NotSentError
-from kvserver.peer import codec
+from kvserver.peer._link import Link
 from kvserver.peer.clone_detector import Incumbent
-from kvserver.peer.codec import PeerProtocolError
-from kvserver.peer.connection import Connection
 from kvserver.peer.dial import UnreachableError, Upgraded, take_socket
-from kvserver.peer.identity import DUPLICATE, GONE, RefusedError
+from kvserver.peer.identity import DUPLICATE, GONE, MESSAGES_PATH, URGENT_PATH, RefusedError
 from kvserver.system.runtime import Clock, Rng
 
 log = logging.getLogger(__name__)
@@ -41,14 +40,12 @@ log = logging.getLogger(__name__)
 ROUND_TRIP_BOUNDS_SECONDS = tuple(0.0001 * 2**power for power in range(16))
 """etcd's histogram buckets for round-trip times, from 0.1 ms to 3.3 s."""
 
-_PING = struct.Struct("<d")
-
-Dial = Callable[[str], Awaitable[Upgraded]]
-"""Opens an upgraded stream to a peer URL; raises UnreachableError or RefusedError."""
+Dial = Callable[[str, str], Awaitable[Upgraded]]
+"""Opens an upgraded stream to a peer URL and a path; raises UnreachableError or RefusedError."""
 
 
 class Outgoing:
-    """The connection that this member opens to one peer, and its in-flight requests.
+    """The connections that this member opens to one peer.
 
     Args:
         member_id: the peer's member id.
@@ -92,13 +89,11 @@ class Outgoing:
         self._on_gone = on_gone
         self._on_duplicate = on_duplicate
         self._on_connected = on_connected
-        self._connection: Connection | None = None
+        self._main: Link | None = None
+        self._urgent: Link | None = None
+        self._urgent_task: asyncio.Task[None] | None = None
         self._lost: asyncio.Future[str] | None = None
         self._bytes_sent_before = 0
-        self._calls: dict[int, Done] = {}
-        self._numbers = count(1)
-        self._unanswered_pings = 0
-        self._backed_up_at = -1
         self._redial = asyncio.Event()
         self._first_dial: asyncio.Timeout | None = None
         self._logged = ""
@@ -110,50 +105,79 @@ class Outgoing:
     @property
     def is_up(self) -> bool:
         """Whether the peer is connected."""
-        return self._connection is not None
+        return self._main is not None
 
     @property
     def bytes_sent(self) -> int:
         """Bytes sent, over all connections."""
-        return self._bytes_sent_before + (self._connection.bytes_sent if self._connection is not None else 0)
+        return self._bytes_sent_before + sum(link.connection.bytes_sent for link in (self._main, self._urgent) if link)
 
     # -- sending --------------------------------------------------------------------------------------------------
 
-    def write(self, frames: bytes) -> bool:
+    def write(self, frames: bytes, is_urgent: bool = False) -> bool:
         """Send frames immediately; return False if they were dropped."""
-        connection = self._connection
-        if connection is not None and connection.write(frames):
+        link = (is_urgent and self._urgent) or self._main
+        if link is not None and link.connection.write(frames):
             return True
         self.failures += 1
         return False
 
-    def call(self, kind: int, payload: bytes, done: Done) -> None:
+    def call(self, kind: int, payload: bytes, done: Done, is_urgent: bool = False) -> None:
         """Send a request; see ``node.core.transport.Transport.call``."""
-        connection = self._connection
-        if connection is None or not connection.is_open:
+        link = (is_urgent and self._urgent) or self._main
+        if link is None or not link.connection.is_open:
             self.failures += 1
             done(NotSentError())
-            return
-        number = next(self._numbers)
-        self._calls[number] = done
-        connection.post(codec.encode_request(number, kind, payload))
+        else:
+            link.call(kind, payload, done)
 
     def ping(self) -> None:
-        """Send a ping to measure the round-trip time, or close the connection if too many pings went unanswered."""
-        connection = self._connection
-        if connection is None or not connection.is_open:
-            return
-        moved = connection.is_backed_up and connection.bytes_sent != self._backed_up_at
-        self._backed_up_at = connection.bytes_sent
-        if moved:
-            self._unanswered_pings = 0  # the peer is slow but reading: pings are queued behind other data
-        elif self._unanswered_pings >= limits.PEER_PINGS_LOST_MAX:
-            connection.close(f"no response to {self._unanswered_pings} pings")
-            return
-        self._unanswered_pings += 1
-        connection.write(codec.encode_frame(codec.PING, _PING.pack(self._clock.monotonic())))
+        """Ping on each connection, to measure the round-trip time and to notice a dead path."""
+        for link in (self._main, self._urgent):
+            if link is not None:
+                link.ping(self._clock.monotonic())
 
-    # -- the connection -------------------------------------------------------------------------------------------
+    def _pong(self, sent_at: float) -> None:
+        self.incumbent.answered(sent_at)
+        self.round_trips.observe(max(0.0, self._clock.monotonic() - sent_at))
+
+    # -- the urgent connection ------------------------------------------------------------------------------------
+
+    async def _keep_urgent_link(self, url: str, process_id: str) -> None:
+        """Keep a second connection to the process at the end of the main one, until this task is cancelled."""
+        while True:
+            try:
+                await self._run_urgent_link(await self._dial(url, URGENT_PATH), process_id)
+            except (RefusedError, UnreachableError, StreamClosedError) as error:
+                # Releases up to 0.7.0 respond with 404. The main connection reports every other cause.
+                log.debug("member %x accepts no connection for urgent messages: %s", self.member_id, error)
+                await asyncio.sleep(limits.PEER_REFUSED_SECONDS)
+            else:
+                await asyncio.sleep(limits.PEER_REDIAL_SECONDS_MAX)
+
+    async def _run_urgent_link(self, upgraded: Upgraded, process_id: str) -> None:
+        if upgraded.process_id != process_id:
+            upgraded.stream.close()
+            raise UnreachableError("another process responds at the member's address")
+        lost = asyncio.Event()
+
+        def down(reason: str) -> None:
+            self._bytes_sent_before += link.connection.bytes_sent
+            if self._urgent is link:
+                self._urgent = None
+            lost.set()
+
+        link = Link(take_socket(upgraded.stream), lambda sent_at: None, down)
+        self._urgent = link
+        await lost.wait()
+
+    def _close_urgent_link(self) -> None:
+        if self._urgent_task is not None:
+            self._urgent_task.cancel()
+        if self._urgent is not None:
+            self._urgent.connection.close("the main connection has ended")
+
+    # -- the main connection --------------------------------------------------------------------------------------
 
     def redial_now(self) -> None:
         """Skip the backoff, because the peer appears to be running."""
@@ -165,12 +189,12 @@ class Outgoing:
         """Dial a URL, restarting a hung dial once. Raises the same errors as ``dial``."""
         try:
             async with asyncio.timeout(None) as self._first_dial:
-                return await self._dial(url)
+                return await self._dial(url, MESSAGES_PATH)
         except TimeoutError:
             log.debug("member %x is running, but dialling %s hangs; redialling", self.member_id, url)
         finally:
             self._first_dial = None
-        return await self._dial(url)
+        return await self._dial(url, MESSAGES_PATH)
 
     def move(self, urls: tuple[str, ...]) -> None:
         """Switch to new peer URLs. The current connection is kept until one of them responds."""
@@ -194,7 +218,7 @@ class Outgoing:
         while True:
             for url in urls:
                 try:
-                    upgraded = await self._dial(url)
+                    upgraded = await self._dial(url, MESSAGES_PATH)
                 except (RefusedError, UnreachableError) as error:
                     self._log_change(f"is not reachable at {url} yet: {error}", logging.WARNING)
                     continue
@@ -202,8 +226,8 @@ class Outgoing:
                     self._moved[1].stream.close()
                 self._moved = url, upgraded
                 self._moving = None
-                if self._connection is not None:
-                    self._connection.close(f"the member moved to {url}")
+                if self._main is not None:
+                    self._main.connection.close(f"the member moved to {url}")
                 return
             backoff = min(2 * backoff, limits.PEER_REDIAL_SECONDS_MAX)
             await asyncio.sleep(backoff * (0.5 + self._rng.random() / 2))
@@ -215,8 +239,9 @@ class Outgoing:
             self._moving.cancel()
         if self._moved is not None:
             self._moved[1].stream.close()
-        if self._connection is not None:
-            self._connection.close("no longer needed")
+        if self._main is not None:
+            self._main.connection.close("no longer needed")
+        self._close_urgent_link()
 
     async def _run(self) -> None:
         backoff = limits.PEER_REDIAL_SECONDS_MIN
@@ -280,44 +305,26 @@ class Outgoing:
         except StreamClosedError as error:
             raise UnreachableError(f"{url}: the connection was closed") from error
         self._lost = asyncio.get_running_loop().create_future()
-        self._unanswered_pings = 0
-        self._connection = Connection(sock, self._take, self._down)
+        self._main = Link(sock, self._pong, self._down)
+        self._urgent_task = asyncio.get_running_loop().create_task(self._keep_urgent_link(url, upgraded.process_id))
         self.incumbent = Incumbent(upgraded.process_id)
         self._on_connected()
         return self._lost
 
     def _down(self, reason: str) -> None:
-        connection = self._connection
-        if connection is None:
+        link = self._main
+        if link is None:
             return
-        self._connection = None
+        self._main = None
+        self._close_urgent_link()
         self.incumbent = Incumbent()
-        self._bytes_sent_before += connection.bytes_sent
+        self._bytes_sent_before += link.connection.bytes_sent
         self.losses += 1
         if self._lost is not None and not self._lost.done():
             self._lost.set_result(reason)
-        calls, self._calls = self._calls, {}
-        for done in calls.values():
-            done(TimeoutConnectionLostError())
 
     def _log_change(self, what: str, level: int) -> None:
         """Log a state change, suppressing repeats."""
         if what != self._logged:
             self._logged = what
             log.log(level, "member %x %s", self.member_id, what)
-
-    def _take(self, frames: Sequence[tuple[int, bytes]]) -> None:
-        for kind, payload in frames:
-            if kind in (codec.RESPONSE, codec.ERROR):
-                number, result = codec.decode_response(kind, payload)
-                done = self._calls.pop(number, None)
-                if done is None:
-                    raise PeerProtocolError(f"response to unknown request {number}")
-                done(result)
-            elif kind == codec.PONG and len(payload) == _PING.size:
-                self._unanswered_pings = 0
-                (sent_at,) = _PING.unpack(payload)
-                self.incumbent.answered(sent_at)
-                self.round_trips.observe(max(0.0, self._clock.monotonic() - sent_at))
-            else:
-                raise PeerProtocolError(f"unexpected frame of kind {kind}: expected a response")

@@ -1,7 +1,7 @@
 """The peer port, which accepts connections from peers and serves the member list to joining members.
 
 It uses the same listener as the client port. HTTP is handled by Tornado without its web framework, which takes longer
-to import than all the rest. Two paths upgrade to the frame protocol (``connection``, ``snapshots``); the other
+to import than all the rest. Three paths upgrade to the frame protocol (``connection``, ``snapshots``); the other
 endpoints are etcd's. A caller that is not a member of this cluster is rejected with a reason, which both sides log.
 """
 
@@ -33,6 +33,7 @@ from kvserver.peer.identity import (
     MESSAGES_PATH,
     PROCESS_HEADER,
     SNAPSHOTS_PATH,
+    URGENT_PATH,
     Caller,
     Identity,
     RefusedError,
@@ -73,6 +74,7 @@ class PortHandlers(NamedTuple):
     messages: Callable[[Caller, IOStream], None]
     snapshot: Callable[[Caller, IOStream], None]
     pages: Pages
+    urgent: Callable[[Caller, IOStream], None]
 
 
 class PeerPort:
@@ -205,12 +207,14 @@ class _Request(HTTPMessageDelegate):
             reason = f"this is a kvserver member: it speaks {PROTOCOL}; a cluster cannot mix kvserver and etcd"
             self._http_server.log_once(f"rejected an etcd member at {self._connection.context}: {reason}")
             self._reject(426, reason)
-        elif path not in (MESSAGES_PATH, SNAPSHOTS_PATH, "/version", "/members", "/health"):
+        elif path not in (MESSAGES_PATH, URGENT_PATH, SNAPSHOTS_PATH, "/version", "/members", "/health"):
             self._reject(404, "404 page not found")
         elif self._start_line.method != "GET":
             self._reject(405, "405 method not allowed")
         elif path == MESSAGES_PATH:
             self._upgrade(handlers.messages)
+        elif path == URGENT_PATH:
+            self._upgrade(handlers.urgent)
         elif path == SNAPSHOTS_PATH:
             self._upgrade(handlers.snapshot)
         elif path == "/version":

@@ -703,7 +703,9 @@ class Raft:
         self.is_unheard = message.reject
         log.commit_to(commit)
         self._messages.append(
-            Message(MessageType.HEARTBEAT_RESPONSE, message.from_id, self.id, self.term, context=message.context)
+            Message(
+                MessageType.HEARTBEAT_RESPONSE, leader, self.id, self.term, force=message.force, context=message.context
+            )
         )
 
     def _on_snapshot(self, message: Message) -> None:
@@ -878,7 +880,7 @@ class Raft:
 
     # -- leading: heartbeats and reads ----------------------------------------------------------------------------
 
-    def _broadcast_heartbeat(self) -> None:
+    def _broadcast_heartbeat(self, *, may_overtake: bool = False) -> None:
         context = self._reads.context
         log = self.log
         durable = min(log.commit, log.stable)
@@ -897,6 +899,7 @@ class Raft:
                     log_term=log.term(known),
                     commit=known,
                     reject=progress.silent_ticks > self.config.election_ticks,
+                    force=may_overtake,
                     context=context,
                 )
             )
@@ -909,6 +912,15 @@ class Raft:
         progress.recent_active = True
         progress.silent_ticks = 0
         progress.heartbeats += 1
+        # The response to a heartbeat that has overtaken appends does not suggest that they were lost.
+        if not message.force:
+            self._maybe_retransmit(progress)
+        if message.context:
+            acks = self._reads.acknowledge(message.from_id, message.context)
+            if acks is not None:
+                self._maybe_finish_read_round()
+
+    def _maybe_retransmit(self, progress: FollowerProgress) -> None:
         if progress.state is ProgressState.PROBE:
             progress.probe_sent = False
             self._appends_due = True
@@ -919,10 +931,6 @@ class Raft:
             # Appends may have been lost. If there is nothing new to send, an empty append detects that.
             progress.maybe_lost = True
             self._appends_due = True
-        if message.context:
-            acks = self._reads.acknowledge(message.from_id, message.context)
-            if acks is not None:
-                self._maybe_finish_read_round()
 
     def read_index(self, context: bytes) -> bool:
         """Request a read index for a linearizable read that starts now (thesis 6.4). See ``Ready.read_states``.
@@ -968,7 +976,7 @@ class Raft:
         while self._read_round_is_due():
             self._reads.begin(self.log.commit, self.id)
             if self._tally(self._reads.acks) is not VoteResult.WON:
-                self._broadcast_heartbeat()
+                self._broadcast_heartbeat(may_overtake=True)
                 return
             self._maybe_finish_read_round()
 

@@ -12,8 +12,9 @@ from tornado.tcpclient import TCPClient
 
 from kvserver import limits
 from kvserver.errors import KvError, LeaseNotFoundError, TimeoutConnectionLostError
+from kvserver.node.core import leader_calls
 from kvserver.node.core.transport import NotSentError
-from kvserver.peer import network
+from kvserver.peer import network, port
 from kvserver.peer.connection import Connection
 from kvserver.peer.dial import http_get, take_socket, upgrade
 from kvserver.peer.identity import MESSAGES_PATH, Identity, RefusedError
@@ -35,6 +36,31 @@ async def test_peer_messages_arrive_in_order_and_intact() -> None:
         assert two.messages == [sent[0], sent[2], append(one, two, 5, b"c")]
         assert three.messages == [sent[1]]
         assert not one.lost
+
+
+async def test_renewals_and_read_rounds_overtake_entries_that_the_peer_has_not_read() -> None:
+    async with cluster() as (one, two):
+        await eventually(lambda: one.network._outgoing[2]._urgent is not None and len(two.network._incoming) == 2)
+        asyncio.get_running_loop().remove_reader(two.network._incoming[1, False]._connection._sock.fileno())
+        periodic = Message(MessageType.HEARTBEAT, 2, 1, 1)
+        read_round = Message(MessageType.HEARTBEAT, 2, 1, 1, force=True, context=b"round")
+        one.network.send([append(one, two, 1, bytes(1_000_000)), periodic, read_round])
+        one.network.call(2, leader_calls.PROPOSE, b"write", lambda result: None)
+        one.network.call(2, leader_calls.LEASE_KEEP_ALIVE_BATCH, b"renewal", lambda result: None)
+        await eventually(lambda: two.messages and two.questions)
+        assert two.messages == [read_round]
+        assert [payload for _, _, payload, _ in two.questions] == [b"renewal"]
+
+
+async def test_peer_without_an_urgent_path_gets_everything_on_the_main_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(port, "URGENT_PATH", "/unknown")
+    async with cluster() as (one, two):
+        one.network.send([Message(MessageType.READ_INDEX, 2, 1)])
+        one.network.call(2, leader_calls.LEASE_KEEP_ALIVE_BATCH, b"renewal", lambda result: None)
+        await eventually(lambda: two.messages and two.questions)
+        assert list(two.network._incoming) == [(1, False)]
 
 
 async def test_both_ends_of_peer_connections_have_tcp_nodelay(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -96,17 +122,22 @@ async def test_peer_connection_moves_to_a_new_url_once_it_is_reachable(caplog: p
         one.network.set_peers({2: (url,)})
         await eventually(lambda: f"is not reachable at {url} yet" in caplog.text)
         assert is_up(one, two)
-        forward = await asyncio.start_server(forwarding_to(two.url), "127.0.0.1", port)
+        forwarding: set[asyncio.StreamWriter] = set()
+        forward = await asyncio.start_server(forwarding_to(two.url, forwarding), "127.0.0.1", port)
         async with forward:
             await eventually(lambda: f"is connected at {url}" in caplog.text)
             one.network.send([append(one, two, 1, b"at the new place")])
             await eventually(lambda: two.messages)
             assert not one.ended, "the member's process did not end"
+            await eventually(lambda: one.network._outgoing[2]._urgent is not None)
             await one.network.stop()
+            await eventually(lambda: not forwarding)
 
 
-def forwarding_to(url: str) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]:
-    """Return the handler of a server that passes each connection on."""
+def forwarding_to(
+    url: str, callers: set[asyncio.StreamWriter]
+) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]:
+    """Return the handler of a server that passes each connection on, and keeps the open ones in ``callers``."""
     port = int(url.rpartition(":")[2])
 
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -116,8 +147,12 @@ def forwarding_to(url: str) -> Callable[[asyncio.StreamReader, asyncio.StreamWri
         writer.close()
 
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        callers.add(writer)
         there, back = await asyncio.open_connection("127.0.0.1", port)
         await asyncio.gather(copy(reader, back), copy(there, writer), return_exceptions=True)
+        writer.close()
+        back.close()
+        callers.remove(writer)
 
     return handle
 
