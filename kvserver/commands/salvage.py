@@ -17,6 +17,8 @@ from pathlib import Path
 import zstandard
 
 from kvserver import limits
+from kvserver.cluster.bootstrap.cluster_dir import ClusterDir
+from kvserver.config.join_flags import CLUSTER_FOLDER
 from kvserver.errors import DataDirError
 from kvserver.mvcc.ranges import run
 from kvserver.node.core import log_records
@@ -27,7 +29,8 @@ from kvserver.node.start.replay import replay
 from kvserver.raft import Entry
 from kvserver.storage import OsFileSystem, Snapshotter
 from kvserver.storage.fs import FILE_MODE
-from kvserver.storage.wal import SEGMENT_NAME
+from kvserver.storage.wal import SEGMENT_NAME, segment_path
+from kvserver.storage.wal_tail import read_tail
 from kvserver.storage.wal_verification import SegmentReader, records_of
 
 
@@ -62,8 +65,28 @@ def main(arguments: Sequence[str]) -> int:
         print(f"kvserver salvage: {error}", file=sys.stderr)
         return 1
     print(f"Saved {len(machine.store)} keys at revision {machine.store.revision}. Any later writes are lost.")
-    print(f"To use them: kvctl snapshot restore {shlex.quote(str(options.file))} --data-dir NEW")
+    print(_restore_advice(options.data_dir, options.file))
     return 0
+
+
+def _restore_advice(data_path: Path, backup: Path) -> str:
+    """Return how to restore the backup, which depends on how the member was started."""
+    home = ClusterDir(data_path)
+    file = shlex.quote(str(backup))
+    if not home.has_run_with_join():
+        return f"To use them: kvctl snapshot restore {file} --data-dir NEW"
+    steps = "To use them, stop all members, and run this on each machine of --join, with an empty directory as NEW:"
+    if home.has_keys():
+        return (
+            f"{steps}\n  kvserver restore {file} --authorities {shlex.quote(str(home.path))} --data-dir NEW\n"
+            "That directory holds the cluster's CAs and their keys. Copy it and the file to the other machines."
+        )
+    return (
+        f"{steps}\n  kvserver restore {file} --data-dir NEW\n"
+        "This member has no CA keys. If the cluster has built-in CAs, add --authorities with a voter's "
+        f"{CLUSTER_FOLDER} or a directory from 'kvserver cert save'. Otherwise it needs a token from "
+        "'kvserver token create --new', and its clients need new certificates."
+    )
 
 
 def _load_snapshot(snap_path: Path) -> StateMachine:
@@ -82,6 +105,8 @@ def _entries_after(machine: StateMachine, wal_path: Path) -> list[Entry]:
     segments = sorted(path for path in wal_path.glob("*") if SEGMENT_NAME.fullmatch(path.name))
     if not segments:
         print(f"{wal_path} holds no log; set --wal-dir if it is elsewhere", file=sys.stderr)
+    else:
+        _report_missing_segments(wal_path, {int(path.stem, 16) for path in segments})
     entries: list[Entry] = []
     chain = 0
     for path in segments:
@@ -89,6 +114,7 @@ def _entries_after(machine: StateMachine, wal_path: Path) -> list[Entry]:
             reader = SegmentReader(file, str(path), int(path.stem, 16), last=True)
             try:
                 if entries and reader.header().previous_chain != chain:
+                    print(f"{path} does not continue the log, so it and later segments are not used", file=sys.stderr)
                     break
                 for entry in _read_entries(reader, path):
                     place = entry.index - machine.applied_index - 1
@@ -99,6 +125,15 @@ def _entries_after(machine: StateMachine, wal_path: Path) -> list[Entry]:
                 print(f"{path} is unreadable from byte {reader.end}", file=sys.stderr)
             chain = reader.chain
     return entries
+
+
+def _report_missing_segments(wal_path: Path, present: set[int]) -> None:
+    """Name the first segment of each gap, including one at the end of the log."""
+    newest = max(*present, read_tail(OsFileSystem(), str(wal_path)).sequence)
+    for sequence in sorted(present):
+        if sequence < newest and sequence + 1 not in present:
+            path = segment_path(str(wal_path), sequence + 1)
+            print(f"{path} is missing; if you can find it, put it back and salvage again", file=sys.stderr)
 
 
 def _read_entries(reader: SegmentReader, path: Path) -> Iterator[Entry]:

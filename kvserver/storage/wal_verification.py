@@ -108,7 +108,7 @@ class SegmentReader:
         """Read the header frame.
 
         Raises:
-            WalError: The file is not a WAL segment or has an unsupported format.
+            WalError: The file has an unsupported format.
             CorruptionError: The header is corrupt or does not match the file name.
         """
         start = self._file.pread(HEADER_BYTES, 0)
@@ -121,11 +121,8 @@ class SegmentReader:
         if magic != MAGIC and not intact and crc32c_extend(0, MAGIC_BYTES + start[4:HEAD_BYTES]) != header_crc:
             if not start.strip(b"\0"):
                 raise CorruptionError(self._path, 0, expected, "zeros")
-            raise WalError(
-                f"{self._path}: not a WAL segment: expected magic {MAGIC_BYTES.hex()} at byte 0, found "
-                f"{start[:4].hex()}; if the data directory is correct, the file is corrupt or from another "
-                "program"
-            )
+            found = f"{start[:4].hex()}: the file was overwritten, or is from another program"
+            raise CorruptionError(self._path, 0, f"{expected} (magic {MAGIC_BYTES.hex()})", found)
         if version != FORMAT_VERSION and intact:
             raise WalError(
                 f"{self._path}: WAL format version {version} at byte 4, this program reads version {FORMAT_VERSION}; "
@@ -158,7 +155,7 @@ class SegmentReader:
             resume: The offset of a frame to start at, and the chain CRC before it, both from an earlier read.
 
         Raises:
-            WalError: The file is not a WAL segment or has an unsupported format.
+            WalError: The file has an unsupported format.
             CorruptionError: The segment is corrupt. See the module docstring.
         """
         header = self.header()

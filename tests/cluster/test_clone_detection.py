@@ -125,7 +125,7 @@ async def test_archived_data_of_a_fenced_member_can_be_moved_back_and_started_wi
                 assert server.service.member_id == member_id
 
 
-@pytest.mark.parametrize("size", [None, 600, 0], ids=["missing", "cut short", "empty"])
+@pytest.mark.parametrize("size", [None, 600, 0, -1], ids=["missing", "cut short", "empty", "overwritten"])
 async def test_member_with_an_incomplete_log_rejoins_as_a_new_member(tmp_path: Path, size: int | None) -> None:
     with Machines(tmp_path, start=False) as machines:
         async with starting(*(machine.config() for machine in machines)) as ((victim, *_), started):
@@ -135,6 +135,9 @@ async def test_member_with_an_incomplete_log_rejoins_as_a_new_member(tmp_path: P
             segment = max(config.wal_path.glob("*.wal"))
             if size is None:
                 segment.unlink()
+            elif size < 0:
+                with segment.open("r+b") as file:
+                    file.write(b"garbage " * 512)
             else:
                 os.truncate(segment, size)
             async with Server(config) as healed:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import ssl
 import subprocess
 import time
@@ -123,6 +124,27 @@ def test_old_join_token_cannot_create_a_cluster_but_can_start_a_restored_one_wit
         m1.start()
         assert etcdctl(m1, "get", "greeting") == "greeting\nhello\n"
         assert is_refused(m1, before)
+
+
+def test_command_that_salvage_prints_restores_a_cluster_with_its_certificates(tmp_path: Path) -> None:
+    with Machines(tmp_path, 1) as machines:
+        (m1,) = machines
+        etcdctl(m1, "put", "greeting", "hello")
+        shop, thief = (
+            context_of(exported(kvserver("cert", "client", name, "--out", tmp_path / name, env=m1.admin_env())))
+            for name in ("shop", "thief")
+        )
+        kvserver("cert", "revoke", "thief", env=m1.admin_env())
+        until(lambda: is_refused(m1, thief))
+        m1.kill()
+        damaged = m1.data_dir.rename(tmp_path / "damaged data")
+        advice = kvserver("salvage", "--data-dir", damaged, tmp_path / "salvaged.db")
+        (command,) = (shlex.split(line) for line in advice.splitlines() if line.startswith("  kvserver "))
+        kvserver(*(m1.data_dir if word == "NEW" else word for word in command[1:]))
+        m1.start()
+        with Client(m1.client_url, tls=shop, timeout=60) as kv:
+            assert kv.get("greeting").text == "hello"
+        assert is_refused(m1, thief)
 
 
 def test_standby_member_receives_the_ca_private_keys_only_on_promotion_with_auth_enabled(tmp_path: Path) -> None:

@@ -163,14 +163,18 @@ def test_marker_that_lags_after_a_rollback_is_brought_up_to_date(config: Config)
     [("no snapshot", -1, 6), ("no snapshot", 1, 3), ("one snapshot", -1, 6), ("ends with a snapshot", -1, 8)],
 )
 def test_salvaged_store_has_the_writes_before_the_loss_and_repeats_no_revision(
-    config: Config, tmp_path: Path, history: str, segment: int, kept: int
+    config: Config, tmp_path: Path, history: str, segment: int, kept: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lost = serve(config, HISTORIES[history])
-    sorted(config.wal_path.glob("*.wal"))[segment].unlink()
+    missing = sorted(config.wal_path.glob("*.wal"))[segment]
+    missing.unlink()
     assert "kvserver salvage" in refusal(config, lost)
     before = image(config)
     backup = tmp_path / "salvaged.db"
     assert salvage.main(["--data-dir", config.data_dir, str(backup)]) == 0
+    output = capsys.readouterr()
+    assert f"{missing} is missing" in output.err
+    assert "kvctl snapshot restore" in output.out
     assert image(config) == before
     restored = serve(restore(backup, configs(tmp_path / "new")[0]))
     assert restored.keys == lost.keys[:kept]

@@ -250,9 +250,9 @@ def test_damaged_header_of_the_last_wal_segment_raises_corruption_error() -> Non
         assert caught.value.path == path
 
 
-def test_foreign_dot_wal_file_raises_wal_error_and_other_files_are_ignored() -> None:
+def test_foreign_dot_wal_file_is_refused_and_other_files_are_ignored() -> None:
     image, _, _ = segments_log()
-    with pytest.raises(WalError, match="not a WAL segment: expected magic 4b56574c at byte 0"):
+    with pytest.raises(CorruptionError, match="the file was overwritten, or is from another program"):
         recover(image.with_file(FIRST, b"SQLite format 3\0" * 100))
     with pytest.raises(WalError, match="invalid WAL segment name"):
         recover(image.with_file(f"{DIRECTORY}/0000000000000000-0000000000000000.wal", b"etcd"))

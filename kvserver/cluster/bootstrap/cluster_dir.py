@@ -199,6 +199,10 @@ class ClusterDir:
         if self.read(_OTHERS).get(_OTHERS, "") != text:
             self.write({_OTHERS: text})
 
+    def has_run_with_join(self) -> bool:
+        """Return whether the member last ran with ``--join``."""
+        return bool(self.read(_OTHERS).get(_OTHERS, "").partition("\n")[0])
+
     def others(self) -> list[str]:
         """Return the other members' peer URLs as last stored."""
         return self.read(_OTHERS).get(_OTHERS, "").split("\n")[1:]
