@@ -441,6 +441,9 @@ claims. Larger entries are applied in slices."""
 APPLY_ENTRIES_AT_ONCE = 1000
 """Entries applied per batch, up to 4 ms. Smaller batches raise the per-request cost with a thousand writers."""
 
+APPLY_BYTES_AT_ONCE = 1536 * 1024
+"""An apply batch ends after this many bytes of entries: a few milliseconds, mostly for fresh memory."""
+
 APPLY_OPERATIONS_AT_ONCE = 400
 """An apply batch ends after this many operations of long txns and deleted keys: 2 to 4 ms."""
 

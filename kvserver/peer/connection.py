@@ -24,8 +24,8 @@ log = logging.getLogger(__name__)
 _READ_BYTES = 256 * 1024
 _BULK_READ_BYTES = 32 * 1024
 """After a read of this size, more is probably waiting. TLS returns little more at a time."""
-_BACKLOG_BYTES_MAX = 8 * 1024 * 1024
-"""How much is then read in one iteration of the event loop: as much as uvloop reads from each client."""
+_BACKLOG_BYTES_MAX = 2 * 1024 * 1024
+"""How much is then read in one iteration of the event loop. Renewals wait for several iterations on each member."""
 
 OnFrames = Callable[[Sequence[tuple[int, bytes]]], None]
 """Receives the (kind, payload) of all frames completed by one read. A PeerProtocolError closes the connection."""
@@ -174,7 +174,7 @@ class Connection:
             self.close("closed after an internal error")
 
     def _read_backlog(self) -> Iterator[tuple[int, bytes]]:
-        """Yield the frames that are already in the socket, since heartbeats and renewals may be behind large ones."""
+        """Yield the frames that are already in the socket, since heartbeats may be behind large ones."""
         until = self.bytes_received + _BACKLOG_BYTES_MAX
         while self.bytes_received < until and (data := self._receive()):
             yield from self._reader.feed(data)

@@ -389,6 +389,8 @@ class _Protocol(ServerConnection, asyncio.Protocol):
             started = self._clock()
             self.receive(data, started + scheduler.seconds_left if scheduler.seconds_left > 0 else 0.0)
             scheduler.charge(self._clock() - started)
+            if scheduler.seconds_left <= 0 and self._requests.waiting:
+                self._yield_reading()
         if self.deferred_bytes:
             self.wait_for_turn()
         self.flush()
@@ -416,6 +418,12 @@ class _Protocol(ServerConnection, asyncio.Protocol):
         self._socket_charge.release()
         self.resume()
         self._resume_reading()
+
+    def _yield_reading(self) -> None:
+        """Read no more in this iteration of the event loop, which would otherwise take 8 MiB from each uploader."""
+        if self._transport is not None and not self._transport.is_closing():
+            self._transport.pause_reading()
+            asyncio.get_running_loop().call_soon(self._resume_reading)
 
     def _resume_reading(self) -> None:
         if self._paused or self._is_backlogged:

@@ -15,7 +15,7 @@ from collections.abc import Generator, Iterable
 
 from kvserver import errors, limits
 from kvserver.errors import KvError
-from kvserver.limits import APPLY_ENTRIES_AT_ONCE, APPLY_OPERATIONS_AT_ONCE
+from kvserver.limits import APPLY_BYTES_AT_ONCE, APPLY_ENTRIES_AT_ONCE, APPLY_OPERATIONS_AT_ONCE
 from kvserver.mvcc.requests import SerializedResponse
 from kvserver.node.core.proposals import PendingProposals
 from kvserver.node.core.state_machine import Job, LongEntry, StateMachine
@@ -65,6 +65,7 @@ class EntryApplier:
         apply = machine.apply
         apply_without_waiter = machine.apply_without_waiter
         last = None
+        size = 0
         for entry in entries:
             waiting = pop(entry.index, None)
             if waiting is None and elsewhere:
@@ -84,7 +85,8 @@ class EntryApplier:
             elif done is not None:
                 answers.append((done, result))
             last = entry
-            if machine.operations > enough:
+            size += len(entry.data)
+            if machine.operations > enough or size > APPLY_BYTES_AT_ONCE:
                 self.entries = [*entries, *behind]
                 break
         return last
