@@ -135,6 +135,14 @@ def _foreign(wal_path: str, error: log_records.RecordError) -> DataDirError:
     return DataDirError(f"{wal_path}: {error}: the log was written by another program or a newer version")
 
 
+_Place = tuple[Position, int]
+"""A record of entries: its frame's position, and its number among such records in that frame."""
+
+
+def _next_place(previous: _Place | None, position: Position) -> _Place:
+    return position, previous[1] + 1 if previous is not None and previous[0] == position else 0
+
+
 class EntryIndex:
     """Tracks which log entries are valid and where they are. Only the last record is kept in memory.
 
@@ -147,8 +155,9 @@ class EntryIndex:
         self._wal = wal
         self._last_index = 0
         self._last_payload = b""
-        self._overwrites: list[tuple[Position, int]] = []
-        """The position and first index of each record that overwrites earlier entries, both ascending."""
+        self._overwrites: list[tuple[_Place, int]] = []
+        """The place and first index of each record that overwrites earlier entries, both ascending."""
+        self._last_place: _Place | None = None
         self._seek_points: dict[tuple[int, int], tuple[int, Position]] = {}
         """The first entry index and the position of the first record in each block of each segment."""
         self.first_index = 0
@@ -168,10 +177,12 @@ class EntryIndex:
             DataDirError: there is a gap before the record.
         """
         first, last = log_records.entries_span(record.payload)
+        place = _next_place(self._last_place, record.position)
+        self._last_place = place
         if not self.first_index or first < self.first_index:
             self.first_index = first
         if first <= self._last_index:
-            self._overwrites = [*(each for each in self._overwrites if each[1] < first), (record.position, first)]
+            self._overwrites = [*(each for each in self._overwrites if each[1] < first), (place, first)]
         elif self._last_index and self._last_index + 1 < first:
             raise DataDirError(
                 f"{self._wal.directory}: entry {first} follows entry {self._last_index}: entries between them are "
@@ -199,10 +210,12 @@ class EntryIndex:
         points = [*self.positions, *self._seek_points.values()]
         start = max((at for first, at in points if first <= index + 1), default=self.positions[0][1])
         overwrites = deque(self._overwrites)
+        place = None
         for record_type, payload, position in self._wal.replay(start):
             if record_type != log_records.ENTRIES:
                 continue
-            while overwrites and overwrites[0][0] <= position:
+            place = _next_place(place, position)
+            while overwrites and overwrites[0][0] <= place:
                 overwrites.popleft()
             first, last = log_records.entries_span(payload)
             end = min(last + 1, overwrites[0][1]) if overwrites else last + 1

@@ -1,0 +1,93 @@
+"""Runs each target under atheris, in a process of its own, and reports the inputs that crash or hang it."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import re
+import subprocess
+import sys
+import tempfile
+from importlib.util import find_spec
+from pathlib import Path
+
+from tests.campaigns.summary import print_summary
+
+NAMES = ("http2", "hpack", "json", "peer", "wal")
+"""The keys of ``targets.TARGETS``, which must not be imported before atheris can instrument it."""
+HANG_SECONDS = 20
+FINDINGS = Path("build/fuzz")
+
+
+def fuzz(name: str, seconds: int, seed: int, corpus: Path) -> None:
+    """Fuzz one target in this process. libFuzzer ends the process."""
+    import atheris
+
+    with atheris.instrument_imports(include=["kvserver"]):
+        from tests.campaigns.fuzz.targets import TARGETS
+    for number, data in enumerate(TARGETS[name].seeds):
+        (corpus / str(number)).write_bytes(data)
+    logging.disable(logging.CRITICAL)
+    flags = {
+        "max_total_time": seconds,
+        "seed": seed,
+        "timeout": HANG_SECONDS,
+        "artifact_prefix": f"{FINDINGS / name}-",
+        "print_final_stats": 1,
+    }
+    atheris.Setup([name, str(corpus), *(f"-{flag}={value}" for flag, value in flags.items())], TARGETS[name].check)
+    atheris.Fuzz()
+
+
+def run(name: str, seconds: int, seed: int) -> tuple[int, bool]:
+    """Fuzz one target in a child process; return the number of inputs, and whether all passed."""
+    with tempfile.TemporaryDirectory() as corpus:
+        arguments = [name, f"--seconds={seconds}", f"--seed={seed}", f"--corpus={corpus}"]
+        child = subprocess.run(
+            [sys.executable, "-m", __package__, *arguments],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            errors="replace",
+            check=False,
+        )
+    inputs = sum(map(int, re.findall(r"number_of_executed_units: (\d+)", child.stdout)))
+    edges = max(map(int, re.findall(r" cov: (\d+)", child.stdout)), default=0)
+    print(f"{name}: {inputs:,} inputs covered {edges:,} edges", flush=True)
+    if child.returncode:
+        print(*[line for line in child.stdout.splitlines() if not line.startswith("#")][-50:], sep="\n")
+        print(f"To repeat it: python -m {__package__} {name} --replay FILE")
+    return inputs, not child.returncode
+
+
+def main() -> int:
+    """Run the campaign and return its exit code."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("target", nargs="?", choices=NAMES, help="default: all")
+    parser.add_argument("--seconds", type=int, default=120, help="for each target")
+    parser.add_argument("--seed", type=int, default=0, help="default: random")
+    parser.add_argument("--replay", type=Path, metavar="FILE", help="check one saved input, without atheris")
+    parser.add_argument("--corpus", type=Path, help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.replay:
+        if not options.target:
+            parser.error("--replay needs a target")
+        from tests.campaigns.fuzz.targets import TARGETS
+
+        TARGETS[options.target].check(options.replay.read_bytes())
+        return 0
+    if find_spec("atheris") is None:
+        parser.error("atheris is not installed; run: pip install -e '.[fuzz]'")
+    if options.corpus:
+        fuzz(options.target, options.seconds, options.seed, options.corpus)
+        return 0
+    FINDINGS.mkdir(parents=True, exist_ok=True)
+    results = [run(name, options.seconds, options.seed) for name in NAMES if options.target in (None, name)]
+    failures = sum(not has_passed for _, has_passed in results)
+    inputs = sum(count for count, _ in results)
+    print_summary(f"{inputs:,} inputs to {len(results)} parsers; {failures} crashed, hung or leaked")
+    return 1 if failures else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
