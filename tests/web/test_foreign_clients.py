@@ -7,12 +7,16 @@ import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
 from pathlib import Path
+from queue import SimpleQueue
 
+import grpc
 import pytest
 
+from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.rpc_pb2 import PutRequest, PutResponse
 from kvserver.wire.messages import frame_message
-from tests.web.proxies import PROXIES, SecureNode, check_through, installed, secure_node
+from tests.support.waiting import SECONDS_MAX
+from tests.web.proxies import PROXIES, Proxy, SecureNode, check_through, installed, secure_node
 
 pytestmark = pytest.mark.processes
 
@@ -63,3 +67,26 @@ def test_h2load_reaches_health_grpc_and_json_over_http2(node: SecureNode, tmp_pa
 def test_reverse_proxy_passes_puts_and_watches_over_grpc_and_json(node: SecureNode, name: str) -> None:
     need(name)
     check_through(name, node, idle_seconds=0)
+
+
+@pytest.mark.slow
+def test_lease_survives_a_burst_of_large_puts_on_its_connection_through_haproxy(node: SecureNode) -> None:
+    need("haproxy")
+    credentials = grpc.ssl_channel_credentials(node.authority.file.read_bytes())
+    renewals: SimpleQueue[bytes | None] = SimpleQueue()
+    with Proxy("haproxy", node) as proxy, grpc.secure_channel(proxy.endpoint, credentials) as channel:
+        grant = channel.unary_unary(
+            "/etcdserverpb.Lease/LeaseGrant", response_deserializer=pb.LeaseGrantResponse.FromString
+        )
+        lease = grant(pb.LeaseGrantRequest(TTL=8).SerializeToString(), SECONDS_MAX, wait_for_ready=True)
+        responses = channel.stream_stream("/etcdserverpb.Lease/LeaseKeepAlive")(iter(renewals.get, None))
+        put = channel.unary_unary("/etcdserverpb.KV/Put")
+        request = pb.PutRequest(key=b"large", value=bytes(1_000_000)).SerializeToString()
+        puts = [put.future(request, SECONDS_MAX) for _ in range(60)]
+        try:
+            while not all(future.done() for future in puts):
+                renewals.put(pb.LeaseKeepAliveRequest(ID=lease.ID).SerializeToString())
+                assert pb.LeaseKeepAliveResponse.FromString(next(responses)).TTL == 8
+            assert [future.exception() for future in puts] == [None] * 60
+        finally:
+            renewals.put(None)
