@@ -29,6 +29,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} knows no leader."
 
+      - alert: KvserverMemberStale
+        expr: kvserver_member_stale{job=~"kvserver.*"} == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot keep up with its leader, and turns clients away."
+
       - alert: KvserverElectionsOften
         expr: max by (job) (increase(etcd_server_leader_changes_seen_total{job=~"kvserver.*"}[15m])) > 3
         for: 5m

@@ -156,9 +156,9 @@ class Outgoing:
                 await asyncio.sleep(limits.PEER_REDIAL_SECONDS_MAX)
 
     async def _run_urgent_link(self, upgraded: Upgraded, process_id: str) -> None:
-        if upgraded.process_id != process_id:
+        if upgraded.process_id != process_id:  # the peer has restarted, so the main connection is about to end
             upgraded.stream.close()
-            raise UnreachableError("another process responds at the member's address")
+            return
         lost = asyncio.Event()
 
         def down(reason: str) -> None:

@@ -21,6 +21,18 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS) or vector(0)', eval_time: 5h, exp_samples: [{labels: "{}", value: 0}]}
 
+  - name: a member is stale
+    interval: 1m
+    input_series:
+      - {series: 'kvserver_member_stale{job="kvserver", instance="a"}', values: "0x5 1x10"}
+    alert_rule_test:
+      - {alertname: KvserverMemberStale, eval_time: 5m, exp_alerts: []}
+      - alertname: KvserverMemberStale
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvserver, instance: a}
+            exp_annotations: {summary: "a cannot keep up with its leader, and turns clients away."}
+
   - name: one of three is down, then two
     interval: 1m
     input_series:
