@@ -27,6 +27,7 @@ subtrees:
       - file: how-to/test-your-code
       - file: how-to/trace-and-monitor-services
       - file: how-to/shut-down-and-deploy
+      - file: how-to/publish-settings-from-git
       - file: kvctl
       - file: how-to/use-with-other-languages
   - caption: Operate it

@@ -928,7 +928,34 @@
         Those processes [keep an older version](config.md#changes-after-a-rejection). Set the rejected field to a value
         that all services accept.
     - messages:
+        - no process accepts version … (…), and going back to …
+      fix: |
+        Nothing was stored. Set the rejected fields in the same command to keep the listed changes, or roll back to
+        discard them. See [changes after a rejection](config.md#changes-after-a-rejection).
+    - messages:
+        - not fully applied, because …
+        - "warning: … has not applied its settings: …"
+        - … of … processes have not applied the active version of …
+        - no process is listed for …
+      fix: |
+        `kvctl config status` shows each process's state. For a [failed callback](config.md#callbacks), the process's log
+        has the traceback. Only services are listed, so check the key, the namespace and their permissions.
+    - messages:
+        - "the layers of … cannot be merged: …"
+        - …, so it is unknown what the other fields of … are
+      fix: |
+        Publish a valid document for the named [base](config.md#shared-settings), or get read access to it and its history.
+    - messages:
+        - … overrides …, so its readers do not get that change
+      fix: |
+        The base was changed, but a stronger document sets the same field. Run `kvctl config unset` on that document.
+    - messages:
+        - YAML aliases and merge keys become copies, and … will not follow this change
+      fix: |
+        Set the named fields too. To keep the aliases, edit the file and publish it.
+    - messages:
         - …, so this change starts from …, which is in use
+        - no process accepts version …, so this change also restores … from …
       fix: |
         The [rejected version](config.md#changes-after-a-rejection) is in the history. Correct it, add this change, and
         publish it again.
