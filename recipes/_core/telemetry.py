@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator, Mapping, MutableMapping
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager
 from time import perf_counter
 from typing import TYPE_CHECKING, Any, Protocol, Self, TypeVar
@@ -140,6 +140,7 @@ class AttemptTrace:
         fields = self.fields
         attributes = self._labels()
         attributes["recipes.attempt"] = fields["attempt"]
+        links = _ambient()
         parent = context.Context()  # never the worker's own span, which would collect every job in one trace
         if self._message is None:
             name = f"cron {fields['cron_job']}"
@@ -147,12 +148,16 @@ class AttemptTrace:
         else:
             name = f"process {attributes['messaging.destination.name']}"
             kind = trace.SpanKind.CONSUMER
-            attributes["messaging.message.id"] = fields.get("job_id") or fields["message_id"]
-            parent = _extract(self._message.headers)
-        self._span = _start(active, name, context=parent, kind=kind, attributes=attributes, links=_ambient())
+            parent = self._describe_source(self._message, attributes, links)
+        self._span = _start(active, name, context=parent, kind=kind, attributes=attributes, links=links)
         self._context: Context = trace.set_span_in_context(self._span, _handling(parent, parent))
         self._task = asyncio.current_task()
         self._tokens = [context.attach(self._context)]
+
+    def _describe_source(self, message: HasHeaders, attributes: Attributes, links: list[Link]) -> Context:
+        """Add what the span says about its message, and return its parent."""
+        attributes["messaging.message.id"] = self.fields.get("job_id") or self.fields["message_id"]
+        return _extract(message.headers)
 
     def _labels(self) -> Attributes:
         fields = self.fields
@@ -219,6 +224,30 @@ class AttemptTrace:
             from opentelemetry import context
 
             context.detach(self._tokens.pop())
+
+
+class BatchTrace(AttemptTrace):
+    """One attempt at a batch. Its messages belong to different traces, so its span is a root that links to each."""
+
+    __slots__ = ("_messages",)
+
+    def __init__(self, fields: dict[str, Any], messages: Sequence[HasHeaders]) -> None:
+        super().__init__(fields, messages[0])
+        self._messages = messages
+
+    def _describe_source(self, message: HasHeaders, attributes: Attributes, links: list[Link]) -> Context:
+        from opentelemetry import context, trace
+
+        attributes["messaging.batch.message_count"] = len(self._messages)
+        senders = (_own_span(one.headers) for one in self._messages)
+        links += [trace.Link(sender.get_span_context()) for sender in senders if sender is not None]
+        return context.Context()
+
+    def end(self) -> None:
+        """End the span, and record the batch's size."""
+        if (metrics := instruments()) is not None:
+            metrics.batch_size.record(len(self._messages), self._labels())
+        super().end()
 
 
 class LockWait:

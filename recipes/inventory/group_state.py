@@ -15,6 +15,8 @@ BEHIND = "behind"
 RETRYING = "retrying"
 STALLED = "stalled"
 NO_MEMBER = "no member"
+PAUSED = "paused"
+RESHARDING = "resharding"
 
 
 class ShardBacklog(NamedTuple):
@@ -37,7 +39,7 @@ class GroupState(NamedTuple):
     """The state of a consumer group.
 
     Attributes:
-        name: ``ok``, ``behind`` (but moving), ``retrying``, ``stalled`` or ``no member``.
+        name: ``ok``, ``behind`` (but moving), ``retrying``, ``resharding``, ``paused``, ``stalled`` or ``no member``.
         waiting: Its unhandled messages.
         oldest_seconds: The age of the oldest of those, or None if there is none.
     """
@@ -53,7 +55,13 @@ class GroupState(NamedTuple):
 
 
 def group_state(
-    shards: Sequence[ShardBacklog], written: Mapping[int, float], now: float, *, has_members: bool
+    shards: Sequence[ShardBacklog],
+    written: Mapping[int, float],
+    now: float,
+    *,
+    has_members: bool,
+    is_paused: bool = False,
+    is_resharding: bool = False,
 ) -> GroupState:
     """Return a group's state. A revision whose Unix time is not in ``written`` counts as new."""
 
@@ -63,10 +71,14 @@ def group_state(
     # Only shards with old messages count, so that healthy members do not hide one that hangs.
     behind = [shard for shard in shards if age(shard.lag.oldest) >= STALLED_SECONDS]
     due = [shard for shard in behind if now - shard.retry_at >= STALLED_SECONDS]
-    if not has_members:
+    if is_paused:
+        name = PAUSED
+    elif not has_members:
         name = NO_MEMBER
     elif due and all(age(shard.committed) >= STALLED_SECONDS for shard in due):
         name = STALLED
+    elif is_resharding:
+        name = RESHARDING
     elif any(shard.is_retrying for shard in shards):
         name = RETRYING
     else:

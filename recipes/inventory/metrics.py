@@ -19,6 +19,7 @@ from recipes.client.key_ranges import to_bytes
 from recipes.inventory import statistics
 from recipes.inventory.backlog import Retained
 from recipes.inventory.catalog import Catalog, Resource
+from recipes.inventory.group_state import PAUSED
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.live_catalog import LiveCatalog
 from recipes.inventory.problems import problems_in
@@ -44,6 +45,7 @@ GAUGES = {
     "group_lag_messages": "Messages that a consumer group has not processed yet.",
     "group_lag_seconds": "Age of the oldest message that a consumer group has not processed yet.",
     "group_stuck": "1 if a consumer group has waiting messages, and no member or no progress for a minute.",
+    "group_paused": "1 while a consumer group is paused.",
     "group_retention_used_ratio": "Consumer group lag as a fraction of the topic's retention. Messages are lost at 1.",
     "group_lost_messages": "Messages that retention deleted before a consumer group processed them.",
     "group_failed_messages": "Dead letters of a consumer group.",
@@ -148,6 +150,7 @@ def _groups(catalog: Catalog, now: float) -> _Samples:
             yield "group_lag_messages", labels, lag.messages
             yield "group_lag_seconds", labels, statistics.lag_seconds(topic, group, now)
             yield "group_stuck", labels, states[group].is_stuck
+            yield "group_paused", labels, states[group].name == PAUSED
             yield "group_retention_used_ratio", labels, statistics.retention_used(topic, group, now)
             yield "group_lost_messages", labels, statistics.lost_messages(topic, group)
             yield "group_failed_messages", labels, topic.backlog.dead.get(group, Retained()).size

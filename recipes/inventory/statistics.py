@@ -48,7 +48,8 @@ def group_states(catalog: Catalog, topic: Resource, now: float) -> dict[str, Gro
     for group, shards in sorted(topic.backlog.shards.items()):
         partitions = _partitions(catalog, topic, group)
         has_members = partitions is not None and bool(partitions.parts["claims"])  # every member campaigns for leader
-        states[group] = group_state(shards, topic.backlog.written, now, has_members=has_members)
+        is_paused = group in topic.parts["paused"]
+        states[group] = group_state(shards, topic.backlog.written, now, has_members=has_members, is_paused=is_paused)
     return states
 
 

@@ -15,7 +15,9 @@ from recipes.inventory.backlog import written_by
 from recipes.inventory.consumer_lag import Lag, Shard, ShardRecord, add_revived, group_shards, read_lags
 from recipes.inventory.group_state import GroupState, ShardBacklog, dated_revisions, group_state, shard_backlogs
 from recipes.inventory.names import names_below
-from recipes.primitives.keys import COUNT, MEMBERS
+from recipes.jobs.queue.pause import Pause
+from recipes.primitives.keys import ASSIGNMENT, COUNT, MEMBERS
+from recipes.primitives.partitioner.rebalancing import Assignment
 from recipes.pubsub.consumer_group.expired_messages import uncounted_losses
 from recipes.pubsub.consumer_group.layout import start_offset
 from recipes.pubsub.consumer_group.lost_messages import lost_count
@@ -79,12 +81,14 @@ class Group:
         state: Whether it is moving.
         lost: Messages that retention deleted before they were processed.
         shards: Its progress in each shard.
+        pause: Its pause, or None.
     """
 
     name: str
     state: GroupState
     lost: int
     shards: tuple[ShardState, ...]
+    pause: Pause | None = None
 
     @property
     def failing(self) -> int:
@@ -159,17 +163,34 @@ async def read_groups(client: Client, keys: TopicKeys) -> list[Group]:
     groups = []
     for name, waiting in backlogs.items():
         written = await _write_times(client, keys, waiting)
-        state = group_state(waiting, written, time.time(), has_members=await has_members(client, keys, name))
+        pause = Pause.decode(await client.get(keys.pause(name)))
+        state = group_state(
+            waiting,
+            written,
+            time.time(),
+            has_members=await has_members(client, keys, name),
+            is_paused=pause is not None,
+            is_resharding=await _is_resharding(client, keys, name),
+        )
         own = [
             await _shard(client, keys, one, records[one].progress, lags[one]) for one in records if one.group == name
         ]
-        groups.append(Group(name, state, lost[name], tuple(own)))
+        groups.append(Group(name, state, lost[name], tuple(own), pause))
     return groups
 
 
 async def has_members(client: Client, keys: TopicKeys, group: str) -> bool:
     """Return whether a consumer group has a live member."""
     return bool((await client.range(keys.partitions(group) + MEMBERS, prefix=True, count_only=True)).count)
+
+
+async def _is_resharding(client: Client, keys: TopicKeys, group: str) -> bool:
+    """Return whether the group's assignor has revoked all shards, which it does only to convert them."""
+    item = await client.get(keys.partitions(group) + ASSIGNMENT)
+    try:
+        return item is not None and not any(Assignment.decode(item.value).members.values())
+    except ValueError:  # the assignor replaces it
+        return False
 
 
 async def _write_times(client: Client, keys: TopicKeys, waiting: Sequence[ShardBacklog]) -> dict[int, float]:

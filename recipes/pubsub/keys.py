@@ -32,6 +32,7 @@ PUBLISHER_ROOTS = (TOPICS, FLOORS, BUCKETS, RECEIPTS, CONSUMER_GROUPS)
 SHARDS = "shards/"
 LOST = "lost"
 BEGIN = "begin"
+PAUSED = "controls/paused"
 
 KEY_DIGITS = 8
 """A message id starts with this many hex digits of the hash of its key. They determine its shard."""
@@ -41,7 +42,8 @@ HASHES = 16**KEY_DIGITS
 TOPIC_PATTERNS = {
     TOPICS: r"/(?P<messages>[0-9a-f]{8}.*)",
     FLOORS: r"(?P<floor>)",
-    CONSUMER_GROUPS: rf"/(?P<shards>[^/]+/{SHARDS}\d{{1,9}})|/(?P<lost>[^/]+)/{LOST}|/(?P<begin>[^/]+)/{BEGIN}",
+    CONSUMER_GROUPS: rf"/(?P<shards>[^/]+/{SHARDS}\d{{1,9}})|/(?P<lost>[^/]+)/{LOST}|/(?P<begin>[^/]+)/{BEGIN}"
+    rf"|/(?P<paused>[^/]+)/{PAUSED}",
     BUCKETS: r"/(?P<policy>policy)/live",
     DEAD_LETTERS: r"/(?P<dead>[^/]+/.+)",
 }
@@ -140,6 +142,18 @@ class TopicKeys:
     def expiry_counted(self, group: str) -> str:
         """Return the key with the offset up to which a group has counted its expired messages itself."""
         return f"{self.group(group)}expired"
+
+    def controls(self, group: str) -> str:
+        """Return the prefix of what an operator has asked of a group, which its members watch."""
+        return f"{self.group(group)}controls/"
+
+    def pause(self, group: str) -> str:
+        """Return the key that exists while a group is paused."""
+        return self.group(group) + PAUSED
+
+    def skips(self, group: str) -> str:
+        """Return the prefix of the requests to skip a message. Each ends in its id, and stores its offset."""
+        return f"{self.controls(group)}skip/"
 
     def partitioner(self, group: str) -> str:
         """Return the name of the partitioner that assigns a group's shards, which also names its hook's queue."""

@@ -73,7 +73,7 @@ class Retention:
         self._prefix = prefix
         self._is_declared = policy.is_declared
         self._handled = HandledLimit(client, keys, self.trimmer) if trims_handled else None
-        self._use(policy)
+        self._use(replace(policy, prefix=prefix))
         # A random start, so that a thousand processes that publish one message each check once, not never.
         self._messages = random.randrange(self._check_messages)
         self._bytes = random.randrange(self._check_bytes)
@@ -209,10 +209,16 @@ class Retention:
             logger.info("topic %s: trimmed %d messages", self._keys.name, deleted, extra={"topic": self._keys.name})
         return deleted
 
-    async def sweep(self, state: RetentionState) -> None:
-        """Trim the topic and count its expired messages, without a publish."""
+    async def sweep(self, state: RetentionState, *, overdue_through: int = 0) -> None:
+        """Trim the topic, also up to an offset, and count its expired messages, without a publish."""
         await self._enforce(state, is_full=False)
-        await fold(self._client, state)
+        await self.trimmer.trim(through=overdue_through)
+        await fold(self._client, state, self._bookkeeping_lease())
+
+    async def find_bookkeeping_lease(self) -> None:
+        """Prepare :meth:`record` and :meth:`sweep` for a topic of a prefix, to which this object does not publish."""
+        if self._buckets is not None:
+            await self._buckets.renew_bookkeeping_lease(None, verify=True)
 
     # the recorded policy
 

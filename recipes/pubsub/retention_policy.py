@@ -29,6 +29,7 @@ class RetentionPolicy:
         keep_seconds: How long to keep messages.
         segments: The size index, oldest first.
         is_declared: Whether a program chose the limits. Otherwise they are the defaults.
+        prefix: The prefix that they were declared for, or empty if they are the topic's own. New in 0.8.0.
     """
 
     keep_messages: int | None = None
@@ -36,6 +37,7 @@ class RetentionPolicy:
     keep_seconds: float | None = None
     segments: tuple[Segment, ...] = ()
     is_declared: bool = False
+    prefix: str = ""
 
     @classmethod
     def of(
@@ -58,8 +60,18 @@ class RetentionPolicy:
         if not self.is_declared:
             return DEFAULT_POLICY
         if self.keep_messages is None:
-            return replace(self, segments=())
+            return replace(self, segments=(), prefix="")
         return RetentionPolicy(max(self.keep_messages, MESSAGES_KEPT))
+
+    @property
+    def limits(self) -> tuple[int | None, int | None, float | None]:
+        """The limits alone, for comparisons."""
+        return self.keep_messages, self.keep_bytes, self.keep_seconds
+
+    def yields_to(self, recorded: RetentionPolicy) -> bool:
+        """Return whether these are a prefix's limits, and others were declared for the topic or a longer prefix."""
+        is_more_specific = not recorded.prefix or len(recorded.prefix) > len(self.prefix)
+        return bool(self.prefix) and recorded.is_declared and is_more_specific and recorded.limits != self.limits
 
     def encode(self) -> bytes:
         """Return the policy as JSON."""
@@ -74,7 +86,7 @@ class RetentionPolicy:
             segments = tuple((int(offset), int(size)) for offset, size in parsed["segments"])
             limits = int(messages) or None, int(size) or None, float(seconds) or None
             is_declared = parsed.get("is_declared", limits != (MESSAGES_KEPT, None, None))  # new in 0.7.0
-            return cls(*limits, segments, bool(is_declared))
+            return cls(*limits, segments, bool(is_declared), str(parsed.get("prefix", "")))
         except (ValueError, KeyError, TypeError, OverflowError):
             return cls()
 

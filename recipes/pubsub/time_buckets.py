@@ -62,7 +62,7 @@ class TimeBuckets:
         try:
             lease_id = await get(prepare=partial(self._open, timeout=timeout), timeout=timeout)
             if verify or lease_id != self._current:
-                self.bookkeeping_lease = await self._find_bookkeeping_lease(timeout, verify=verify)
+                await self.renew_bookkeeping_lease(timeout, verify=verify)
                 self._current = lease_id
         except OutcomeUnknownError as error:  # anything it left behind expires
             raise UnavailableError(f"no lease for messages of topic {self._keys.name!r}: {error}") from error
@@ -74,6 +74,10 @@ class TimeBuckets:
         if self._bookkeeping is not None and self.bookkeeping_lease:
             self._bookkeeping.drop(self.bookkeeping_lease)
         self._current = 0
+
+    async def renew_bookkeeping_lease(self, timeout: float | timedelta | None, *, verify: bool) -> None:
+        """Update :attr:`bookkeeping_lease`."""
+        self.bookkeeping_lease = await self._find_bookkeeping_lease(timeout, verify=verify)
 
     async def _find_bookkeeping_lease(self, timeout: float | timedelta | None, *, verify: bool) -> int | None:
         if self._bookkeeping is None:

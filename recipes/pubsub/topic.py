@@ -34,7 +34,7 @@ from uuid import UUID
 
 from kvserver.proto.conventions import prefix_end
 from kvserver.proto.rpc_pb2 import Compare, TxnRequest
-from recipes._base.arguments import id_text, in_seconds, whole_number
+from recipes._base.arguments import Undeclared, id_text, in_seconds, whole_number
 from recipes._core.deletion import delete_unless_in_use
 from recipes._core.handoff import Handoff, compose_handoff, receipt_lease
 from recipes._core.metadata import encode_metadata, stamp, with_sequence
@@ -58,7 +58,7 @@ from recipes.pubsub.subscriber import Message, Subscriber, messages_in
 
 T = TypeVar("T")
 
-SHARDS = 8
+SHARDS: int = Undeclared(8)
 """The default number of shards of a consumer group."""
 
 MESSAGE_BYTES_MAX = 1024 * 1024

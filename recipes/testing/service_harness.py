@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -26,13 +26,16 @@ from recipes.jobs.queue.status import find_job
 from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.schedules.store import ScheduleStore
 from recipes.locks.lock import Lock
+from recipes.pubsub.consumer_group._failure_report import LASTING_TRIES
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.offsets import ShardProgress
-from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.keys import KEY_DIGITS, TopicKeys
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
+from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.tasks.task import Task
+from recipes.service.topics._subscription_record import Subscription
 
 T = TypeVar("T")
 
@@ -40,6 +43,29 @@ POLL_SECONDS = 0.01
 """How often the harness checks whether work is left."""
 
 _REAL_MONOTONIC = staticmethod(time.monotonic)  # wrapped, since freezegun replaces a module's own references
+
+
+class _GivenUp:
+    """The messages with ``max_tries=None`` that one run stops waiting for. They stay pending for the next run."""
+
+    def __init__(self) -> None:
+        self._tries_at_start: dict[tuple[str, str], int] = {}
+        self._failing: dict[str, list[str]] = {}
+
+    def keys_in(self, subscription: Declaration, shards: Sequence[ShardProgress]) -> set[str]:
+        """Return the key hashes of a group's messages that have failed often during this run."""
+        group = subscription.description
+        self._failing[group] = [
+            message_id
+            for shard in shards
+            for message_id, tries in shard.tries.items()
+            if tries >= self._tries_at_start.setdefault((group, message_id), tries) + LASTING_TRIES
+        ]
+        return {message_id[:KEY_DIGITS] for message_id in self._failing[group]}
+
+    def describe(self) -> str:
+        """Name one of the messages, or return "" if there is none."""
+        return next((f"the {group} keeps failing on {ids[0]}" for group, ids in self._failing.items() if ids), "")
 
 
 class ServiceHarness:
@@ -83,6 +109,9 @@ class ServiceHarness:
 
         Delayed calls run in the order in which they are due, once nothing else is left. So do those with ``at``, and
         debounced ones, with their latest arguments.
+
+        A message with ``max_tries=None`` that keeps failing counts as a dead letter here. It stays pending with the
+        rest of its key, and the next call retries it.
 
         Args:
             allow_dead_letters: Whether the test expects calls or messages to fail permanently.
@@ -177,7 +206,10 @@ class ServiceHarness:
     async def _run_until_idle(self, allow_dead_letters: bool, timeout: float | timedelta) -> None:
         declared = [] if self._runtime.is_claiming else self._runtime.declarations.of_kind("task", "subscription")
         loops = [one.run() for one in declared]
-        await first_of(self._wait_until_idle(timeout), *loops)
+        given_up = _GivenUp()
+        await first_of(self._wait_until_idle(timeout, given_up), *loops)
+        if (failing := given_up.describe()) and not allow_dead_letters:
+            raise AssertionError(f"{failing} (pass allow_dead_letters=True if the test expects that)")
         failed = [description for description, broadcast in self._runtime.broadcasts.items() if broadcast.failures]
         if failed and not allow_dead_letters:
             raise AssertionError(f"the {failed[0]} failed (pass allow_dead_letters=True if the test expects that)")
@@ -185,7 +217,7 @@ class ServiceHarness:
             lines = ["dead letters (pass allow_dead_letters=True if the test expects them):", *map(repr, letters)]
             raise AssertionError("\n".join(lines))
 
-    async def _wait_until_idle(self, timeout: float | timedelta) -> None:
+    async def _wait_until_idle(self, timeout: float | timedelta, given_up: _GivenUp) -> None:
         busy: list[str] = []
         async with TimeLimit(timeout, lambda limit: f"work is left after {limit} in {', '.join(sorted(set(busy)))}"):
             while True:
@@ -194,7 +226,7 @@ class ServiceHarness:
                 ready = await self._items(READY)
                 delayed = await self._items(DELAYED)
                 subscriptions = self._runtime.declarations.of_kind("subscription")
-                topics = [one.name for one in subscriptions if await self._lags(one.name, one.group)]
+                topics = [one.name for one in subscriptions if await self._lags(one, given_up)]
                 topics += await self._unread_broadcasts()
                 busy[:] = [*outboxes, *topics, *(name for name, _ in ready + delayed)] or busy
                 # Work may have moved between the reads, unless nothing was written meanwhile.
@@ -243,16 +275,23 @@ class ServiceHarness:
                 topics.append(broadcast.keys.name)
         return topics
 
-    async def _lags(self, topic: str, group: str) -> bool:
-        keys = TopicKeys(topic)
-        layout = await read_layout(self._client, keys, group)
+    async def _lags(self, subscription: Declaration, given_up: _GivenUp) -> bool:
+        """Return whether a group has messages left, other than those of the keys that keep failing."""
+        keys = TopicKeys(subscription.name)
+        layout = await read_layout(self._client, keys, subscription.group)
         shards = [ShardProgress(0)] if layout is None else layout.shards
+        is_endless = isinstance(subscription, Subscription) and subscription.options["max_tries"] is None
+        stuck_keys = given_up.keys_in(subscription, shards) if is_endless else set()
+        revived = keys.dead_letters(subscription.group)[2]
+        waiting = [item.key.removeprefix(revived) for item in await self._client.range(revived, prefix=True)]
         for number, progress in enumerate(shards):
             first, end = keys.span(number, len(shards))
             later = await self._client.range(first, range_end=end, min_mod_revision=progress.offset + 1, keys_only=True)
-            if not all(progress.has_handled(message.mod_revision) for message in later):
-                return True
-        return False
+            ids = {keys.message_id(item.key): item.mod_revision for item in later}
+            waiting += [
+                message_id for message_id, offset in ids.items() if not progress.has_handled(offset, message_id)
+            ]
+        return any(message_id[:KEY_DIGITS] not in stuck_keys for message_id in waiting)
 
     async def _dead_letters(self) -> list[QueueItem | DeadLetter]:
         letters: list[QueueItem | DeadLetter] = []

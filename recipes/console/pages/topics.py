@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 
 from recipes.console import values
+from recipes.console.confirmation import ask
 from recipes.console.formatting import many, readable
 from recipes.console.group_causes import group_cause, oldest_age
+from recipes.console.pages.configurations import who
 from recipes.console.pages.jobs import valid_arguments
 from recipes.console.pagination import paged
 from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Done, Page, RequestContext, WatchTarget
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.topics import read_groups, read_topic, topic_names
+from recipes.pubsub.consumer_group._steering import outdated_members, pause_group, resume_group, skip_message
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
 from recipes.pubsub.keys import CONSUMER_GROUPS, TOPICS, TopicKeys
 from recipes.pubsub.subscriber import to_message
@@ -48,6 +51,7 @@ async def show(ctx: RequestContext) -> Page:
         "groups": groups,
         "causes": {group.name: group_cause(ctx.namespace, name, group.name, group.state) for group in groups},
         "oldest_age": oldest_age,
+        "outdated": {one.name: await outdated_members(ctx.recipes, keys, one.name) for one in groups if one.pause},
         "dead": {group.name: await _dead_letters(ctx, keys, group.name) for group in groups if group.dead},
         "latest": [(to_message(keys, item), values.brief(item.value)) for item in latest],
     }
@@ -63,11 +67,25 @@ def _follows(ctx: RequestContext, rest: str) -> tuple[WatchTarget, ...]:
     return ctx.below(TOPICS + rest), ctx.below(CONSUMER_GROUPS + rest)
 
 
-async def change(ctx: RequestContext) -> Done:
-    """Redeliver one dead letter of a group, or all."""
+async def change(ctx: RequestContext) -> Done | Page:
+    """Pause or resume a group, skip one of its messages, or redeliver one of its dead letters or all."""
     name = ctx.query.text("topic")
     group = ctx.form.text("group")
-    message_id = ctx.form.text("retry")
+    keys = TopicKeys(name)
     with valid_arguments():
-        count = await Topic(ctx.recipes, name).consume(group).retry(*([message_id] if message_id else []))
-    return Done(f"{many(count, 'message')} requeued for {readable(group)}.", ctx.link("/topics", topic=name))
+        if ctx.form.text("do") == "pause":
+            await pause_group(ctx.recipes, keys, group, who(ctx))
+            text = f"Paused {group}."
+        elif ctx.form.text("do") == "resume":
+            await resume_group(ctx.recipes, keys, group)
+            text = f"Resumed {group}."
+        elif message_id := ctx.form.text("skip"):
+            consequence = "It becomes a dead letter, and the later messages of its key are handled without it."
+            if page := ask(ctx, readable(f"Skip message {message_id}?"), consequence, button="Skip"):
+                return page
+            skipped = await skip_message(ctx.recipes, keys, group, message_id)
+            text = f"Message {skipped.id} {skipped.outcome.value}."
+        else:
+            ids = filter(None, [ctx.form.text("retry")])
+            text = f"{many(await Topic(ctx.recipes, name).consume(group).retry(*ids), 'message')} requeued for {group}."
+    return Done(readable(text), ctx.link("/topics", topic=name))

@@ -91,7 +91,7 @@ def _print_running(invocation: Invocation) -> None:
     records = connected(invocation, read)
     is_json = invocation.printer().name == "json"
     show(invocation, records[:limit] if is_json else [*map(_row, records[:limit])], ("queue", *COLUMNS))
-    if len(records) > limit and not is_json:
+    if len(records) > limit:
         invocation.eprint(f"These {limit} have run the longest. For more, raise --limit.")
 
 
@@ -111,7 +111,7 @@ def _print_page(invocation: Invocation, queue: str) -> None:
     records = listed(invocation, RecipeKind.QUEUE, read, queue)
     is_json = invocation.printer().name == "json"
     show(invocation, records if is_json else [*map(_row, records)], COLUMNS)
-    if cursor and not is_json:
+    if cursor:
         invocation.eprint(readable(f"There are more jobs: add --after {shlex.quote(cursor)}"))
 
 

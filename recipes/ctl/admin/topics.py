@@ -1,9 +1,10 @@
-"""``topics``: lists topics and the progress of their consumer groups."""
+"""``topics``: lists topics and the progress of their consumer groups, and steers a group."""
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator
-from typing import Literal
+from datetime import UTC, datetime
 
 from kvserver.system.textfile import readable
 from recipes.client.client import Client
@@ -14,9 +15,15 @@ from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
+from recipes.ctl.core.gotext import parse_duration
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.topics import Group, read_groups, topics
+from recipes.operations.undelete.revision_times import parse_moment
+from recipes.pubsub.consumer_group._steering import Skipped, outdated_members, pause_group, resume_group, skip_message
+from recipes.pubsub.consumer_group.dead_letters import DeadLetter
+from recipes.pubsub.consumer_group.layout import existing_layout
+from recipes.pubsub.consumer_group.seek import Position, SeekResult, preview_seek
 from recipes.pubsub.consumer_group.seek import seek as seek_group
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic
@@ -41,12 +48,30 @@ def run(invocation: Invocation) -> None:
 
 def dead(invocation: Invocation) -> None:
     """Print the dead letters of a consumer group."""
-    if len(invocation.words) != 2:
-        raise bad_args("topics dead requires a topic and a consumer group")
-    name, group = invocation.words
-    found = connected(invocation, lambda client: _dead(client, name, group))
+    name, group = _topic_and_group(invocation)
+    limit = invocation.flags.number("limit")
+    if limit < 0:
+        raise bad_args(f"--limit={limit}: must be at least 1, or 0 for all")
+
+    async def read(client: Client) -> tuple[list[Record], int]:
+        member = Topic(client, name).consume(group)
+        total = (await client.range(TopicKeys(name).dead_letters(group)[0], prefix=True, count_only=True)).count
+        if not total:
+            await existing_layout(client, TopicKeys(name), group)
+            return [], 0
+        return [*map(_letter_record, await member.dead_letters(limit=limit or total))], total
+
+    found, total = connected(invocation, read)
     show(invocation, found, ("id", "offset", "tries", "error", "value", "headers"))
     _print_tracebacks(invocation, found)
+    if 0 < limit < total:
+        invocation.eprint(f"These are the oldest {limit:,} of {total:,} dead letters. For all, add --limit 0.")
+
+
+def _topic_and_group(invocation: Invocation) -> tuple[str, str]:
+    if len(invocation.words) != 2:
+        raise bad_args(f"topics {invocation.command.name} requires a topic and a consumer group")
+    return invocation.words[0], invocation.words[1]
 
 
 def _print_tracebacks(invocation: Invocation, failures: Iterable[Json]) -> None:
@@ -66,35 +91,106 @@ def retry(invocation: Invocation) -> None:
     if len(invocation.words) < 2:
         raise bad_args("topics retry requires a topic and a consumer group, optionally followed by message IDs")
     name, group, *ids = invocation.words
-    count = connected(invocation, lambda client: Topic(client, name).consume(group).retry(*ids))
+
+    async def requeue(client: Client) -> int:
+        count = await Topic(client, name).consume(group).retry(*ids)
+        if not count:
+            await existing_layout(client, TopicKeys(name), group)
+        return count
+
+    count = connected(invocation, requeue)
     if count < len(set(ids)):
         text = f"{count} of {len(set(ids))} requeued: the rest are not dead letters of {group}"
         raise CommandError(EXIT_ERROR, text)
     invocation.line(f"{name}, {group}: {count} given back")
 
 
+def pause(invocation: Invocation) -> None:
+    """Stop a consumer group from starting further messages."""
+    name, group = _topic_and_group(invocation)
+
+    async def write(client: Client) -> None:
+        await _warn_of_outdated_members(invocation, client, name, group)
+        earlier = await pause_group(client, TopicKeys(name), group)
+        text = "paused" if earlier is None else f"already {earlier.description}"
+        _report(invocation, text, paused=True, changed=earlier is None)
+
+    connected(invocation, write)
+
+
+def resume(invocation: Invocation) -> None:
+    """Let a paused consumer group continue."""
+    name, group = _topic_and_group(invocation)
+    was_paused = connected(invocation, lambda client: resume_group(client, TopicKeys(name), group))
+    _report(invocation, "resumed" if was_paused else "was not paused", paused=False, changed=was_paused)
+
+
+def skip(invocation: Invocation) -> None:
+    """Dead-letter one waiting message of a consumer group."""
+    if len(invocation.words) != 3:
+        raise bad_args("topics skip requires a topic, a consumer group, and the ID or offset of a message")
+    name, group, which = invocation.words
+
+    async def write(client: Client) -> Skipped:
+        await _warn_of_outdated_members(invocation, client, name, group)
+        return await skip_message(client, TopicKeys(name), group, which)
+
+    message_id, outcome = connected(invocation, write)
+    _report(invocation, f"message {message_id} {outcome.value}", id=message_id, outcome=outcome.name.lower())
+
+
+async def _warn_of_outdated_members(invocation: Invocation, client: Client, name: str, group: str) -> None:
+    if names := await outdated_members(client, TopicKeys(name), group):
+        what = invocation.command.name
+        invocation.eprint(readable(f"warning: members before 0.8.0 ignore a {what}; stop or upgrade {names}"))
+
+
+def _report(invocation: Invocation, text: str, **fields: Json) -> None:
+    """Print the outcome of a command on a consumer group."""
+    if invocation.printer().name == "json":
+        print_json(invocation, fields)
+    else:
+        invocation.line(readable(f"{invocation.words[0]}, {invocation.words[1]}: {text}"))
+
+
 def seek(invocation: Invocation) -> None:
     """Move a consumer group to a position, and print how many messages it will replay and skip."""
     if len(invocation.words) != 3:
-        raise bad_args("topics seek requires a topic, a consumer group, and oldest, newest or an offset")
+        raise bad_args("topics seek requires a topic, a consumer group, and oldest, newest, an offset or a time")
     name, group, text = invocation.words
     position = _position(text)
-    moved = connected(invocation, lambda client: seek_group(client, TopicKeys(name), group, position))
-    if invocation.printer().name == "json":
-        print_json(invocation, {"replayed": moved.replayed, "skipped": moved.skipped})
+
+    def announce(effect: SeekResult) -> None:
+        if effect.replayed:
+            invocation.eprint(f"The group will handle {many(effect.replayed, 'message')} again.")
+
+    if is_dry_run := invocation.flags.on("dry-run"):
+        moved = connected(invocation, lambda client: preview_seek(client, TopicKeys(name), group, position))
     else:
-        counts = f"{many(moved.replayed, 'message')} to replay, {moved.skipped:,} skipped"
-        invocation.line(readable(f"{name}, {group}: {counts}"))
+        moved = connected(invocation, lambda client: seek_group(client, TopicKeys(name), group, position, announce))
+    skipped = (
+        f"{moved.skipped:,} to skip (dry run: nothing was changed)" if is_dry_run else f"{moved.skipped:,} skipped"
+    )
+    _report(invocation, f"{many(moved.replayed, 'message')} to replay, {skipped}", **moved._asdict())
 
 
-def _position(text: str) -> int | Literal["oldest", "newest"]:
+def _position(text: str) -> Position:
     if text == "oldest":
         return "oldest"
     if text == "newest":
         return "newest"
-    if not text.isdecimal():
-        raise bad_args(f"the position must be oldest, newest or an offset, got {text!r}")
-    return int(text)
+    if text.isdecimal():
+        return int(text)
+    now = time.time()
+    try:
+        moment = parse_moment(text, now) if ":" in text else now - parse_duration(text) / 1e9
+    except ValueError as error:
+        if ":" in text:
+            raise bad_args(f"the time {text!r}: {error}") from None
+        raise bad_args(
+            f"the position must be oldest, newest or an offset, a time like 14:05 or an age like 2h, got {text!r}"
+        ) from None
+    return datetime.fromtimestamp(moment, UTC)
 
 
 def delete(invocation: Invocation) -> None:
@@ -110,21 +206,19 @@ def delete(invocation: Invocation) -> None:
     )
 
 
-async def _dead(client: Client, name: str, group: str) -> list[Record]:
-    return [
-        {
-            "id": letter.message.id,
-            "offset": letter.message.offset,
-            "tries": letter.tries,
-            "error": letter.error,
-            "traceback": letter.traceback,
-            "value": letter.message.value.decode(errors="replace"),
-            "headers": {**letter.message.headers},
-            "key": letter.message.key,
-            "published_at": letter.message.published_at.isoformat() if letter.message.published_at else None,
-        }
-        for letter in await Topic(client, name).consume(group).dead_letters()
-    ]
+def _letter_record(letter: DeadLetter) -> Record:
+    message = letter.message
+    return {
+        "id": message.id,
+        "offset": message.offset,
+        "tries": letter.tries,
+        "error": letter.error,
+        "traceback": letter.traceback,
+        "value": message.value.decode(errors="replace"),
+        "headers": {**message.headers},
+        "key": message.key,
+        "published_at": message.published_at.isoformat() if message.published_at else None,
+    }
 
 
 async def _topics(client: Client) -> list[Record]:

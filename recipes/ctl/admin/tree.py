@@ -63,6 +63,24 @@ a queue is not moving: paused, no worker, failing, or all slots busy.
 The table counts each item once. In JSON, "due" is READY and "not_due" is DELAYED plus RETRYING;
 "ready" and "delayed" count items by how they were enqueued, and include the claimed ones."""
 
+_GROUP_PAUSE_LONG = """Running handlers finish, and publishers can still add messages. The pause is stored in the
+cluster, so it outlasts restarts. Retention does not wait for a paused group. The command names any
+member that is too old to obey."""
+
+_SKIP_LONG = """The group keeps running, and keeps all its other progress. A handler that is working on the
+message is stopped as at a timeout. If the group is not running, it skips the message at its next
+start. 'topics retry' delivers the message again.
+
+'kvctl topics TOPIC --tracebacks' and 'kvctl problems' name the failing messages."""
+
+_SEEK_LONG = """Every message from the position on is delivered, even if the group has handled it, and every
+earlier one is skipped. To skip one stuck message without repeating others, use 'topics skip'.
+
+A time is read from the messages, so it is by the publishers' clocks.
+
+$ kvctl topics seek orders billing 2h --dry-run
+$ kvctl topics seek orders billing '2026-03-01 14:05'"""
+
 _PAUSE_LONG = """Running jobs finish, prefetched ones are released, and producers can still add items. The pause
 is stored in the cluster, so it outlasts restarts. The command names any consumer that ignores it."""
 
@@ -327,7 +345,10 @@ def recipe_commands() -> tuple[Command, ...]:
                     "dead <topic> <group>",
                     "Lists the dead letters of a consumer group",
                     "recipes.ctl.admin.topics:dead",
-                    flags=(Flag("tracebacks", False, "also print the traceback of each dead letter"),),
+                    flags=(
+                        Flag("tracebacks", False, "also print the traceback of each dead letter"),
+                        Flag("limit", 100, "maximum number of dead letters, or 0 for all"),
+                    ),
                 ),
                 Command(
                     "retry <topic> <group> [id...]",
@@ -335,9 +356,31 @@ def recipe_commands() -> tuple[Command, ...]:
                     "recipes.ctl.admin.topics:retry",
                 ),
                 Command(
-                    "seek <topic> <group> <oldest|newest|offset>",
+                    "pause <topic> <group>",
+                    "Stops a consumer group from starting further messages, until it is resumed",
+                    "recipes.ctl.admin.topics:pause",
+                    long=_GROUP_PAUSE_LONG,
+                    bare_is_name=True,
+                ),
+                Command(
+                    "resume <topic> <group>",
+                    "Lets a paused consumer group continue",
+                    "recipes.ctl.admin.topics:resume",
+                    bare_is_name=True,
+                ),
+                Command(
+                    "skip <topic> <group> <id|offset>",
+                    "Dead-letters one stuck message, so that the later messages of its key can proceed",
+                    "recipes.ctl.admin.topics:skip",
+                    long=_SKIP_LONG,
+                    bare_is_name=True,
+                ),
+                Command(
+                    "seek <topic> <group> <oldest|newest|offset|time>",
                     "Replays or skips messages: a stopped consumer group continues at this position",
                     "recipes.ctl.admin.topics:seek",
+                    flags=(Flag("dry-run", False, "only print how many messages it would replay and skip"),),
+                    long=_SEEK_LONG,
                     bare_is_name=True,
                 ),
                 _delete(

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from datetime import timedelta
 from types import TracebackType
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
@@ -31,7 +31,7 @@ def conflict(name: str, value: object, alias: str, other: object) -> ValueError:
     return ValueError(f"{name}={value!r} conflicts with its alias {alias}={other!r}: pass only {name}")
 
 
-def _text(show: Callable[[object], str], reason: object) -> str:
+def reason_text(show: Callable[[object], str], reason: object) -> str:
     """Format a failure reason. A broken ``__repr__`` or ``__str__`` must not prevent settling the message."""
     try:
         return show(reason)
@@ -113,7 +113,7 @@ class Delivery:
         if not self._settled:
             self._settled = True
             self._trace.failed("reject" if final else "nack")
-            self._shard.failed(self.message, _text(str, error), delay=delay, final=final, traceback=traceback)
+            self._shard.failed(self.message, reason_text(str, error), delay=delay, final=final, traceback=traceback)
             await self._shard.stored()
 
     async def release(self) -> None:
@@ -145,7 +145,7 @@ class Delivery:
                 if isinstance(error, AttemptStoppedError):  # by a drain: the next owner need not wait
                     await closing(self._shard.partition.session.client, self._fail(str(error), delay=0))
                 else:
-                    await self._fail(_text(repr, error), final=not is_retried, traceback=format_traceback(error))
+                    await self._fail(reason_text(repr, error), final=not is_retried, traceback=format_traceback(error))
             except RecipeError as failure:  # the body's exception is more useful
                 logger.info("%s", without_frames(failure), extra=self._trace.fields)
         else:  # cancelled: it neither succeeded nor failed
@@ -155,13 +155,49 @@ class Delivery:
         return f"Delivery({self.message.topic}/{self.message.id}, tries={self.tries})"
 
 
-class DeliveryAttempt(Attempt[T]):
-    """An attempt at a message. Its shard takes care of crash isolation, which iterators need too."""
+class GroupAttempt(Attempt[T]):
+    """An attempt at a message or a batch. The shards take care of crash isolation, which iterators need too."""
 
-    def __init__(self, runner: Runner[DeliveryAttempt[T]], handler: Handler[T], item: T, delivery: Delivery) -> None:
-        super().__init__(runner, handler, item, delivery._trace)
+    def __init__(
+        self, runner: Runner[Any], handler: Handler[T], item: T, trace: AttemptTrace, shards: Collection[Shard]
+    ) -> None:
+        super().__init__(runner, handler, item, trace)
+        self._shards = shards
+        self._skipped = ""
+        for shard in shards:
+            shard.add_attempt(self)
+
+    def skip(self, message_id: str) -> None:
+        """End the attempt as a timeout would, if it has this message."""
+        if self._has(message_id) and not self._has_ended and self._signal.reason is None:
+            self._skipped = message_id
+            self._context.run(self._time_out)
+
+    def _has(self, message_id: str) -> bool:
+        raise NotImplementedError
+
+    def _failure(self, error: BaseException | None) -> BaseException | None:
+        if not self._skipped:
+            return super()._failure(error)
+        failure = RecipeError(f"the handler was stopped, because an operator skipped message {self._skipped}")
+        failure.__cause__ = error if error is not None and error.__traceback__ else None  # shows where it hung
+        return failure
+
+    def _finish(self) -> None:
+        for shard in self._shards:
+            shard.remove_attempt(self)
+        super()._finish()
+
+
+class DeliveryAttempt(GroupAttempt[T]):
+    """An attempt at one message."""
+
+    def __init__(self, runner: Runner[Any], handler: Handler[T], item: T, delivery: Delivery) -> None:
+        super().__init__(runner, handler, item, delivery._trace, (delivery._shard,))
         self._delivery = delivery
-        delivery._shard.add_attempt(self)
+
+    def _has(self, message_id: str) -> bool:
+        return self._delivery.message.id == message_id
 
     async def _settle(self, failure: BaseException | None) -> None:
         await self._delivery._exit(failure)
@@ -172,10 +208,6 @@ class DeliveryAttempt(Attempt[T]):
         except SessionLostError as error:
             self._report(repr(self), error)
         return True
-
-    def _finish(self) -> None:
-        self._delivery._shard.remove_attempt(self)
-        super()._finish()
 
     def __repr__(self) -> str:
         return repr(self._delivery)

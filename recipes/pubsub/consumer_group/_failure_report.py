@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 from recipes._base.loggers import get_logger
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
@@ -18,6 +20,7 @@ class FailureReport:
 
     def __init__(self, client: Client, topic: str, group: str) -> None:
         self._problem = ProblemReporter(client, logger, "message_failing", f"group {group!r} of topic {topic!r}")
+        self._names = (topic, group)
         self._failing: dict[Backlog, str] = {}
         self._reported: str | None = None
 
@@ -37,11 +40,12 @@ class FailureReport:
     def _report(self) -> bool:
         """Report one of the failing messages, unless it is the same as before. Return whether there is one."""
         message_id = next(iter(self._failing.values()), None)
-        if message_id not in (None, self._reported):
+        if message_id is not None and message_id != self._reported:
+            command = shlex.join(["kvctl", "topics", "skip", *self._names, message_id])
             self._problem.report(
                 f"message {message_id} has failed at least {LASTING_TRIES} times, and the later messages of its key "
                 "are waiting for it",
-                "fix the handler's error, which is in the log",
+                f"fix the handler's error, which is in the log, or dead-letter the message: {command}",
             )
         self._reported = message_id
         return message_id is not None

@@ -5,7 +5,8 @@
                                                 +-- release_due --+--> dead ---------+
 
 Ordering: messages with the same key share their first 8 hexadecimal digits and are delivered sequentially, in order. No
-other message waits for a slow message or a retry.
+other message waits for a slow message or a retry. A batch may hold several consecutive messages of a key, and the key
+is free again when the last of them has left it.
 
 A member may have been killed by a poison message, and any message that it may have had in flight could be the one. The
 next attempt of each is counted in the record before it is delivered, and needs the consent of
@@ -18,9 +19,10 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from heapq import heappop, heappush
+from functools import partial
+from heapq import heapify, heappop, heappush
 from itertools import groupby
 from operator import attrgetter
 
@@ -35,7 +37,8 @@ FAILING_MAX = 100
 AHEAD_MIN = 16
 AHEAD_MAX = 512
 """Messages delivered ahead of the committed record. The window grows for fast handlers, so that they do not wait for
-commits, and shrinks for slow ones, because after a crash all these messages are suspects.
+commits, and shrinks for slow ones, because after a crash all these messages are suspects. It has room for at least
+one batch.
 """
 
 PREFETCH_BYTES = 8 * 1024 * 1024
@@ -49,6 +52,12 @@ SHARES_MAX = 32
 
 MESSAGE_BYTES = 300
 """The memory of a prefetched message besides its value and headers."""
+
+BATCH_BYTES_MAX = 8 * 1024 * 1024
+"""Payload bytes at which a batch takes no further message."""
+
+SKIPPED = "an operator skipped it"
+"""The error in the dead letter of a skipped message."""
 
 ERROR_CHARS_MAX = 1000
 """Maximum length of the error of a message that awaits a retry."""
@@ -64,12 +73,46 @@ class PendingLetter:
     traceback: str = ""
 
 
+class BatchRoom:
+    """The room that is left in a batch, while a member collects it from its shards.
+
+    Attributes:
+        size: The number of messages that the batch may have.
+        count: The number that it has.
+    """
+
+    __slots__ = ("_bytes", "count", "size")
+
+    def __init__(self, size: int) -> None:
+        self.size = size
+        self.count = 0
+        self._bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether no further message fits."""
+        return self.count >= self.size
+
+    def add(self, message: Message, size_max: int) -> bool:
+        """Count a message that may be in a batch of up to ``size_max``. Return False if it does not fit."""
+        if self.count >= self.size or self.count >= size_max:
+            return False
+        self.count += 1
+        self._bytes += len(message.value)
+        if self._bytes >= BATCH_BYTES_MAX:
+            self.size = self.count
+        elif size_max < self.size:
+            self.size = size_max
+        return True
+
+
 class Backlog:
     """The owner's state of a shard's messages: prefetched, in flight, failing, or processed out of order.
 
     Args:
         progress: The record found at takeover. Its due times, like all times here, are on the caller's clock.
         tries_max: The number of attempts before a message is dead-lettered.
+        batch: The size of the member's batches.
 
     Attributes:
         shards: The group's number of shards.
@@ -84,7 +127,7 @@ class Backlog:
         settled: The offset of each settled message. The caller clears it.
     """
 
-    def __init__(self, progress: ShardProgress, *, tries_max: int) -> None:
+    def __init__(self, progress: ShardProgress, *, tries_max: int, batch: int = 1) -> None:
         shares = min(progress.shards or 1, SHARES_MAX)
         self.prefetch_bytes = PREFETCH_BYTES // shares
         self.is_full = False
@@ -113,6 +156,13 @@ class Backlog:
         self._read_bytes = 0
         self._free: deque[Message] = deque()
         self._behind: dict[str, deque[Message]] = {}
+        self._followers: dict[str, int] = {}
+        """By key, how many of its messages are in a batch besides the first."""
+        self._batch = batch
+        self._size_limits: dict[str, int] = {}
+        """By id, the largest batch for a message whose last batch has failed."""
+        self._skips: dict[str, int] = {}
+        """The offsets of the messages that an operator wants dead-lettered, by id."""
         self._open = 0
         self._due = dict(progress.due)
         self._retries: list[tuple[float, str, int, Message]] = []
@@ -126,16 +176,18 @@ class Backlog:
         if progress.alone:  # it was the only message in flight
             self._tries[progress.alone] = self._tries.get(progress.alone, 0) + 1
         self._suspects_ahead = progress.ahead
-        self._ahead = AHEAD_MIN
+        self._ahead_min = max(AHEAD_MIN, min(batch, LEFT_MAX))
+        self._ahead_max = max(AHEAD_MAX, 2 * self._ahead_min)
+        self._ahead = self._ahead_min
         self._after_crash = set(self._tries) if self._died else set()
         self._suspects: dict[str, bool] = {}
         """The messages whose next attempt is counted in advance, and whether they may have been in a crash."""
         self._uncounted: deque[Message] = deque()
-        self._isolated: Message | None = None
-        """The suspect whose attempt is being counted, until it is delivered."""
+        self._isolated: list[Message] = []
+        """The suspect or batch of suspects whose attempt is being counted, until it is delivered."""
         self._counted: frozenset[str] = frozenset()
         self._counted_stored = self._counted
-        self._written = (self._counted, 0, AHEAD_MIN)
+        self._written = (self._counted, 0, self._ahead)
         self._unseen = set(self._tries)
 
     def taken_over(self, revision: int) -> None:
@@ -188,6 +240,7 @@ class Backlog:
             if self._may_be_handed_out(message, has_crashed=message.id in self._after_crash):
                 self._enqueue(message)
         self._knows_revived = are_all
+        self._apply_skips()
         self.may_deliver = True
 
     def forget(self, message: Message) -> None:
@@ -212,16 +265,107 @@ class Backlog:
             admit: Returns whether a suspect may start. If so, it is delivered after the next commit.
         """
         self.may_deliver = False
-        if self._isolated is not None and self._isolated.id not in self._counted_stored:
+        if self._isolated:
+            return self._take_isolated()[0] if self._is_isolated_counted else None
+        message = self._next_free(admit)
+        if message is None:
             return None
-        message = self._isolated or self._next_free(admit)
-        if message is None or (message is not self._isolated and message.id in self._suspects):
-            self._isolated = message
+        if message.id in self._suspects:
+            self._isolated = [message]
             return None
-        self._isolated = None
         self.in_flight[message.id] = message
         self.may_deliver = True
         return message
+
+    def take_batch(self, room: BatchRoom, admit: Callable[[Message, Suspicion], bool]) -> list[Message]:
+        """Like :meth:`take`, for as many messages as fit. Each key's messages are in order."""
+        if self._isolated:  # they are a batch of their own
+            self.may_deliver = self._is_isolated_counted
+            if room.count or not self._is_isolated_counted:
+                return []
+            room.count = room.size = len(self._isolated)
+            return self._take_isolated()
+        first = self._next_free(admit)
+        self.may_deliver = first is not None
+        if first is None:
+            return []
+        if first.id in self._suspects:
+            self._isolated = self._with_other_suspects(first, admit)
+            return []
+        joins = partial(self._joins, room)
+        if not joins(first):
+            self._free.appendleft(first)
+            return []
+        messages = self._gather(first, room, joins)
+        self.in_flight.update({message.id: message for message in messages})
+        return messages
+
+    @property
+    def has_isolated(self) -> bool:
+        """Whether an attempt is counted, or about to be, and has not been delivered."""
+        return bool(self._isolated)
+
+    @property
+    def _is_isolated_counted(self) -> bool:
+        return all(message.id in self._counted_stored for message in self._isolated)
+
+    def _take_isolated(self) -> list[Message]:
+        messages = self._isolated
+        self._isolated = []
+        self.in_flight.update({message.id: message for message in messages})
+        self.may_deliver = True
+        return messages
+
+    def _gather(self, first: Message, room: BatchRoom, joins: Callable[[Message], bool]) -> list[Message]:
+        """Return a batch: the first message of as many keys as possible, and then the messages behind those."""
+        free = self._free
+        heads = [first]
+        while not room.is_full:
+            if not free and not self._admit_next():
+                break
+            if free:
+                if not joins(free[0]):
+                    break
+                heads.append(free.popleft())
+        followers = []
+        for head in heads:
+            key = head.id[:KEY_DIGITS]
+            behind = self._behind[key]
+            while behind and joins(behind[0]):
+                followers.append(behind.popleft())
+                self._waiting_bytes -= len(followers[-1].value)
+                self._followers[key] = self._followers.get(key, 0) + 1
+        return heads + followers
+
+    def _joins(self, room: BatchRoom, message: Message) -> bool:
+        """Count a message as part of a batch, if it may be delivered now and fits."""
+        message_id = message.id
+        if message_id in self._due or message_id in self._suspects:
+            return False
+        # A revived message runs alone, because the topic's own copy, with the same id, may be next to it.
+        return room.add(message, 1 if self._is_revived(message) else self._size_limits.get(message_id, room.size))
+
+    def _with_other_suspects(self, first: Message, admit: Callable[[Message, Suspicion], bool]) -> list[Message]:
+        """Return a batch of messages whose attempts are counted in advance. Most crashes are not a message's fault."""
+        room = BatchRoom(self._batch)
+
+        def may_share(message: Message) -> bool:
+            return message.id not in self._due and self._suspicion(message) is not Suspicion.SUSPECT
+
+        def joins(message: Message) -> bool:
+            if message.id not in self._suspects or message.id in self._counted or not may_share(message):
+                return False
+            if not room.add(message, room.size) or not admit(message, self._suspicion(message)):
+                return False
+            self._counted |= {message.id}
+            return True
+
+        if not may_share(first):
+            return [first]
+        room.add(first, room.size)
+        self._free.extendleft(reversed(self._uncounted))
+        self._uncounted.clear()
+        return self._gather(first, room, joins)
 
     def _next_free(self, admit: Callable[[Message, Suspicion], bool]) -> Message | None:
         while True:
@@ -237,12 +381,18 @@ class Backlog:
                 else:
                     return message
                 continue
-            if not self._read:
+            if not self._admit_next():
                 return None
-            self._forget_before(self._read[0][0].offset)
-            if self.is_stopped or self.admitted - self._admitted_stored >= self._ahead:
-                return None
-            self._admit(self._read.popleft())
+
+    def _admit_next(self) -> bool:
+        """Start tracking the next prefetched revision. Return False if there is none, or it has to wait."""
+        if not self._read:
+            return False
+        self._forget_before(self._read[0][0].offset)
+        if self.is_stopped or self.admitted - self._admitted_stored >= self._ahead:
+            return False
+        self._admit(self._read.popleft())
+        return True
 
     def _suspicion(self, message: Message) -> Suspicion:
         if not self._suspects[message.id]:
@@ -307,6 +457,8 @@ class Backlog:
             self._unseen.discard(message.id)
             if not self._died or self._examine(message):
                 self._enqueue(message)
+        if self._skips and offset in self._skips.values():
+            self._apply_skips()
 
     def _enqueue(self, message: Message) -> None:
         """Queue a message for delivery behind earlier messages with the same key."""
@@ -366,7 +518,10 @@ class Backlog:
             return
         self._failure = Failure(message.id, reason[:ERROR_CHARS_MAX], traceback)
         self._due[message.id] = due
-        self._await_retry(message)
+        self._size_limits[message.id] = 1
+        if not self._return_behind(message):
+            self._await_retry(message)
+        self._apply_skips()
 
     def _await_retry(self, message: Message) -> None:
         heappush(self._retries, (self._due[message.id], message.id, message.offset, message))
@@ -382,10 +537,27 @@ class Backlog:
             self.may_deliver = True
         return self._retries[0][0] if self._retries else math.inf
 
-    def requeue(self, message: Message) -> None:
-        """Queue a message for redelivery without counting an attempt."""
+    def requeue(self, message: Message, *, batch_max: int | None = None) -> None:
+        """Queue a message for redelivery without counting an attempt, in a batch of at most ``batch_max``."""
         self._let_go(message)
-        self._free.appendleft(message)
+        if batch_max is not None:
+            self._size_limits[message.id] = batch_max
+        if not self._return_behind(message):
+            self._free.appendleft(message)
+        self._apply_skips()
+
+    def _return_behind(self, message: Message) -> bool:
+        """Queue a message behind those of its key that are still in its batch. Return False if there are none.
+
+        A batch has to return its messages newest first.
+        """
+        key = message.id[:KEY_DIGITS]
+        if key not in self._followers:
+            return False
+        self._drop_follower(key)
+        self._behind[key].appendleft(message)
+        self._waiting_bytes += len(message.value)
+        return True
 
     def dead_lettered(self, message: Message) -> None:
         """Record that a message from ``dead`` is written as a dead letter in the next commit."""
@@ -420,6 +592,7 @@ class Backlog:
 
     def _settle(self, message: Message) -> None:
         self._tries.pop(message.id, None)
+        self._size_limits.pop(message.id, None)
         if self._is_revived(message):
             self.ended.append(message)
             return
@@ -435,12 +608,81 @@ class Backlog:
 
     def _next_behind(self, message: Message) -> None:
         key = message.id[:KEY_DIGITS]
+        if key in self._followers:
+            self._drop_follower(key)
+            return
         behind = self._behind[key]
         if behind:
             self._waiting_bytes -= len(behind[0].value)
             self._free.appendleft(behind.popleft())
         else:
             del self._behind[key]
+
+    def _drop_follower(self, key: str) -> None:
+        self._followers[key] -= 1
+        if not self._followers[key]:
+            del self._followers[key]
+
+    # skipping
+
+    def skip(self, requests: Mapping[str, int]) -> None:
+        """Dead-letter these messages, given their offsets by id: now, or when they are read or their attempt fails."""
+        self._skips = dict(requests)
+        self._apply_skips()
+
+    def look_for_skipped(self) -> None:
+        """Track the prefetched messages, although none is delivered, if one of them may have to be skipped."""
+        while self._skips and self._admit_next():
+            pass
+
+    def _apply_skips(self) -> None:
+        for message_id in self._skips:
+            if (message := self._withdraw(message_id)) is not None:
+                self._suspects.pop(message_id, None)
+                self._due.pop(message_id, None)
+                self.dead.append(self._skipped_letter(message))
+                self.may_deliver = True
+
+    def _withdraw(self, message_id: str) -> Message | None:
+        """Remove and return a message that waits for its key, for a slot or for its retry."""
+        behind = self._behind.get(message_id[:KEY_DIGITS])
+        if behind is None:
+            return None
+        if (message := _remove(behind, message_id)) is not None:
+            self._waiting_bytes -= len(message.value)
+            return message
+        message = _remove(self._free, message_id) or _remove(self._uncounted, message_id)
+        if retry := next((retry for retry in self._retries if retry[1] == message_id), None):
+            self._retries.remove(retry)
+            heapify(self._retries)
+            message = retry[-1]
+            self._waiting_bytes -= len(message.value)
+        if message is not None:
+            self._next_behind(message)
+        return message
+
+    def _skipped_letter(self, message: Message) -> PendingLetter:
+        failure = self._failure
+        if failure is None or failure.id != message.id:
+            return PendingLetter(message, self.tries(message), SKIPPED)
+        return PendingLetter(message, self.tries(message), f"{SKIPPED}; last error: {failure.error}", failure.traceback)
+
+    def finished_skips(self) -> list[str]:
+        """Return the ids of the requests whose messages are no longer pending. They must not hit a later retry."""
+        if not self._skips or not self._knows_revived:
+            return []
+        letters = (letter.message for letter in (*self.dead, *self.postponed))
+        pending = {message.id for message in (*self.in_flight.values(), *self._isolated, *letters)}
+        return [
+            message_id
+            for message_id, offset in self._skips.items()
+            if offset <= self._through and offset not in self._unread and message_id not in pending
+        ]
+
+    def forget_skips(self, message_ids: Iterable[str]) -> None:
+        """Record that these requests were deleted."""
+        for message_id in message_ids:
+            self._skips.pop(message_id, None)
 
     # committing
 
@@ -454,9 +696,9 @@ class Backlog:
         used = self.admitted - self._admitted_stored
         ahead = self._ahead
         if used >= ahead // 2:
-            ahead = min(2 * ahead, AHEAD_MAX)
+            ahead = min(2 * ahead, self._ahead_max)
         elif used < ahead // 8:
-            ahead = max(ahead // 2, AHEAD_MIN)
+            ahead = max(ahead // 2, self._ahead_min)
         counted = self._counted if owner else frozenset()  # a member that releases the shard has not crashed
         tries = self._tries | {message_id: self._tries.get(message_id, 0) + 1 for message_id in counted}
         self._written = (counted, self.admitted, ahead)
@@ -478,6 +720,7 @@ class Backlog:
             due=due,
             shards=self.shards,
             done=done,
+            obeys_controls=bool(owner),
         )
 
     def forget_failure(self) -> None:
@@ -489,6 +732,13 @@ class Backlog:
         self._counted_stored, self._admitted_stored, self._ahead = self._written
         self._done = {offset: ids for offset, ids in self._done.items() if offset in self._left}
         self.may_deliver = True
+
+
+def _remove(queue: deque[Message], message_id: str) -> Message | None:
+    message = next((message for message in queue if message.id == message_id), None)
+    if message is not None:
+        queue.remove(message)
+    return message
 
 
 def _memory_of(message: Message) -> int:

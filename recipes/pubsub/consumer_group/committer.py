@@ -24,7 +24,7 @@ from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry, is_outage
 from recipes.client.server_clock import servers_now
-from recipes.client.txn import Get, ModRevision, Put
+from recipes.client.txn import Delete, Get, ModRevision, Put
 from recipes.client.types import TxnResult
 from recipes.errors import ClientError
 from recipes.primitives.partitioner.partitioner import Partition
@@ -42,6 +42,9 @@ STORE_SECONDS = 0.05
 
 EXTRA_WRITES_MAX = 90
 """Maximum dead-letter writes and deletions per commit, within the limit of 128 operations per txn."""
+
+SKIPS_MAX = 20
+"""Maximum requests to skip a message that one commit deletes, within the same limit."""
 
 POSTPONED_SECONDS = 1.0
 """The interval between attempts to write a dead letter that a full store has rejected."""
@@ -90,6 +93,7 @@ class Committer:
         self._letters: list[Put] = []
         self._pending: list[PendingLetter] = []
         self._ended: list[Message] = []
+        self._skips: list[str] = []
         self._waiters: list[asyncio.Future[None]] = []
         self._batch_until = 0.0
         self._resume_at = 0.0
@@ -125,6 +129,7 @@ class Committer:
         if not releases and loop.time() >= self._resume_at:
             backlog.resume(1)
         self._add_ends()
+        self._skips = backlog.finished_skips()[:SKIPS_MAX]
         waiters: list[asyncio.Future[None]] = []
         if not backlog.has_more:  # otherwise some waiters depend on the next txn
             waiters = self._waiters
@@ -182,6 +187,7 @@ class Committer:
                 dead.reason,
                 extra={**self._fields, "message_id": message.id, "attempt": dead.tries},
             )
+        self._backlog.forget_skips(self._skips)
         self._backlog.resume(2 * len(self._pending))  # there is room again
         self._letters.clear()
         self._pending.clear()
@@ -244,6 +250,7 @@ class Committer:
         retry = Retry(logger, self._key, on=is_outage, extra=self._fields)
         letters = self._dead_letters
         ends = [letters.ending(message) for message in self._ended]
+        ends += [Delete(keys.skips(self._group) + message_id) for message_id in self._skips]
 
         def commit(lasting: Sequence[Put]) -> Awaitable[TxnResult]:
             return self._client.txn(

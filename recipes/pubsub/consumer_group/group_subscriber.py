@@ -8,6 +8,7 @@ Keys, under ``topics.groups/<topic>/<group>/``:
 
 - ``begin``: "oldest" or "new", written by the first member; its create revision is the group's start;
 - ``shards/<number>``: the group's committed offsets in a shard: :mod:`recipes.pubsub.consumer_group.offsets`;
+- ``controls/``: a pause, and messages to skip: :mod:`recipes.pubsub.consumer_group._controls`;
 - ``lost``: the number of unprocessed messages that retention deleted:
   :mod:`recipes.pubsub.consumer_group.lost_messages`.
 
@@ -21,40 +22,37 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
-from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from contextvars import Context
 from datetime import timedelta
 from functools import partial
-from operator import attrgetter
-from typing import Self, TypeVar
+from typing import Any, Self, TypeVar
 
 from recipes._base.arguments import TimeLimit, duration, whole_number
 from recipes._base.lifecycle import Condition, Openable, first_of, start_detached, undone_by
 from recipes._base.loggers import get_logger
-from recipes._core.attempt import Handler
-from recipes._core.first_write import create_key
+from recipes._core.attempt import Attempt, Handler
 from recipes._core.handler_runner import Runner, Stoppable
 from recipes._core.host import Host
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import Origin
 from recipes.client.retry import Retry
-from recipes.client.txn import CreateRevision, Get, Put
-from recipes.client.types import TxnResult
 from recipes.errors import ClientError
 from recipes.jobs.queue.dead_letter_hook import DeadLetterHook
 from recipes.primitives.partitioner.partitioner import HostedPartitioner, Partition
-from recipes.pubsub.consumer_group._delivery import Delivery, DeliveryAttempt, conflict
+from recipes.pubsub.consumer_group._controls import Controls
+from recipes.pubsub.consumer_group._creation import create_group
+from recipes.pubsub.consumer_group._delivery import Delivery, conflict
 from recipes.pubsub.consumer_group._failure_report import FailureReport
 from recipes.pubsub.consumer_group._group_admin import _GroupAdmin
+from recipes.pubsub.consumer_group._ready_shards import NextAttempt, ReadyShards, message_by_message, one_by_one
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
-from recipes.pubsub.consumer_group.layout import start_offset
 from recipes.pubsub.consumer_group.loss_report import LossReport
 from recipes.pubsub.consumer_group.shard import Shard, ShardSettings, load_shard
 from recipes.pubsub.consumer_group.shard_count import FixedShardCount
-from recipes.pubsub.keys import BEGIN, TopicKeys
+from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import Message, Resync
 
 __all__ = ["DEFAULT_TRIES", "DRAIN_SECONDS", "Delivery", "GroupSubscriber", "run_on_host"]
@@ -125,6 +123,7 @@ class GroupSubscriber(_GroupAdmin, Openable):
         self._keep = keep
         self._shards = whole_number("shards", shards)
         self.max_tries: int | None = _max_tries(max_tries, tries)
+        self._batch = 1
         self._failures = FailureReport(client, keys.name, group)
         self._replay = replay
         self._ttl = ttl
@@ -140,7 +139,7 @@ class GroupSubscriber(_GroupAdmin, Openable):
         self._is_withdrawn = False
         self._joining = asyncio.Lock()
         self._opened_by_run = False
-        self._ready: deque[Shard] = deque()
+        self._ready = ReadyShards()
         self._working: set[Shard] = set()
         self._condition = Condition()
         self._task: asyncio.Task[None] | None = None
@@ -173,12 +172,12 @@ class GroupSubscriber(_GroupAdmin, Openable):
 
     @undone_by(lambda _, delivery: delivery.release())
     async def __anext__(self) -> Delivery:
-        while (delivery := self._next_if_ready()) is None:
+        while (delivery := self._next_if_ready(self._ready.take)) is None:
             await self._condition.wait()
         return delivery
 
-    def _next_if_ready(self) -> Delivery | None:
-        """Return the next delivery, or None if the caller must wait.
+    def _next_if_ready(self, take: Callable[[], T | None]) -> T | None:
+        """Return the next delivery or attempt, or None if the caller must wait.
 
         Raises:
             StopAsyncIteration: the subscription was closed.
@@ -187,8 +186,8 @@ class GroupSubscriber(_GroupAdmin, Openable):
             raise StopAsyncIteration
         if self._origin is not None:
             self._origin.check(f"the subscription of group {self.group!r}")
-        if (delivery := self._take()) is not None:
-            return delivery
+        if (taken := take()) is not None:
+            return taken
         if self._task is None:
             raise RuntimeError("the subscription is not open: enter it as a context manager first")
         if self._task.done():
@@ -196,22 +195,8 @@ class GroupSubscriber(_GroupAdmin, Openable):
             raise StopAsyncIteration
         return None
 
-    def _take(self) -> Delivery | None:
-        """Return a message from the next shard that has one, round-robin, so that no shard starves."""
-        while self._ready:
-            shard = self._ready.popleft()
-            message = shard.take()
-            if message is not None:
-                self._ready.append(shard)
-                return Delivery(shard, message, shard.tries(message))
-            shard.offered = False
-        return None
-
     def _offered(self, shard: Shard) -> None:
-        """Mark a shard as possibly having messages."""
-        if not shard.offered:
-            shard.offered = True
-            self._ready.append(shard)
+        self._ready.offer(shard)
         self._condition.notify_all()
 
     def _missed(self, gap: Resync) -> None:
@@ -261,7 +246,8 @@ class GroupSubscriber(_GroupAdmin, Openable):
 
         work = Handler.checked(handler, timeout)
         seconds = duration("drain", drain, zero=True)
-        await self._run_on(Host(), work, attrgetter("message"), concurrency, seconds, on_dead_letter)
+        hook = self._hook(on_dead_letter, work.timeout)
+        await self._run_on(Host(), message_by_message(work), concurrency, seconds, hook)
 
     def _hook(
         self, function: Callable[[DeadLetter], object] | None, timeout: float | timedelta | None
@@ -274,18 +260,16 @@ class GroupSubscriber(_GroupAdmin, Openable):
     async def _run_on(
         self,
         host: Host,
-        handler: Handler[T],
-        argument: Callable[[Delivery], T],
+        next_attempt: NextAttempt,
         concurrency: int,
         seconds: float,
-        on_dead_letter: Callable[[DeadLetter], object] | None,
+        hook: DeadLetterHook[DeadLetter] | None,
     ) -> None:
         """Like :meth:`run`, with the session and the slots of ``host``, and a drain period in seconds."""
         if self._closed and not self._opened_by_run:
             raise RuntimeError(f"{self!r} was closed: open it again, or create a new one with Topic.consume")
 
         whole_number("concurrency", concurrency)
-        hook = self._hook(on_dead_letter, handler.timeout)
         after_run = AsyncExitStack()  # outside the part that stop() cancels
 
         async def consume() -> None:
@@ -293,7 +277,7 @@ class GroupSubscriber(_GroupAdmin, Openable):
                 await self._condition.wait()
             self._drains.append(seconds)
             after_run.push_async_callback(self._end_run, seconds)
-            await self._consume(host, handler, argument, concurrency, seconds)
+            await self._consume(host, next_attempt, concurrency, seconds)
 
         async with after_run:
             if hook is None:
@@ -302,15 +286,12 @@ class GroupSubscriber(_GroupAdmin, Openable):
                 self._letters.hook_call = hook.call
                 await self._runs.run(hook.run_beside(consume, host, concurrency, self._ttl, seconds))
 
-    async def _consume(
-        self, host: Host, handler: Handler[T], argument: Callable[[Delivery], T], concurrency: int, drain: float
-    ) -> None:
-        """Join the group if necessary, and start an attempt for each delivery. An idle member holds no slot."""
-        runner: Runner[DeliveryAttempt[T]] = Runner(host.dispatcher, concurrency)
+    async def _consume(self, host: Host, next_attempt: NextAttempt, concurrency: int, drain: float) -> None:
+        """Join the group if necessary, and start an attempt in each free slot. An idle member holds no slot."""
+        runner: Runner[Attempt[Any]] = Runner(host.dispatcher, concurrency)
 
-        def take() -> DeliveryAttempt[T] | None:
-            delivery = None if self._closed else self._take()
-            return None if delivery is None else DeliveryAttempt(runner, handler, argument(delivery), delivery)
+        def take() -> Attempt[Any] | None:
+            return None if self._closed else next_attempt(self._ready, runner)
 
         self._consumers += 1
         try:
@@ -320,8 +301,8 @@ class GroupSubscriber(_GroupAdmin, Openable):
                     await self._open_when_possible(host)
             while True:
                 await runner.reserve_spare(take)
-                if (delivery := self._next_if_ready()) is not None:
-                    runner.lane.start(DeliveryAttempt(runner, handler, argument(delivery), delivery))
+                if (attempt := self._next_if_ready(take)) is not None:
+                    runner.lane.start(attempt)
                 else:
                     runner.lane.unreserve()
                     await self._condition.wait()
@@ -388,30 +369,8 @@ class GroupSubscriber(_GroupAdmin, Openable):
         await self._find_begin()
         await self._partitioner.open()
 
-    async def _find_begin(self) -> int:
-        """Return the offset after which the group starts, storing it first if the group is new."""
-        begin = self._base + BEGIN
-        value = "oldest" if self._replay else "new"
-
-        def commit(extra: Sequence[Put]) -> Awaitable[TxnResult]:
-            return self._client.txn(
-                when=[CreateRevision(begin) == 0],
-                then=[Get(self._keys.floor), Put(begin, value), *extra],
-                otherwise=[Get(begin)],
-            )
-
-        result = await create_key(self._client, begin, len(value), commit)
-        if result.succeeded:
-            if self._replay and (floor := self._keys.gone(result.range(0).first, ())):
-                logger.warning(
-                    "group %s of topic %s is new: messages up to offset %d were trimmed before its first start",
-                    self.group,
-                    self._keys.name,
-                    floor,
-                    extra=self._fields,
-                )
-            return 0 if self._replay else result.revision
-        return start_offset(result.range(0)[0])
+    def _find_begin(self) -> Awaitable[int]:
+        return create_group(self._client, self._keys, self.group, replay=self._replay)
 
     def _hand_over_seconds(self) -> float:
         if self._is_withdrawn:
@@ -420,9 +379,11 @@ class GroupSubscriber(_GroupAdmin, Openable):
 
     async def _run(self) -> None:
         losses = LossReport(self._client, self._keys, self.group, self._missed)
+        controls = Controls(self._client, self._keys, self.group, self._apply_controls)
         try:
-            shards = self._partitioner.run(partial(self._work, losses), drain=sys.maxsize)  # each limits its hand-over
-            await first_of(shards, losses.run())
+            work = partial(self._work, losses, controls)
+            shards = self._partitioner.run(work, drain=sys.maxsize)  # each limits its hand-over
+            await first_of(shards, losses.run(), controls.run())
         except Exception as error:
             if not self._closed:
                 raise
@@ -440,7 +401,14 @@ class GroupSubscriber(_GroupAdmin, Openable):
                 extra=self._fields,
             )
 
-    async def _work(self, losses: LossReport, partition: Partition) -> None:
+    def _apply_controls(self) -> None:
+        for shard in self._working:
+            if shard.is_working:
+                shard.apply_controls()
+
+    async def _work(self, losses: LossReport, controls: Controls, partition: Partition) -> None:
+        if not controls.loaded.is_set():
+            await first_of(controls.loaded.wait(), partition.revoked.wait())
         settings = ShardSettings(
             client=self._client,
             keys=self._keys,
@@ -450,6 +418,8 @@ class GroupSubscriber(_GroupAdmin, Openable):
             count=self._partitioner.count,
             tries=self.max_tries,
             failures=self._failures,
+            batch=self._batch,
+            controls=controls,
             begin=self._find_begin,
             retry_delay=lambda: self._retry_delay,
             drain=self._hand_over_seconds,
@@ -501,7 +471,6 @@ async def run_on_host(
     handler: Handler[Delivery],
     concurrency: int,
     drain: float,
-    on_dead_letter: Callable[[DeadLetter], object] | None = None,
 ) -> None:
     """Like :meth:`GroupSubscriber.run`, with the session and the slots of ``host``. The handler takes the delivery."""
-    await subscriber._run_on(host, handler, lambda delivery: delivery, concurrency, drain, on_dead_letter)
+    await subscriber._run_on(host, one_by_one(lambda _: handler), concurrency, drain, None)

@@ -10,6 +10,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
+from recipes._base.arguments import plain_name
 from recipes.client.client import Client
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Txn
 from recipes.client.types import KeyValue
@@ -93,6 +94,14 @@ async def read_layout(client: Client, keys: TopicKeys, group: str) -> Layout | N
         return None
     count_revision = 0 if count is None else count.mod_revision
     return Layout(keys, group, shards, found.revision, begin.create_revision, count_revision, found.range(2).count > 0)
+
+
+async def existing_layout(client: Client, keys: TopicKeys, group: str) -> Layout:
+    """Like :func:`read_layout`, but raise ``RecipeError`` if the group has never run, as when it is misspelled."""
+    layout = await read_layout(client, TopicKeys(plain_name("topic", keys.name)), plain_name("group", group))
+    if layout is None:
+        raise RecipeError(f"topic {keys.name!r} has no consumer group {group!r}: 'kvctl topics' lists the groups")
+    return layout
 
 
 def start_offset(begin: KeyValue) -> int:

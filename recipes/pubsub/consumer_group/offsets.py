@@ -15,6 +15,7 @@ The record is human-readable JSON:
 - ``shards``: the number of shards that the record was written for. Members before 0.7.0 drop it, ``due`` and ``done``;
 - ``owner``: the fencing token of the shard's owner, removed when the owner releases the shard;
 - ``ahead``: how many messages the owner may deliver before it commits again;
+- ``controls``: set by an owner that obeys a pause and a skip. Members before 0.8.0 drop it;
 - ``alone``, from members before 0.6.0: a message whose attempt is counted if the owner dies.
 
 Set bits mark *pending* revisions, not processed ones. Most revisions belong to other shards or programs, and at most
@@ -76,6 +77,7 @@ class ShardProgress:
         due: When each waiting retry is due, by message id.
         shards: The number of shards that the record was written for, or 0 if unknown.
         done: The ids of the settled messages in the revisions of ``left``, by revision.
+        obeys_controls: Whether the owner obeys a pause and a skip.
     """
 
     offset: int
@@ -89,6 +91,7 @@ class ShardProgress:
     due: Mapping[str, float] = field(default_factory=lambda: MappingProxyType({}))
     shards: int = 0
     done: Mapping[int, Collection[str]] = field(default_factory=lambda: MappingProxyType({}))
+    obeys_controls: bool = False
 
     @property
     def reached(self) -> int:
@@ -117,6 +120,8 @@ class ShardProgress:
         if self.owner:
             record["owner"] = self.owner
             record["ahead"] = self.ahead
+        if self.obeys_controls:
+            record["controls"] = 1
         if self.left:
             record |= self._pending_fields()
         if self.done:
@@ -171,7 +176,9 @@ class ShardProgress:
             due = {str(name): float(time) for name, time in parsed.get("due", {}).items()}
             shards = int(parsed.get("shards", 0))
             done = _decode_done(parsed.get("done", ()))
-            return cls(offset, left, through, tries, owner, alone, ahead, failure, due, shards, done)
+            return cls(
+                offset, left, through, tries, owner, alone, ahead, failure, due, shards, done, "controls" in parsed
+            )
         except (KeyError, TypeError, AttributeError, StopIteration) as error:
             raise ValueError(f"invalid consumer group offsets: {record[:80]!r} ({error!r})") from error
 

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
+from recipes._core.host import Host
 from recipes.client.client import Client
+from recipes.pubsub.consumer_group._ready_shards import NextAttempt
+from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber
 from recipes.pubsub.consumer_group.shard_count import DeclaredShardCount
 from recipes.pubsub.keys import TopicKeys
@@ -13,9 +17,28 @@ from recipes.pubsub.keys import TopicKeys
 class ServiceSubscriber(GroupSubscriber):
     """A member that joins with any stored number of shards. If ``declares_shards``, the group converts to its own."""
 
-    def __init__(self, client: Client, keys: TopicKeys, group: str, *, declares_shards: bool, **options: Any) -> None:
+    def __init__(
+        self, client: Client, keys: TopicKeys, group: str, *, declares_shards: bool, batch: int = 1, **options: Any
+    ) -> None:
         self._declares_shards = declares_shards
         super().__init__(client, keys, group, **options)
+        self._batch = batch
+
+    async def create_group(self) -> None:
+        """Create the group without joining it, unless it exists."""
+        await self._find_begin()
+
+    async def run_on(
+        self,
+        host: Host,
+        next_attempt: NextAttempt,
+        concurrency: int,
+        drain: float,
+        on_dead_letter: Callable[[DeadLetter], object] | None,
+        timeout: float | None,
+    ) -> None:
+        """Like :meth:`run`, with the session and the slots of ``host``. ``timeout`` applies to the hook."""
+        await self._run_on(host, next_attempt, concurrency, drain, self._hook(on_dead_letter, timeout))
 
     def _new_count(self) -> DeclaredShardCount:
         return DeclaredShardCount(self._client, self._keys, self.group, self._shards, is_declared=self._declares_shards)

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from recipes._base.lifecycle import Condition, start_detached
 from recipes._base.loggers import get_logger
@@ -34,8 +34,9 @@ from recipes.client.txn import Get
 from recipes.errors import ClientError, CompactedError, RecipeError, SessionLostError
 from recipes.primitives.partitioner.partition_count import PartitionCount
 from recipes.primitives.partitioner.partitioner import Partition
+from recipes.pubsub.consumer_group._controls import Controls
 from recipes.pubsub.consumer_group._failure_report import FailureReport
-from recipes.pubsub.consumer_group.backlog import Backlog
+from recipes.pubsub.consumer_group.backlog import Backlog, BatchRoom
 from recipes.pubsub.consumer_group.committer import Committer, convert_due_times
 from recipes.pubsub.consumer_group.dead_letters import DeadLetters
 from recipes.pubsub.consumer_group.loss_report import LossReport
@@ -67,6 +68,13 @@ keep its slot forever. With the maximum, a key's messages resume within a minute
 """
 
 
+class ShardAttempt(Dispatched, Protocol):
+    """An attempt with messages of a shard."""
+
+    def skip(self, message_id: str) -> None:
+        """End the attempt as a timeout would, if it has this message."""
+
+
 @dataclass(frozen=True, slots=True)
 class ShardSettings:
     """Settings shared by all shards of a member.
@@ -80,6 +88,8 @@ class ShardSettings:
         count: The number of shards.
         tries: The number of attempts before a message is dead-lettered, or None for no limit.
         failures: Reports a message that keeps failing although its attempts are unlimited.
+        batch: The size of the member's batches, or 1.
+        controls: The group's pause, and the messages to skip.
         begin: Returns the group's start offset, for a shard that has no record yet.
         retry_delay: Returns the seconds before the first retry.
         drain: Returns the seconds that in-flight messages may take once their shard is revoked.
@@ -94,6 +104,8 @@ class ShardSettings:
     count: PartitionCount
     tries: int | None
     failures: FailureReport
+    batch: int
+    controls: Controls
     begin: Callable[[], Awaitable[int]]
     retry_delay: Callable[[], float]
     drain: Callable[[], float]
@@ -148,19 +160,22 @@ class Shard:
         self._client = client
         self._key = keys.shard(group, partition.number)
         self._span = keys.span(partition.number, progress.shards)
-        self._backlog = Backlog(progress, tries_max=settings.tries or sys.maxsize)
+        self._backlog = Backlog(progress, tries_max=settings.tries or sys.maxsize, batch=settings.batch)
         self._subscriber = Subscriber(
             client, keys, after=progress.offset, span=self._span, page_bytes=self._backlog.prefetch_bytes
         )
         self._committer = Committer(client, keys, group, settings.letters, partition, self._backlog, revision)
         subject = f"shard {partition.number} of group {group!r} of topic {keys.name!r}"
-        self._stall = StallReport(ProblemReporter(client, logger, "shard_stopped", subject), self._backlog)
+        self._stall = StallReport(
+            ProblemReporter(client, logger, "shard_stopped", subject), self._backlog, settings.batch
+        )
         self._revived_denied = ProblemReporter(client, logger, "dead_letters_denied", subject)
         self._loop = asyncio.get_running_loop()
         self._changed = asyncio.Event()
         self._fetch: asyncio.Task[list[Message]] | None = None
         self._commit: asyncio.Task[None] | None = None
-        self._attempts: set[Dispatched] = set()
+        self._attempts: set[ShardAttempt] = set()
+        self._skips: dict[str, int] = {}
         self._isolation = process_isolation()
         self._isolated: dict[str, Suspicion] = {}  # until their outcomes are committed
         self._offer_from_thread = partial(post_unless_closed, self._loop, self._offer)
@@ -190,9 +205,10 @@ class Shard:
             # 2. Deliver. The member calls take() for each free slot, and done() or failed() after the handler.
             #    A failed message keeps its place in its key's order until it is due, or becomes a dead letter.
             retry_at = backlog.release_due(now)
+            backlog.look_for_skipped()
             if backlog.may_deliver:
                 self._offer()
-            check_at = self._stall.check(now)
+            check_at = self._stall.check(now, is_paused=self._settings.controls.is_paused)
             if self._settings.tries is None:
                 self._settings.failures.check(backlog)
 
@@ -246,16 +262,46 @@ class Shard:
 
     def take(self) -> Message | None:
         """Return the next message to process, or None if none is available."""
-        if not self.is_working:
+        if not self._may_deliver:
             return None
+        message = self._backlog.take(self._admit)
+        self._after_take(is_empty=message is None)
+        return message
+
+    def take_batch(self, room: BatchRoom) -> list[Message]:
+        """Return the waiting messages that fit into a batch."""
+        if not self._may_deliver:
+            return []
+        messages = self._backlog.take_batch(room, self._admit)
+        self._after_take(is_empty=not room.is_full)
+        return messages
+
+    @property
+    def _may_deliver(self) -> bool:
+        # An attempt that was counted in advance runs despite a pause: other handlers of the process may wait for it.
+        return self.is_working and (not self._settings.controls.is_paused or self._backlog.has_isolated)
+
+    def _after_take(self, *, is_empty: bool) -> None:
         backlog = self._backlog
-        message = backlog.take(self._admit)
         needs_fetch = self._fetch is None and not backlog.is_full
         needs_commit = self._commit is None and backlog.must_be_stored
-        needs_timer = backlog.failing or (message is None and backlog.is_stopped)
+        needs_timer = backlog.failing or (is_empty and backlog.is_stopped)
         if needs_fetch or needs_commit or needs_timer:
             self._changed.set()
-        return message
+
+    def apply_controls(self) -> None:
+        """Dead-letter the messages that an operator has skipped, and deliver again after a pause."""
+        self._skips = self._settings.controls.skips_in(self._span)
+        self._backlog.skip(self._skips)
+        self._committer.is_dirty |= bool(self._skips)
+        self._stop_skipped_attempts()
+        self._changed.set()
+        self._offer()
+
+    def _stop_skipped_attempts(self) -> None:
+        for message_id in self._skips.keys() & self._backlog.in_flight.keys():
+            for attempt in self._attempts.copy():
+                attempt.skip(message_id)
 
     def _admit(self, message: Message, suspicion: Suspicion) -> bool:
         is_admitted = self._isolation.enter(suspicion, self._offer_from_thread)
@@ -268,11 +314,13 @@ class Shard:
         for message_id in [one for one in self._isolated if has_ended or not self._backlog.is_counted(one)]:
             self._isolation.leave(self._isolated.pop(message_id))
 
-    def add_attempt(self, attempt: Dispatched) -> None:
+    def add_attempt(self, attempt: ShardAttempt) -> None:
         """Record an attempt that the end of a handover has to stop, until :meth:`remove_attempt`."""
         self._attempts.add(attempt)
+        if self._skips:
+            self._loop.call_soon(self._stop_skipped_attempts)
 
-    def remove_attempt(self, attempt: Dispatched) -> None:
+    def remove_attempt(self, attempt: ShardAttempt) -> None:
         """Record that an attempt has ended."""
         self._attempts.remove(attempt)
         if not self.is_working:
@@ -290,6 +338,13 @@ class Shard:
         """
         self._check(message)
         self._backlog.done(message)
+        self._has_changed()
+
+    def all_done(self, messages: list[Message]) -> None:
+        """Like :meth:`done`, for the messages of a batch."""
+        self._check(messages[0])
+        for message in messages:
+            self._backlog.done(message)
         self._has_changed()
 
     def failed(
@@ -315,10 +370,10 @@ class Shard:
         longest = max(first, ENDLESS_RETRY_SECONDS_MAX)
         return max(ENDLESS_RETRY_SECONDS_MIN, min(delay, longest))
 
-    def requeue(self, message: Message) -> None:
-        """Queue a message for redelivery without counting an attempt."""
+    def requeue(self, message: Message, *, batch_max: int | None = None) -> None:
+        """Queue a message for redelivery without counting an attempt, in a batch of at most ``batch_max``."""
         if not self._over:
-            self._backlog.requeue(message)
+            self._backlog.requeue(message, batch_max=batch_max)
             self._has_changed()
 
     def _check(self, message: Message) -> None:
@@ -330,7 +385,7 @@ class Shard:
             )
 
     def _has_changed(self) -> None:
-        if not self._committer.is_dirty or self._isolated:
+        if not self._committer.is_dirty or self._isolated or self._skips:
             self._committer.is_dirty = True
             self._changed.set()
         if self.is_working:
@@ -368,6 +423,7 @@ class Shard:
             revoked = self._loop.create_task(self.partition.revoked.wait())
             self._tasks = [serving, revoked, self._loop.create_task(self._read_revived())]
             self.is_working = True
+            self.apply_controls()
             await asyncio.wait([serving, revoked], return_when=asyncio.FIRST_COMPLETED)
             if not revoked.done() and not self._over:
                 serving.result()
@@ -458,7 +514,7 @@ class Shard:
                 if page.revision < self._committer.revived_deleted_at:
                     continue  # the page may contain messages that were settled meanwhile
                 self._backlog.revive(sorted(map(letters.revived, page), key=publication_order), are_all=not page.more)
-                self._offer()
+                self.apply_controls()
                 if page.more:
                     await self._settled.wait()
                     continue

@@ -15,15 +15,20 @@ STALL_MESSAGES = 30
 class StallReport:
     """Tells a stopped shard from one that is merely working through a backlog."""
 
-    def __init__(self, problem: ProblemReporter, backlog: Backlog) -> None:
+    def __init__(self, problem: ProblemReporter, backlog: Backlog, batch: int) -> None:
+        self._seconds = STALL_SECONDS * max(1, batch / STALL_MESSAGES)  # a batch admits its messages together
         self._problem = problem
         self._backlog = backlog
         self._check_at = math.inf
         self._admitted = 0
 
-    def check(self, now: float) -> float:
+    def check(self, now: float, *, is_paused: bool) -> float:
         """Begin or end the problem. Return the time of the next check."""
         backlog = self._backlog
+        if is_paused:
+            self._check_at = math.inf
+            self._problem.clear()
+            return math.inf
         if now >= self._check_at:
             self._check_at = math.inf
             if backlog.is_stopped and backlog.admitted - self._admitted < STALL_MESSAGES:
@@ -31,7 +36,7 @@ class StallReport:
             else:
                 self._problem.clear()
         if self._check_at == math.inf and backlog.is_stopped:
-            self._check_at = now + STALL_SECONDS
+            self._check_at = now + self._seconds
             self._admitted = backlog.admitted
         return self._check_at
 

@@ -2,30 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from recipes._base.arguments import whole_number
+from recipes._base.arguments import in_seconds, whole_number
 from recipes._core.attempt import Handler
 from recipes.jobs.queue.retry_filter import RetryFilter
+from recipes.pubsub.consumer_group._batch import Batch
+from recipes.pubsub.consumer_group._ready_shards import NextAttempt, in_batches, one_by_one
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
-from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber, run_on_host
 from recipes.pubsub.consumer_group.service_subscriber import ServiceSubscriber
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import SHARDS
 from recipes.service.declarations.handler_invocation import Invoker, dead_letter_hook
-from recipes.service.handlers.declaration_record import Declaration
-from recipes.service.handlers.handler_signature import F, HandlerSignature
+from recipes.service.handlers.handler_signature import F, HandlerSignature, UnresolvedAnnotationError
 from recipes.service.handlers.workload import pool_name
 from recipes.service.runtime import Runtime
-from recipes.service.topics.subscription import MessageParser, settle_without_retry
+from recipes.service.topics._kinds import KindHandler, KindRouter
+from recipes.service.topics._subscription_record import Subscription
+from recipes.service.topics.registry import TopicRegistry
+from recipes.service.topics.subscription import MessageParser, settle_invalid_batch, settle_without_retry
 
 
 def declare_subscription(
     runtime: Runtime,
-    shards_of: Callable[[str], int | None],
+    topics: TopicRegistry,
     function: F,
     *,
     topic: str,
@@ -34,42 +39,113 @@ def declare_subscription(
     timeout: float | timedelta | None,
     on_dead_letter: Callable[[DeadLetter], object] | None,
     pool: str,
-    retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
+    retry_on: type[Exception] | tuple[type[Exception], ...] | None,
+    match: str | None = None,
+    batch: int | None = None,
     **group_options: Any,
 ) -> F:
     """Declare a subscription. Its topic's shards may be declared later, until the start."""
+    topics = getattr(topics, "__self__", topics)
     signature = HandlerSignature(function, "subscribe")
+    _check_match(runtime, signature, match, batch)
     invoke = Invoker(runtime, function, signature, "subscription", topic)
-    parser = MessageParser(signature)
-    call = invoke.handler(lambda delivery: parser.parse(delivery.message))
-    on_error = partial(settle_without_retry, RetryFilter(Exception if retry_on is None else retry_on))
-    handler: Handler[Delivery] = Handler(call, Handler.checked(function, timeout).timeout, on_error=on_error)
+    parser = MessageParser(signature, is_batch=batch is not None)
+    seconds = Handler.checked(function, timeout).timeout
+    is_retried = RetryFilter(Exception if retry_on is None else retry_on)
     whole_number("concurrency", concurrency)
+    hook = dead_letter_hook(runtime, on_dead_letter, topic)
 
-    def join() -> GroupSubscriber:
-        chosen: dict[str, Any] = {"ttl": runtime.ttl, **group_options, **runtime.group_overrides}
-        shards = shards_of(topic)
+    def join() -> ServiceSubscriber:
+        chosen: dict[str, Any] = {"ttl": runtime.ttl, "batch": batch or 1, **group_options, **runtime.group_overrides}
+        shards = topics.shards_of(topic)
         keys = TopicKeys(topic)
         return ServiceSubscriber(
             runtime.client, keys, group, shards=shards or SHARDS, declares_shards=shards is not None, **chosen
         )
 
-    def run() -> Awaitable[None]:
-        return run_on_host(join(), runtime.host, handler, concurrency, runtime.drain_seconds, hook)
+    def run(next_attempt: NextAttempt) -> Awaitable[None]:
+        return join().run_on(runtime.host, next_attempt, concurrency, runtime.drain_seconds, hook, seconds)
 
-    hook = dead_letter_hook(runtime, on_dead_letter, topic)
+    if batch is None:
+        call = invoke.handler(lambda delivery: parser.parse(delivery.message))
+        handler = Handler(call, seconds, on_error=partial(settle_without_retry, is_retried))
+        next_attempt = one_by_one(lambda _: handler)
+    else:
+        call = invoke.handler(parser.parse_batch, contexts=Batch.deliveries)
+        batch_handler = Handler(call, seconds, on_error=settle_invalid_batch)
+        next_attempt = in_batches(batch_handler, whole_number("batch", batch), is_retried)
+
     join()  # validates the arguments now
-    runtime.declare(
-        Declaration(
-            kind="subscription",
-            name=topic,
-            group=group,
-            function=function,
-            invoke=invoke,
-            run=run,
-            resolve=parser.resolve,
-            concurrency=concurrency,
-            pool=pool_name(pool),
-        )
+    shared = {"match": match, "concurrency": concurrency, "on_dead_letter": on_dead_letter, "pool": pool}
+    record = Subscription(
+        kind="subscription",
+        name=topic,
+        group=group,
+        function=function,
+        invoke=invoke,
+        run=partial(run, next_attempt),
+        resolve=parser.resolve,
+        concurrency=concurrency,
+        pool=pool_name(pool),
+        options={**shared, **{name: in_seconds(value) for name, value in group_options.items()}},
+        create_group=lambda: join().create_group(),
     )
+    if match is None:
+        runtime.declare(record)
+    else:
+        _declare_kind(runtime, match, replace(record, kind_handler=KindHandler(signature.label, parser, handler)), run)
+    topics.note_subscription(topic)
     return function
+
+
+def _check_match(runtime: Runtime, signature: HandlerSignature, match: str | None, batch: int | None) -> None:
+    if match is None:
+        return
+    if not isinstance(match, str) or not match:
+        raise TypeError(f"match={match!r}: expected the name of the field that tells the kinds apart, such as 'kind'")
+    if batch is not None:
+        raise TypeError(
+            f"{signature.label}: match= and batch= cannot be combined, because a key's messages would be in batches "
+            "of different handlers; use one handler with batch=, and a list of a union such as list[Placed | Paid]"
+        )
+    if runtime.is_claiming:
+        raise RuntimeError(
+            f"{signature.label}: service {runtime.name!r} is already running, and would acknowledge the kinds that "
+            "are not declared yet; import the handlers with match= before the start, or list their modules in "
+            "Service(include=[...])"
+        )
+
+
+def _declare_kind(
+    runtime: Runtime, field: str, record: Subscription, run: Callable[[NextAttempt], Awaitable[None]]
+) -> None:
+    """Add a handler to those that share a member."""
+    last = runtime.declarations.get(record.description)
+    shares = isinstance(last, Subscription) and last.kind_handler is not None
+    earlier = (*last.siblings, last) if isinstance(last, Subscription) and shares else ()
+    siblings = tuple(one for one in earlier if not record.site.repeats(one.site))
+    if siblings and len(siblings) == len(earlier):  # a second import has function objects of its own
+        _check_agreement(record, siblings[-1].options)
+    handlers = [one.kind_handler for one in (*siblings, record) if one.kind_handler is not None]
+
+    def resolve() -> KindRouter:
+        for handler in handlers:
+            handler.parser.resolve()
+        return KindRouter(field, handlers)
+
+    with suppress(UnresolvedAnnotationError):
+        resolve()
+    record = replace(record, siblings=siblings, resolve=resolve, run=lambda: run(one_by_one(resolve().handler_for)))
+    if shares:
+        runtime.declarations.replace(record)
+    else:
+        runtime.declare(record)
+
+
+def _check_agreement(record: Subscription, earlier: Mapping[str, object]) -> None:
+    for name, value in record.options.items():
+        if value != earlier[name]:
+            raise ValueError(
+                f"the handlers of the {record.description} share one member, so they need the same {name}=; one has "
+                f"{earlier[name]!r} and another {value!r}"
+            )

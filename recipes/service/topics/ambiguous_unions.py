@@ -17,20 +17,20 @@ def ambiguous_members(schema: Schema) -> tuple[str, str] | None:
     definitions = schema.get("$defs", {})
     while isinstance(values := schema.get("items", schema.get("additionalProperties")), Mapping):
         schema = values
-    for first, second in combinations(_members(schema, definitions), 2):
+    for first, second in combinations(union_members(schema, definitions), 2):
         names = _class_name(first), _class_name(second)
         if any(names) and _share_values(first, second) and _has_fields_of(first, second, definitions):
             return names[0] or first["type"], names[1] or second["type"]
     return None
 
 
-def _members(schema: Schema, definitions: Schema) -> list[Schema]:
+def union_members(schema: Schema, definitions: Schema) -> list[Schema]:
     """Return the alternatives of a schema. A union with a discriminator is a ``oneOf``, and counts as one."""
     if "$ref" in schema:
         schema = definitions[schema["$ref"].rpartition("/")[2]]
     if "anyOf" not in schema:
         return [schema]
-    return [member for choice in schema["anyOf"] for member in _members(choice, definitions)]
+    return [member for choice in schema["anyOf"] for member in union_members(choice, definitions)]
 
 
 def _class_name(schema: Schema) -> str:
@@ -57,7 +57,7 @@ def _has_fields_of(first: Schema, second: Schema, definitions: Schema) -> bool:
     written = second["properties"]
 
     def accepts(field: str) -> bool:
-        pairs = product(_members(declared[field], definitions), _members(written[field], definitions))
+        pairs = product(union_members(declared[field], definitions), union_members(written[field], definitions))
         return any(one == other or _share_values(one, other) for one, other in pairs)
 
     return set(first.get("required", ())) <= written.keys() <= declared.keys() and all(map(accepts, written))

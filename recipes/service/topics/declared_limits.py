@@ -1,35 +1,39 @@
 """Keeps the limits that a running service declares in effect, even if it never publishes.
 
-Other publishers learn them from the store, where a process of the previous deploy may overwrite them until it ends.
+Other publishers learn from the store what they must keep, where a process of the previous deploy may overwrite it
+until it ends. They do not apply tighter limits than their own, because the declaration may have been rolled back. So
+the service that declares those trims the topic itself.
 """
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+import math
+from collections.abc import Coroutine
+from contextlib import closing, suppress
 
-from kvserver.errors import Code
 from recipes._base.lifecycle import start_detached
-from recipes._base.loggers import get_logger
-from recipes._core.problems import ProblemReporter
-from recipes.client.client import Client
+from recipes.client.client import PAGE_KEYS, Client
 from recipes.client.event_loops.forking import keep, register_after_fork
+from recipes.client.shared_lease import SLOTS
 from recipes.errors import ClientError
-from recipes.pubsub.keys import TopicKeys
-from recipes.pubsub.retention import Retention
+from recipes.pubsub.keys import TopicKeys, prefix_span
+from recipes.service.topics._limit_check import LimitCheck, LimitProblems
 from recipes.service.topics.registry import TopicDeclaration, TopicRegistry
-
-logger = get_logger("recipes.topic.retention")
 
 START_SECONDS = 2.0
 """How long a start waits until the limits are recorded."""
 
+INTERVAL_SECONDS_MIN = 1.0
 INTERVAL_SECONDS = 60.0
 """The time between two checks of a topic. A check that finds nothing to do writes nothing."""
 
+PREFIX_TOPICS_MAX = 50
+"""How many topics of a prefix are checked in one round."""
+
 
 class DeclaredLimits:
-    """A resource of the service: records each named topic's limits at the start, and then applies them periodically."""
+    """A resource of the service: records its topics' limits at the start, and then applies them periodically."""
 
     def __init__(self, client: Client, topics: TopicRegistry) -> None:
         self._client = client
@@ -44,19 +48,26 @@ class DeclaredLimits:
 
     async def open(self) -> None:
         """Start the checks, and wait briefly for the first."""
-        checked = {topic: asyncio.Event() for topic in self._topics if topic.has_own_limits}
-        self._tasks = [
-            start_detached(self._run(topic, event), name=f"recipes-retention {topic.name}")
-            for topic, event in checked.items()
-        ]
+        topics = self._topics
+        checked = []
+        for name in sorted(topics.named_topics()):
+            if (limits := topics.limits_of(name)) is not None:
+                checked.append(asyncio.Event())
+                self._start(name, self._follow_topic(name, limits, checked[-1]))
+        for limits in topics:
+            if limits.is_prefix and limits.policy.is_declared:
+                self._start(limits.name, self._follow_prefix(limits))
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(START_SECONDS):
-                    for event in checked.values():
+                    for event in checked:
                         await event.wait()
         except asyncio.CancelledError:
             await self.close()
             raise
+
+    def _start(self, name: str, checks: Coroutine[None, None, None]) -> None:
+        self._tasks.append(start_detached(checks, name=f"recipes-retention {name}"))
 
     async def close(self) -> None:
         """Stop the checks."""
@@ -67,30 +78,52 @@ class DeclaredLimits:
         if tasks:
             await asyncio.wait(tasks)
 
-    async def _run(self, topic: TopicDeclaration, checked: asyncio.Event) -> None:
-        retention = Retention(self._client, TopicKeys(topic.name), topic.policy)
-        problem = ProblemReporter(self._client, logger, "retention_denied", f"topic {topic.name!r}")
-        try:
+    async def _follow_topic(self, name: str, limits: TopicDeclaration, checked: asyncio.Event) -> None:
+        problems = LimitProblems(self._client, f"topic {name!r}")
+        check = LimitCheck(self._client, name, limits, problems, is_named=True)
+        with closing(problems):
             while True:
-                await _check(retention, problem, topic.name, trims=checked.is_set())
+                await check.run(trims=checked.is_set())
                 checked.set()
-                await asyncio.sleep(INTERVAL_SECONDS)
-        finally:
-            problem.discard()
+                await asyncio.sleep(_interval(limits))
+
+    async def _follow_prefix(self, limits: TopicDeclaration) -> None:
+        """Check the prefix's other topics in turn. There may be millions, so each round takes only a few."""
+        problems = LimitProblems(self._client, f"topic prefix {limits.name!r}")
+        start = b""
+        with closing(problems):
+            while True:
+                await asyncio.sleep(INTERVAL_SECONDS if start else _interval(limits))
+                try:
+                    names, start = await _next_topics(self._client, limits.name, start)
+                except ClientError as error:
+                    problems.note_failure(error)
+                    continue
+                named = self._topics.named_topics()
+                for name in names:
+                    if name not in named and self._topics.limits_of(name) is limits:
+                        was_missing = await LimitCheck(self._client, name, limits, problems, is_named=False).run()
+                        if was_missing and start:
+                            problems.report_too_many_topics()
 
 
-async def _check(retention: Retention, problem: ProblemReporter, topic: str, *, trims: bool) -> None:
-    state = None
-    try:
-        state = await retention.record()
-        problem.clear()
-        if trims:
-            await retention.sweep(state)
-    except ClientError as error:
-        if state is None and error.code == Code.PERMISSION_DENIED:
-            problem.report(
-                "its limits cannot be recorded, so other publishers may delete what they keep",
-                "run kvctl role grant-service again",
-            )
-        else:  # an outage, or a subscriber's role, which leaves the trimming to publishers
-            logger.debug("topic %s: its limits are not applied: %s", topic, error)
+def _interval(limits: TopicDeclaration) -> float:
+    """Messages of other publishers expire about as punctually as those with a lease."""
+    seconds = limits.policy.keep_seconds or math.inf
+    return min(INTERVAL_SECONDS, max(INTERVAL_SECONDS_MIN, seconds / SLOTS))
+
+
+async def _next_topics(client: Client, prefix: str, start: bytes) -> tuple[list[str], bytes]:
+    """Return the next topics of a prefix that have messages, and where the following ones start, or b"" at the end."""
+    first, end = prefix_span(prefix)
+    start = start or first
+    names: list[str] = []
+    while len(names) < PREFIX_TOPICS_MAX:
+        page = await client.range(start, range_end=end, limit=PAGE_KEYS, keys_only=True)
+        found = list(dict.fromkeys(item.key.split("/")[1] for item in page))
+        room = PREFIX_TOPICS_MAX - len(names)
+        names += found[:room]
+        if not page.more and len(found) <= room:
+            return names, b""
+        start = TopicKeys(names[-1]).span()[1]
+    return names, start

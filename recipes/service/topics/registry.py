@@ -10,7 +10,7 @@ from recipes._base.arguments import plain_name
 from recipes.client.client import Client
 from recipes.pubsub.retention import Retention
 from recipes.pubsub.retention_policy import RetentionPolicy
-from recipes.pubsub.topic import Topic
+from recipes.pubsub.topic import SHARDS, Topic
 from recipes.service.connection import Connection
 from recipes.service.topics.default_topic import DefaultTopic
 
@@ -55,6 +55,7 @@ class TopicRegistry:
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._declarations: dict[tuple[str, bool], TopicDeclaration] = {}
+        self._subscribed: set[str] = set()
         self._publishers = connection.per_connection(self._create_cache)
 
     def declare(self, declaration: TopicDeclaration) -> None:
@@ -62,12 +63,25 @@ class TopicRegistry:
         self._declarations[declaration.name, declaration.is_prefix] = declaration
         self._publishers = self._connection.per_connection(self._create_cache)
 
+    def note_subscription(self, topic: str) -> None:
+        """Record that the service has a consumer group on a topic."""
+        self._subscribed.add(topic)
+
     def __iter__(self) -> Iterator[TopicDeclaration]:
         return iter(list(self._declarations.values()))  # a copy: another thread may be importing a module
 
     def shards_of(self, topic: str) -> int | None:
         """Return the number of shards of this service's consumer groups, or None if the topic is not declared."""
-        return next((one.shards for one in self._matches(topic)), None)
+        matches = self._matches(topic)
+        return next((one.shards for one in matches if one.shards is not SHARDS), SHARDS if matches else None)
+
+    def limits_of(self, topic: str) -> TopicDeclaration | None:
+        """Return the most specific declaration with limits that covers a topic."""
+        return next((one for one in self._matches(topic) if one.policy.is_declared), None)
+
+    def named_topics(self) -> set[str]:
+        """Return the topics that the service declares by name, or has a consumer group on."""
+        return self._subscribed | {one.name for one in self if not one.is_prefix}
 
     def publisher(self, topic: str) -> Topic:
         """Return the current connection's publisher."""
@@ -81,5 +95,5 @@ class TopicRegistry:
         return lru_cache(CACHED_PUBLISHERS)(partial(self._create_publisher, client))
 
     def _create_publisher(self, client: Client, topic: str) -> Topic:
-        declared = next((one for one in self._matches(plain_name("topic", topic)) if one.policy.is_declared), None)
+        declared = self.limits_of(plain_name("topic", topic))
         return DefaultTopic(client, topic) if declared is None else _DeclaredTopic(client, topic, declared)

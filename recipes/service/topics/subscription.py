@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
 from inspect import Parameter
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_args, get_origin
 
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import validation_summary
 from recipes.jobs.queue.retry_filter import RetryFilter
+from recipes.pubsub.consumer_group._batch import Batch
 from recipes.pubsub.consumer_group._delivery import Delivery, fail_delivery
 from recipes.pubsub.subscriber import Message
 from recipes.service.handlers.handler_signature import HandlerSignature, InvalidPayloadError, UnresolvedAnnotationError
+from recipes.service.topics._payloads import alternatives, payload_parser
 from recipes.service.topics.ambiguous_unions import ambiguous_members
 
 if TYPE_CHECKING:
@@ -22,23 +22,26 @@ if TYPE_CHECKING:
 
 logger = get_logger(__name__)
 
-_UNQUOTED_TYPES = ("null", "boolean", "integer", "number")
-
 
 class MessageParser:
-    """Turns each message into the argument of a ``@subscribe`` function.
+    """Turns each message, or each batch, into the arguments of a ``@subscribe`` function.
 
     Raises:
-        TypeError: The function does not take exactly one message, or its annotation cannot be read from JSON.
+        TypeError: The function does not take exactly one message or list, or its annotation cannot be read from JSON.
     """
 
-    def __init__(self, signature: HandlerSignature) -> None:
+    def __init__(self, signature: HandlerSignature, *, is_batch: bool = False) -> None:
         self._signature = signature
+        self._is_batch = is_batch
         required = [one for one in signature.arguments() if one.default is one.empty]
         receives_nothing = not required and not signature.context
-        payloads = [one for one in required if one.annotation is not Message]
-        if len(payloads) > 1 or receives_nothing:
-            raise TypeError(f"{signature.label}: declare one parameter for the message, such as 'event: OrderPlaced'")
+        self._payloads = [one for one in required if self._item_type(one.annotation) is not Message]
+        if len(self._payloads) > 1 or receives_nothing:
+            example = "events: list[OrderPlaced]" if is_batch else "event: OrderPlaced"
+            raise TypeError(f"{signature.label}: declare one parameter for the message, such as {example!r}")
+        if signature.context is not None and getattr(signature, "context_is_list", False) != is_batch:
+            fix = "list[Delivery], since it has batch=" if is_batch else "Delivery, or pass batch="
+            raise TypeError(f"{signature.label}: annotate {signature.context!r} with {fix}")
         self._required = required
         self._parsers: dict[str, Callable[[Message], object]] | None = None
         with suppress(UnresolvedAnnotationError):
@@ -50,18 +53,36 @@ class MessageParser:
             self._parsers = {one.name: self._parser(one) for one in self._required}
         return self._parsers
 
+    def payload_adapter(self) -> TypeAdapter[Any] | None:
+        """Return the validator of the payload's parameter, or None if there is none. Raises as :meth:`resolve` does."""
+        return self._signature.adapter(self._payloads[0]) if self._payloads else None
+
+    def _item_type(self, annotation: Any) -> Any:
+        """Return the type of one message, or None if a batch's annotation is not a list."""
+        if not self._is_batch:
+            return annotation
+        kind, *others = alternatives(annotation)
+        if others or (get_origin(kind) or kind) not in (Any, list, Sequence, Collection, Iterable):
+            return None
+        return next(iter(get_args(kind)), Any)
+
     def _parser(self, parameter: Parameter) -> Callable[[Message], object]:
-        annotation = self._signature.annotation(parameter)
+        annotation = self._item_type(self._signature.annotation(parameter))
+        if annotation is None and self._is_batch:
+            raise TypeError(
+                f"{self._signature.label}: with batch=, {parameter.name!r} receives a list; annotate it as one, such "
+                "as list[OrderPlaced]"
+            )
         if annotation is Message:
             return lambda message: message
         if annotation is bytes:
             return lambda message: message.value
         if annotation is str:
             return lambda message: message.value.decode()
-        adapter = self._signature.adapter(parameter)
+        adapter = self._signature.adapter(parameter.replace(annotation=annotation))
         if not isinstance(annotation, type):
             self._warn_if_ambiguous(adapter)
-        return partial(_parse_json_or_text, adapter)
+        return payload_parser(annotation, adapter)
 
     def _warn_if_ambiguous(self, adapter: TypeAdapter[Any]) -> None:
         import pydantic
@@ -70,13 +91,6 @@ class MessageParser:
             schema = adapter.json_schema()
         except pydantic.PydanticInvalidForJsonSchema:  # the application's own validator decides
             return
-        options = schema.get("anyOf", ())
-        if {"type": "string"} in options and any(one.get("type") in _UNQUOTED_TYPES for one in options):
-            logger.warning(
-                "%s: text that is valid JSON, such as null or 7, may not arrive as text; annotate the message as str, "
-                "or publish a model",
-                self._signature.label,
-            )
         if members := ambiguous_members(schema):
             logger.warning(
                 "%s: %s and %s can have the same JSON, so one may arrive as the other; use models with a discriminator "
@@ -92,24 +106,39 @@ class MessageParser:
         except ValueError as error:
             raise InvalidPayloadError(validation_summary(error)) from None
 
+    def parse_batch(self, batch: Batch) -> dict[str, list[object]]:
+        """Return the lists by name, without the invalid messages. Raise ``InvalidPayloadError`` if none is valid."""
+        parsers = self.resolve()
+        with suppress(ValueError):
+            return {name: list(map(parse, batch.messages)) for name, parse in parsers.items()}
+        valid = []
+        invalid = {}
+        for message in batch.messages:
+            try:
+                valid.append(self.parse(message))
+            except InvalidPayloadError as error:
+                invalid[message.id] = _invalid_reason(error)
+        batch.leave_out(invalid)
+        if not valid:
+            raise InvalidPayloadError
+        return {name: [arguments[name] for arguments in valid] for name in parsers}
 
-def _parse_json_or_text(adapter: TypeAdapter[Any], message: Message) -> object:
-    """Validate a payload as JSON, or else as a string: ``publish`` stores strings without quotes."""
-    try:
-        return adapter.validate_json(message.value)
-    except ValueError as json_error:
-        try:
-            return adapter.validate_json(json.dumps(message.value.decode()))
-        except ValueError as text_error:
-            if message.value.lstrip().startswith((b"{", b"[", b'"')):
-                raise json_error from None
-            raise ValueError(f"{validation_summary(json_error)}; as text, {validation_summary(text_error)}") from None
+
+def _invalid_reason(error: InvalidPayloadError) -> str:
+    return f"invalid message: {error}"
+
+
+async def settle_invalid_batch(batch: Batch, error: Exception) -> bool:
+    """Dead-letter the messages of a batch that has no valid one. Return whether it was such a batch."""
+    if not batch.messages:
+        batch.succeed()
+    return not batch.messages
 
 
 async def settle_without_retry(is_retried: RetryFilter, delivery: Delivery, error: Exception) -> bool:
     """Dead-letter a message whose retry cannot succeed. Return whether it was invalid, which needs no traceback."""
     if isinstance(error, InvalidPayloadError):
-        await delivery.reject(f"invalid message: {error}")
+        await delivery.reject(_invalid_reason(error))
     elif not is_retried(error):
         await fail_delivery(delivery, error)
     return isinstance(error, InvalidPayloadError)

@@ -59,6 +59,33 @@ def test_kvctl_shows_the_state_of_a_group_and_seeks_it_once_it_has_stopped(endpo
         assert topics("seek", "orders", "billing", "newest") == "orders, billing: 0 messages to replay, 3 skipped\n"
         assert (row()["waiting"], row()["oldest_seconds"]) == (0, None)
         assert "2 messages to replay, 0 skipped" in topics("seek", "orders", "billing", str(offsets[1]))
-        assert json.loads(topics("seek", "orders", "billing", "oldest", "-w", "json")) == {"replayed": 1, "skipped": 0}
+        for position in ("oldest", "1h"):
+            preview = json.loads(topics("seek", "orders", "billing", position, "--dry-run", "-w", "json"))
+            assert preview == {"replayed": 1, "skipped": 0}
+        assert "0 messages to replay, 2 to skip (dry run" in topics("seek", "orders", "billing", "0s", "--dry-run")
+        assert "The group will handle 1 message again." in topics("seek", "orders", "billing", "oldest")
+        assert "in the future" in topics("seek", "orders", "billing", "2999-01-01 00:00", code=1)
         assert "oldest, newest or an offset" in topics("seek", "orders", "billing", "latest", code=128)
         assert "typo" in topics("seek", "orders", "typo", "oldest", code=1)
+
+
+def test_kvctl_pauses_skips_and_lists_dead_letters_and_rejects_a_misspelled_group(endpoint, namespace):
+    def topics(*words, code=0):
+        return "".join(kvctl(endpoint, "topics", *words, "--namespace", namespace, code=code))
+
+    with Client(endpoint, namespace=namespace, timeout=60) as kv:
+        topic = Topic(kv, "orders")
+        offsets = [topic.publish(str(number)) for number in range(3)]
+        with topic.consume("billing", shards=1) as member:
+            for _ in range(2):
+                member.next(timeout=60).reject()
+            assert topics("pause", "orders", "billing") == "orders, billing: paused\n"
+            assert "already paused since" in topics("pause", "orders", "billing")
+            assert json.loads(topics("orders", "-w", "json"))[0]["state"] == "paused"
+            assert "dead-lettered" in topics("skip", "orders", "billing", str(offsets[2]))
+            until(lambda: len(member.dead_letters()) == 3)
+        assert json.loads(topics("resume", "orders", "billing", "-w", "json")) == {"paused": False, "changed": True}
+        assert "the oldest 2 of 3 dead letters" in topics("dead", "orders", "billing", "--limit", "2")
+        assert len(json.loads(topics("dead", "orders", "billing", "--limit", "0", "-w", "json"))) == 3
+        for command, *rest in (["dead"], ["retry"], ["pause"], ["resume"], ["skip", "7"]):
+            assert "has no consumer group 'biling'" in topics(command, "orders", "biling", *rest, code=1)

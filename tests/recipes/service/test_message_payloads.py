@@ -2,11 +2,12 @@
 
 from dataclasses import dataclass
 from enum import Enum, IntEnum, StrEnum
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NewType
 from uuid import UUID
 
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, BeforeValidator, Field, RootModel
+from typing_extensions import TypeAliasType
 
 from recipes import Client, Message, Topic
 from recipes.pubsub.arguments import to_payload
@@ -102,12 +103,31 @@ def test_union_that_changes_a_class_warns_at_its_declaration(annotation, value, 
     assert "discriminator" in caplog.text
 
 
-@pytest.mark.parametrize(("annotation", "text"), [(str | None, "null"), (int | str, "7"), (str | bool, "true")])
-def test_union_that_changes_text_warns_at_its_declaration(annotation, text, caplog):
-    assert receive(str, text) == receive(Placed | str, text) == text
+@pytest.mark.parametrize(
+    "annotation",
+    [
+        str | None,
+        int | str,
+        str | bool | float,
+        Annotated[str, Field(max_length=20)],
+        Annotated[str, BeforeValidator(str)],
+        NewType("Nickname", str),
+        TypeAliasType("MaybeText", Annotated[str, Field(max_length=20)] | None),
+        Placed | str | None,
+    ],
+)
+def test_text_arrives_as_it_was_published(annotation, caplog):
+    for text in ("ada", "null", "true", "7", "1.50", '"quoted"', " 7 ", "", "[1]", '{"a": 1}'):
+        assert receive(annotation, text) == text
     assert not caplog.text
-    assert receive(annotation, text) != text
-    assert "annotate the message as str" in caplog.text
+
+
+def test_published_objects_are_not_mistaken_for_text():
+    assert receive(Placed | str, Placed(id=7)) == Placed(id=7)
+    assert receive(str | Level, Level.HIGH) is Level.HIGH
+    assert receive(RootModel[str] | None, RootModel[str]("ada")).root == "ada"
+    assert receive(Command, '"reload"') is Command.RELOAD
+    assert receive(int | None, "null") is None
 
 
 def test_invalid_text_names_the_expected_values():

@@ -1,0 +1,92 @@
+"""The shards of a member that may have messages, and the ways in which their messages become attempts."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any, TypeAlias
+
+from recipes._core.attempt import Attempt, Handler
+from recipes._core.handler_runner import Runner
+from recipes.pubsub.consumer_group._batch import Batch, BatchAttempt
+from recipes.pubsub.consumer_group._delivery import Delivery, DeliveryAttempt
+from recipes.pubsub.consumer_group.backlog import BatchRoom
+from recipes.pubsub.consumer_group.shard import Shard
+from recipes.pubsub.subscriber import Message
+
+
+class ReadyShards:
+    """Takes messages from the shards in turn, so that no shard starves."""
+
+    def __init__(self) -> None:
+        self._shards: deque[Shard] = deque()
+
+    def offer(self, shard: Shard) -> None:
+        """Mark a shard as possibly having messages."""
+        if not shard.offered:
+            shard.offered = True
+            self._shards.append(shard)
+
+    def clear(self) -> None:
+        """Forget all shards."""
+        self._shards.clear()
+
+    def take(self) -> Delivery | None:
+        """Return a message from the next shard that has one."""
+        while self._shards:
+            shard = self._shards.popleft()
+            message = shard.take()
+            if message is not None:
+                self._shards.append(shard)
+                return Delivery(shard, message, shard.tries(message))
+            shard.offered = False
+        return None
+
+    def take_batch(self, size: int) -> Batch | None:
+        """Return what the next shard has, and fill the batch from the following ones."""
+        room = BatchRoom(size)
+        while self._shards:
+            first = self._shards.popleft()
+            if messages := first.take_batch(room):
+                parts = {first: messages}
+                for shard in self._shards:
+                    if not room.is_full and (messages := shard.take_batch(room)):
+                        parts[shard] = messages
+                self._shards.append(first)
+                return Batch(parts)
+            first.offered = False
+        return None
+
+
+NextAttempt: TypeAlias = Callable[[ReadyShards, Runner[Any]], Attempt[Any] | None]
+"""Returns the attempt for a free slot, or None if no message is waiting."""
+
+
+def one_by_one(handler_for: Callable[[Delivery], Handler[Delivery]]) -> NextAttempt:
+    """Give each delivery to the handler that is chosen for it."""
+
+    def next_attempt(ready: ReadyShards, runner: Runner[Any]) -> Attempt[Any] | None:
+        delivery = ready.take()
+        return None if delivery is None else DeliveryAttempt(runner, handler_for(delivery), delivery, delivery)
+
+    return next_attempt
+
+
+def message_by_message(handler: Handler[Message]) -> NextAttempt:
+    """Give each message to a handler."""
+
+    def next_attempt(ready: ReadyShards, runner: Runner[Any]) -> Attempt[Any] | None:
+        delivery = ready.take()
+        return None if delivery is None else DeliveryAttempt(runner, handler, delivery.message, delivery)
+
+    return next_attempt
+
+
+def in_batches(handler: Handler[Batch], size: int, is_retried: Callable[[Exception], bool]) -> NextAttempt:
+    """Give a handler up to ``size`` messages at a time."""
+
+    def next_attempt(ready: ReadyShards, runner: Runner[Any]) -> Attempt[Any] | None:
+        batch = ready.take_batch(size)
+        return None if batch is None else BatchAttempt(runner, handler, batch, is_retried)
+
+    return next_attempt

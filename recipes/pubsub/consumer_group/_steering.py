@@ -1,0 +1,124 @@
+"""Pauses and resumes a consumer group, and skips a stuck message, for ``kvctl`` and the console.
+
+These only store a request. :mod:`recipes.pubsub.consumer_group._controls` is the members' side.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from contextlib import suppress
+from enum import Enum
+from typing import NamedTuple
+
+from recipes._base.arguments import author, plain_name
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes
+from recipes.client.txn import CreateRevision, Get, Put
+from recipes.errors import RecipeError
+from recipes.jobs.queue.pause import NAMED_CONSUMERS_MAX, Pause
+from recipes.primitives.keys import PARTITION_CLAIMS
+from recipes.pubsub.consumer_group.dead_letters import DeadLetters
+from recipes.pubsub.consumer_group.layout import Layout, existing_layout, shard_finder
+from recipes.pubsub.consumer_group.lost_messages import unhandled_among
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.subscriber import Message, to_message
+
+SKIP_SECONDS = 10.0
+"""How long a skip waits for the shard's owner."""
+
+
+class SkipOutcome(Enum):
+    """What has become of a message that an operator skipped. The value completes a sentence about the message."""
+
+    DEAD = "is dead-lettered"
+    HANDLED = "was handled before it could be skipped"
+    PENDING = "will be dead-lettered as soon as a member reaches it"
+
+
+class Skipped(NamedTuple):
+    """The result of :func:`skip_message`."""
+
+    id: str
+    outcome: SkipOutcome
+
+
+async def pause_group(client: Client, keys: TopicKeys, group: str, by: str = "") -> Pause | None:
+    """Pause a group. If it is paused already, change nothing and return that pause.
+
+    Raises:
+        RecipeError: the group does not exist.
+    """
+    await existing_layout(client, keys, group)
+    key = keys.pause(group)
+    record = json.dumps({"since": int(time.time()), "by": by or client._core.config.user or author()})
+    result = await client.txn(when=[CreateRevision(key) == 0], then=[Put(key, record)], otherwise=[Get(key)])
+    return None if result.succeeded else Pause.decode(result.range(0).first)
+
+
+async def resume_group(client: Client, keys: TopicKeys, group: str) -> bool:
+    """Resume a group, and return whether it was paused. Raises as :func:`pause_group` does."""
+    await existing_layout(client, keys, group)
+    return (await client.delete(keys.pause(group))).deleted > 0
+
+
+async def outdated_members(client: Client, keys: TopicKeys, group: str) -> str:
+    """Name the members that own shards and ignore a pause and a skip. Return "" if there are none."""
+    layout = await existing_layout(client, keys, group)
+    tokens = {shard.owner for shard in layout.shards if not shard.obeys_controls}
+    claims = await client.range(keys.partitions(group) + PARTITION_CLAIMS, prefix=True)
+    members = sorted({claim.value.decode(errors="replace") for claim in claims if claim.create_revision in tokens})
+    names = ", ".join(members[:NAMED_CONSUMERS_MAX])
+    more = len(members) - NAMED_CONSUMERS_MAX
+    return f"{names} and {more} more" if more > 0 else names
+
+
+async def skip_message(client: Client, keys: TopicKeys, group: str, which: str) -> Skipped:
+    """Have a group dead-letter one waiting message, and wait briefly for that if the message's shard has an owner.
+
+    Args:
+        which: The message's id, or its offset.
+
+    Raises:
+        RecipeError: the group does not exist, or has no such waiting message, or several have that offset.
+    """
+    layout = await existing_layout(client, keys, group)
+    message = await _waiting_message(client, layout, plain_name("message", which))
+    request = keys.skips(group) + message.id
+    written = await client.txn(then=[Put(request, str(message.offset))])
+    shard = layout.shards[shard_finder(keys, len(layout.shards))(to_bytes(keys.messages + message.id))]
+    if layout.is_claimed and shard.obeys_controls:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(SKIP_SECONDS), client.watch(request, start_revision=written.revision) as events:
+                while await client.get(request) is not None:
+                    await events.next()
+    letter = keys.dead_letters(group)[0] + message._name
+    found = await client.txn(then=[Get(request, count_only=True), Get(letter, count_only=True)])
+    if found.range(0).count:
+        return Skipped(message.id, SkipOutcome.PENDING)
+    return Skipped(message.id, SkipOutcome.DEAD if found.range(1).count else SkipOutcome.HANDLED)
+
+
+async def _waiting_message(client: Client, layout: Layout, which: str) -> Message:
+    """Return the unhandled message with this id or offset, without its value. It may be a retried dead letter."""
+    keys = layout.keys
+    revived = keys.dead_letters(layout.group)[2]
+    if which.isdecimal():
+        offset = max(1, min(int(which), layout.revision + 1))  # the server takes 0 for "no bound"
+        stored = Get(keys.messages, prefix=True, min_mod_revision=offset, max_mod_revision=offset, keys_only=True)
+    else:
+        stored = Get(keys.messages + which, range_end=f"{keys.messages}{which}0", keys_only=True)
+        revived += f"{which}/"
+    found = await client.txn(then=[stored, Get(revived, prefix=True, keys_only=True)])
+    messages = [to_message(keys, item) for item in unhandled_among(keys, layout.shards, list(found.range(0)))]
+    messages += map(DeadLetters(client, keys, layout.group).revived, found.range(1))
+    matches = {message.id: message for message in messages if which in (message.id, str(message.offset))}
+    if not matches:
+        raise RecipeError(
+            f"group {layout.group!r} of topic {keys.name!r} is not waiting for a message {which}: it is handled, "
+            "dead-lettered or unknown; 'kvctl topics TOPIC --tracebacks' names the failing ones"
+        )
+    if len(matches) > 1:
+        raise RecipeError(f"several waiting messages have offset {which}; pass one of their ids: {' '.join(matches)}")
+    return matches.popitem()[1]
