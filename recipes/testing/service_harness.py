@@ -18,6 +18,7 @@ from unittest.mock import patch
 from recipes._base.arguments import TimeLimit
 from recipes._base.lifecycle import first_of
 from recipes.client.transport.settings import ChannelConfig
+from recipes.config.internals import without_cache_files
 from recipes.jobs.cron.cron import Fire
 from recipes.jobs.queue.job import QueueItem
 from recipes.jobs.queue.keys import DELAYED, HOOK_QUEUE, QUEUES, READY, id_in, queue_base
@@ -87,6 +88,7 @@ class ServiceHarness:
         connection.override(ChannelConfig.parse(endpoint, timeout=30))
         cleanup.callback(connection.override, None)
         self._client = connection.client
+        cleanup.enter_context(without_cache_files(self._runtime.resources))
         self._reset_broadcasts()
         cleanup.callback(self._reset_broadcasts)
         # freezegun stops the clock of the application's event loop, and with it every sleep and timeout.
