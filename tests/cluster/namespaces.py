@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Protocol
 
 from tests.cluster.machines import JoiningProcess
 
@@ -15,7 +16,16 @@ UNSHARE = ("unshare", "--map-root-user", "--net")
 HOSTS = [f"10.28.{number}.2" for number in range(1, 9)]
 
 
-def _ip(*commands: str, prefix: Sequence[str] = ()) -> None:
+class Host(Protocol):
+    """What gets a namespace. Its commands enter it by starting with ``prefix``."""
+
+    name: str
+    host: str
+    prefix: Sequence[str]
+
+
+def ip(*commands: str, prefix: Sequence[str] = ()) -> None:
+    """Run some commands of ``ip``."""
     subprocess.run([*prefix, "ip", "-batch", "-"], input="\n".join(commands), text=True, check=True)
 
 
@@ -23,12 +33,12 @@ def become_router() -> None:
     """Prepare the empty namespace of this process."""
     addresses = subprocess.run(["ip", "-o", "address"], capture_output=True, check=True).stdout
     assert not addresses, "this process needs a network namespace of its own"
-    _ip("link set lo up")
+    ip("link set lo up")
     Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
 
 
 @contextmanager
-def wired(machines: Iterable[JoiningProcess]) -> Iterator[None]:
+def wired(machines: Iterable[Host]) -> Iterator[None]:
     """Give each machine, before it starts, a namespace with its address."""
     with ExitStack() as stack:
         for machine in machines:
@@ -38,10 +48,10 @@ def wired(machines: Iterable[JoiningProcess]) -> Iterator[None]:
             assert holder.stdout.readline()
             name, router = machine.name, machine.host.removesuffix("2") + "1"
             machine.prefix = ("nsenter", "--net", f"--target={holder.pid}")
-            _ip(f"link add {name} type veth peer name wire netns {holder.pid}")
-            stack.callback(_ip, f"link delete {name}")
-            _ip(f"address add {router}/24 dev {name}", f"link set {name} up")
-            _ip(
+            ip(f"link add {name} type veth peer name wire netns {holder.pid}")
+            stack.callback(ip, f"link delete {name}")
+            ip(f"address add {router}/24 dev {name}", f"link set {name} up")
+            ip(
                 "link set lo up",
                 f"address add {machine.host}/24 dev wire",
                 "link set wire up",
@@ -57,8 +67,8 @@ def cut(machine: JoiningProcess, way: str) -> Iterator[None]:
     others = [host for host in HOSTS if host != machine.host]
     rules = [f"from {machine.host} to {host}" for host in others if way != "in"]
     rules += [f"from {host} to {machine.host}" for host in others if way != "out"]
-    _ip(*(f"rule add {rule} blackhole" for rule in rules))
+    ip(*(f"rule add {rule} blackhole" for rule in rules))
     try:
         yield
     finally:
-        _ip(*(f"rule delete {rule} blackhole" for rule in rules))
+        ip(*(f"rule delete {rule} blackhole" for rule in rules))

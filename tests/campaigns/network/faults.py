@@ -1,0 +1,94 @@
+"""The faults, each as a context manager that ends it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from typing import Literal
+
+from tests.campaigns.network.topology import Nat, address_set, firewall
+from tests.cluster.machines import JoiningProcess
+from tests.support.small_disk import fill_disk
+
+DISK_BYTES = 32 << 20
+"""Each member's volume. A new log segment takes a sixteenth of the free space."""
+
+_FILLER_BYTES = 128 << 10
+
+
+@dataclass(frozen=True)
+class Target:
+    """The member that a fault is aimed at, and its surroundings."""
+
+    member: JoiningProcess
+    peers: list[JoiningProcess]
+    nat: Nat
+
+    @property
+    def peer_hosts(self) -> str:
+        return address_set(peer.host for peer in self.peers)
+
+
+@dataclass(frozen=True)
+class Fault:
+    """A row of the table.
+
+    Attributes:
+        affects: The role of the one member that it affects, or "all".
+    """
+
+    name: str
+    description: str
+    affects: Literal["leader", "follower", "all"]
+    inject: Callable[[Target], AbstractContextManager[None]]
+
+
+def _black_hole(target: Target) -> AbstractContextManager[None]:
+    return firewall(f"ip saddr {target.member.host} drop", f"ip daddr {target.member.host} drop")
+
+
+def _block_outgoing_connections(target: Target) -> AbstractContextManager[None]:
+    host = target.member.host
+    return firewall(*(f"ip saddr {host} ip daddr {peer.host} tcp dport {peer.port + 1} drop" for peer in target.peers))
+
+
+def _drop_packets_from_peers(target: Target) -> AbstractContextManager[None]:
+    return firewall(f"ip saddr {target.peer_hosts} ip daddr {target.member.host} drop")
+
+
+def _lose_packets(_: Target) -> AbstractContextManager[None]:
+    return firewall("numgen random mod 100 < 5 drop")
+
+
+@contextmanager
+def _forget_connections(target: Target) -> Iterator[None]:
+    target.nat.forget()
+    yield
+
+
+@contextmanager
+def _fill_disk(target: Target) -> Iterator[None]:
+    """Fill the volume, and then the rest of the log segment, which the member has allocated in advance."""
+    ballast = target.member.data_dir.parent / "ballast"
+    fill_disk(ballast)
+    with target.peers[0].client() as client:
+        for _ in range(DISK_BYTES // 16 // _FILLER_BYTES):
+            client.put("filler", os.urandom(_FILLER_BYTES))
+    try:
+        yield
+    finally:
+        ballast.unlink()
+
+
+FAULTS = [
+    Fault("leader", "the leader is black-holed", "leader", _black_hole),
+    Fault("follower", "a follower is black-holed", "follower", _black_hole),
+    Fault("leader-out", "the leader cannot connect to its peers", "leader", _block_outgoing_connections),
+    Fault("follower-out", "a follower cannot connect to its peers", "follower", _block_outgoing_connections),
+    Fault("follower-in", "a follower gets no packets from its peers", "follower", _drop_packets_from_peers),
+    Fault("disk", "a follower's disk is full", "follower", _fill_disk),
+    Fault("loss", "5 % of all packets are lost", "all", _lose_packets),
+    Fault("nat", "a NAT forgets the applications' connections", "all", _forget_connections),
+]

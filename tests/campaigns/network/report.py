@@ -1,0 +1,46 @@
+"""The limits of the disturbances, and the table of the trust page."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from tests.campaigns.network.campaign import Outcome
+from tests.campaigns.network.faults import Fault
+
+CALL_SECONDS_MAX = 4.0
+READER_SECONDS_MAX = 8.0
+
+LIMITS = {
+    "discovery": READER_SECONDS_MAX,
+    "settings": READER_SECONDS_MAX,
+    "election": READER_SECONDS_MAX,
+    "lock": CALL_SECONDS_MAX,
+    "publish": CALL_SECONDS_MAX,
+    "delivery": READER_SECONDS_MAX,
+}
+"""They apply while one member is affected. A candidate and a subscriber may be only waiting for an event."""
+
+HEADER = f"| fault | {' | '.join(LIMITS)} | failed calls |\n|---|{'--:|' * (len(LIMITS) + 1)}"
+
+_TABLE = re.compile(r"(?<=<!-- network results -->\n).*?(?=<!-- end -->)", re.DOTALL)
+
+
+def missed_limits(fault: Fault, outcome: Outcome) -> list[str]:
+    """Return the waits that were too long, and the calls that failed although only one member was affected."""
+    if fault.affects == "all":
+        return []
+    waits = outcome.disturbances
+    slow = [f"{name} took {waits[name]:.1f} s, over {limit:g}" for name, limit in LIMITS.items() if waits[name] > limit]
+    return slow + outcome.errors
+
+
+def row(fault: Fault, outcome: Outcome) -> str:
+    cells = [f"{outcome.disturbances[recipe]:.1f} s" for recipe in LIMITS]
+    return f"| {fault.description} | {' | '.join(cells)} | {len(outcome.errors)} |"
+
+
+def write_table(page: Path, rows: list[str]) -> None:
+    """Replace the text between the page's markers."""
+    before, after = _TABLE.split(page.read_text(), maxsplit=1)
+    page.write_text(before + "\n".join(["", HEADER, *rows, "", after]))
