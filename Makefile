@@ -8,7 +8,7 @@ INSTALL := $(BIN)/python .ci/install.py
 
 EVERYDAY := demo test test-quick test-slow lint docs pages proxies venv
 OCCASIONAL := campaign bench coverage constraints pyright proto test-search test-minimum test-newest test-windows
-CAMPAIGNS := trust chaos model sim embedded robustness storage-soak calls frameworks wagtail pythons guides kubernetes stateful-set compose
+CAMPAIGNS := trust chaos network model sim embedded robustness storage-soak calls frameworks wagtail pythons guides kubernetes stateful-set compose
 BENCHMARKS = $(shell sed -n 's/^bench-\([a-z-]*\):.*/\1/p' Makefile)
 
 # Selects a campaign or benchmark. Only the command line counts: some systems export the host's name as NAME.
@@ -113,6 +113,9 @@ SERVER ?= kvserver
 
 test-chaos: $(VENV)/.dev ## the recipes' guarantees under faults (DURATION=300 SEED=7 SERVER=etcd)
 	$(BIN)/python -m tests.campaigns.chaos --seconds $(DURATION) --server $(SERVER) $(if $(SEED),--seed $(SEED))
+
+test-network: $(VENV)/.dev ## how long network faults disturb each recipe; needs root, nftables and vde-wirefilter (ONLY=nat SEED=7)
+	$(BIN)/python -m tests.campaigns.network$(if $(ONLY), --only $(ONLY))$(if $(SEED), --seed $(SEED))
 
 BUDGET_MIB ?= 16
 
@@ -261,4 +264,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces

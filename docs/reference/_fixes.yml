@@ -69,6 +69,10 @@
       fix: |
         The library retries automatically.
     - messages:
+        - "a server has rejected pings every … s, so a silent connection will be noticed later"
+      fix: |
+        The server or a proxy allows fewer pings than etcd does by default. Set `--grpc-keepalive-min-time` to 5s or less.
+    - messages:
         - "dropping the connection to …: …"
         - "closing the connection to …: …"
         - the response is not gRPC
