@@ -244,8 +244,9 @@ class BaseService(Generic[Enqueued]):
     ) -> None:
         """Declare a topic's limits and its number of shards, before the service starts.
 
-        This service enforces the limits, and a publisher that declares none deletes nothing that they keep. A limit
-        deletes messages even if a consumer group has not handled them; they are counted as the group's lost messages.
+        The limits belong to the topic: this service enforces them, whoever publishes, and a publisher that declares
+        none deletes nothing that they keep. A limit deletes messages even if a consumer group has not handled them;
+        they are counted as the group's lost messages.
 
         If no limit is declared, the topic keeps 100,000 messages. Those that every consumer group has handled are then
         kept only up to 16 MiB or 5% of the server's quota, whichever is less, and not at all on a full store.
@@ -253,10 +254,10 @@ class BaseService(Generic[Enqueued]):
         Args:
             name: The topic's name.
             prefix: Apply to every topic whose name starts with ``name``, each with limits of its own. The longest match
-                wins. They apply when this service publishes, so declare them in every publisher.
+                wins, for the limits and for ``shards`` separately.
             keep_bytes: Keep the newest messages up to this total payload size. None for no limit.
             keep_messages: Keep this many of the newest messages. None for no limit.
-            keep_seconds: Keep each message that this service publishes for this long. None for no limit.
+            keep_seconds: Keep each message for this long. None for no limit.
             shards: The number of shards of this service's consumer groups, which limits how many processes handle
                 messages. A deploy may change it: a group converts once all its members declare the new number.
         """
@@ -286,6 +287,8 @@ class BaseService(Generic[Enqueued]):
         prefix: bool = False,
         on_gap: Callable[[Resync], object] | Callable[[], object] | None = None,
         retry_on: type[Exception] | tuple[type[Exception], ...] | None = None,
+        match: str | None = None,
+        batch: int | None = None,
     ) -> Callable[[F], F]:
         """Handle a topic's messages with the decorated function: each one on one instance, at least once.
 
@@ -312,6 +315,11 @@ class BaseService(Generic[Enqueued]):
                 It may take a ``Resync``.
             retry_on: The exceptions to retry; any other dead-letters the message immediately. Defaults to all. A
                 timeout is a ``TimeoutError``. A message whose process died is always redelivered.
+            match: The field that names a message's kind, such as ``"kind"``. The function gets the kinds that its
+                model declares there, with a ``Literal`` or an enum. Several functions may then share the topic and the
+                group, and a key's order holds across them. Other kinds are acknowledged without a call.
+            batch: Pass a list of up to this many waiting messages, as ``list[Model]`` or ``list[Delivery]``. A batch
+                never waits to fill. One that fails is split, and only a message that fails alone uses an attempt.
         """
         if not isinstance(topic, str):
             raise TypeError('@subscribe takes a topic: write @svc.subscribe("order-events")')
@@ -326,6 +334,8 @@ class BaseService(Generic[Enqueued]):
                 "on_dead_letter": on_dead_letter is not None,
                 "pool": pool != DEFAULT_POOL,
                 "retry_on": retry_on is not None,
+                "match": match is not None,
+                "batch": batch is not None,
             }
             if unusable := ", ".join(f"{option}=" for option, given in is_given.items() if given):
                 raise TypeError(f"a broadcast reaches every process once, without a consumer group: remove {unusable}")
@@ -340,7 +350,7 @@ class BaseService(Generic[Enqueued]):
         return partial(
             declare_subscription,
             self._runtime,
-            self._topics.shards_of,
+            self._topics,
             topic=topic,
             group=self.name if group is None else group,
             max_tries=max_tries,
@@ -352,6 +362,8 @@ class BaseService(Generic[Enqueued]):
             on_dead_letter=on_dead_letter,
             pool=pool,
             retry_on=retry_on,
+            match=match,
+            batch=batch,
         )
 
     def cron(

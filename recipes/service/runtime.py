@@ -46,6 +46,7 @@ from recipes.service.shutdown import coordinator
 from recipes.service.startup_report import report_late, report_shutdown_limits, report_start
 from recipes.service.supervisor import Supervisor
 from recipes.service.tasks.deferral import Deferral
+from recipes.service.topics._subscription_record import create_groups
 from recipes.service.topics.broadcast import Broadcast, BroadcastLoops
 
 CANCELLED_STOP_SECONDS = 3.0
@@ -294,6 +295,8 @@ class Runtime:
                     await first_of(run_initial_callbacks(configs), run.hurried.wait())
                 run.broadcasts = BroadcastLoops(self.broadcasts, self.drain_seconds, run.hurried, run.supervisor)
                 await run.broadcasts.start()
+                if workload is not None:
+                    await create_groups(workload.select(self.declarations))
                 if workload is not None and not run.is_draining:
                     run.loops = HandlerLoops(
                         self.name,

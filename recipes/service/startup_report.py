@@ -12,6 +12,7 @@ from recipes.service.handlers.workload import Workload
 from recipes.service.process.application_server import bypasses_sigterm_handler, request_limit_option
 from recipes.service.shutdown import coordinator
 from recipes.service.tasks.task import Task
+from recipes.service.topics._subscription_record import with_siblings
 
 logger = get_logger(__name__)
 
@@ -25,7 +26,7 @@ def report_start(service: str, declarations: Declarations, workload: Workload | 
         workload: Which of them the process runs, if any.
         serving: Whether it does nothing else.
     """
-    for declaration in filter(_has_bypassed_wrapper, declarations):
+    for declaration in filter(_has_bypassed_wrapper, with_siblings(declarations)):
         logger.warning(
             "service %s: the %s runs without the decorators above %s; write them below it",
             service,
