@@ -8,7 +8,7 @@ INSTALL := $(BIN)/python .ci/install.py
 
 EVERYDAY := demo test test-quick test-slow lint docs pages proxies venv
 OCCASIONAL := campaign bench coverage constraints pyright proto test-search test-minimum test-newest test-windows
-CAMPAIGNS := trust chaos network model sim embedded robustness storage-soak calls frameworks wagtail pythons guides kubernetes stateful-set compose
+CAMPAIGNS := trust chaos network model sim fuzz embedded robustness storage-soak calls frameworks wagtail pythons guides kubernetes stateful-set compose
 BENCHMARKS = $(shell sed -n 's/^bench-\([a-z-]*\):.*/\1/p' Makefile)
 
 # Selects a campaign or benchmark. Only the command line counts: some systems export the host's name as NAME.
@@ -129,6 +129,12 @@ EVENTS ?= 300
 test-embedded: $(VENV)/.dev ## an embedded store under random kills, restores and deletions (KILLS=100 EVENTS=30 SEED=7)
 	$(BIN)/python -m tests.campaigns.embedded --kills $(KILLS) --events $(EVENTS) $(if $(SEED),--seed $(SEED))
 
+FUZZ_SECONDS ?= 120
+
+test-fuzz: $(VENV)/.dev ## the server's parsers under atheris, for 10 minutes (FUZZ_SECONDS=30 ONLY=http2 SEED=7)
+	$(INSTALL) -e '.[fuzz]'
+	$(BIN)/python -m tests.campaigns.fuzz $(ONLY) --seconds $(FUZZ_SECONDS) $(if $(SEED),--seed $(SEED))
+
 test-calls: $(VENV)/.dev ## each client library calls instances that are restarted and killed; takes 5 minutes
 	$(BIN)/python -m tests.campaigns.calls
 
@@ -221,6 +227,9 @@ bench-tasks: $(VENV)/.dev ## the cost of a Service task over a bare queue item
 bench-limits: $(VENV)/.bench ## requests per call of svc.limit, its rate against the limits package, and the leases of put(ttl=)
 	$(BIN)/python -m tests.bench.limits
 
+bench-flood: $(VENV)/.dev ## lease renewals on three members under a flood of large writes; needs Linux
+	$(BIN)/python -m tests.bench.flood
+
 bench-dns: $(VENV)/.dev ## kvctl dns beside CoreDNS; needs dnsperf and coredns
 	$(BIN)/python -m tests.bench.names
 
@@ -264,4 +273,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces

@@ -1419,6 +1419,12 @@
 - heading: "### Disk full or failing"
   fixes:
     - messages:
+        - this member cannot keep up with the leader
+      fix: |
+        The member is [stale](server.md#stale-members), and recovers by itself once the cause is gone. If its messages do
+        not reach the leader, check that it can open connections to the other members' peer ports. Otherwise check its
+        disk and its CPU. No action is needed while it downloads a snapshot.
+    - messages:
         - the disk is too full for this member's data
         - the disk is full
         - "…: cannot allocate … bytes for the write-ahead log"
@@ -1715,7 +1721,6 @@
         - "…: corrupt at byte …"
         - "…: the log's metadata … is not a valid member identity"
         - "…: entry … follows entry …"
-        - "…: not a WAL segment"
         - "…: no such snapshot"
         - "…: the log holds segments … to …"
         - "…: no frame begins at byte …"
