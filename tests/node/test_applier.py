@@ -256,3 +256,15 @@ def test_keys_that_short_txns_read_count_against_the_budget_of_a_turn() -> None:
     assert sum(ticket.done for ticket in tickets) == limits.RANGE_KEYS_PER_OPERATION + 1
     shell.settle()
     assert all(ticket.done for ticket in tickets)
+
+
+def test_one_turn_applies_a_bounded_number_of_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvserver.node.core.applier.APPLY_BYTES_AT_ONCE", 1500)
+    shell = Shell()
+    tickets = [shell.put(b"k", bytes(1000)) for _ in range(6)]
+    shell.turns()
+    shell.written()
+    counts = [sum(ticket.done for ticket in tickets)]
+    while shell.turn():
+        counts.append(sum(ticket.done for ticket in tickets))
+    assert sorted(set(counts) - {0}) == [2, 4, 6]

@@ -333,3 +333,14 @@ def test_invariant_checker_tracks_entries_committed_and_compacted_in_one_step() 
     node.compact(last)
     invariants.check(node)
     assert invariants.committed == dict.fromkeys(range(1, last + 1), (1, 1))
+
+
+@pytest.mark.parametrize("may_overtake", [False, True])
+def test_only_a_heartbeat_that_stays_behind_the_appends_triggers_a_retransmission(may_overtake: bool) -> None:
+    node = make(InitialState(snapshot=Snapshot(0, 0, ConfState(voters=(1,), learners=(2,)))))
+    node.campaign()
+    settle(node)  # the first append to the learner is unanswered
+    node.step(Message(MessageType.HEARTBEAT_RESPONSE, 1, 2, node.term, force=may_overtake))
+    ready = node.ready()
+    sent = [message.type for message in ready.messages] if ready else []
+    assert sent == ([] if may_overtake else [MessageType.APPEND])

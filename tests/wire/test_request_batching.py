@@ -124,3 +124,20 @@ async def test_exception_in_one_grpc_connection_does_not_block_batched_requests_
         connection.data_received(request(1, b"request %d" % number))
     await asyncio.sleep(0)
     assert clients.events == ["request 0", "no answer 1", "request 2", "answer 0", "answer 2"]
+
+
+@pytest.mark.parametrize("waiting", [0, 1])
+async def test_uploader_is_read_once_per_iteration_while_requests_wait_and_the_time_is_up(
+    waiting: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clients = Clients(1)
+    await clients.greeted()
+    calls: list[str] = []
+    monkeypatch.setattr(_Transport, "pause_reading", lambda self: calls.append("pause"))
+    monkeypatch.setattr(_Transport, "resume_reading", lambda self: calls.append("resume"))
+    clients.server.requests.waiting = waiting
+    clients.server._scheduler.seconds_left = 0
+    clients.connections[0].data_received(request(1, b"x" * 2 * WIRE_GATHERED_BYTES_MAX))
+    assert calls == ["pause"] * waiting
+    await asyncio.sleep(0)
+    assert calls == ["pause", "resume"] * waiting
