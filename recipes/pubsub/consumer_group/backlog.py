@@ -18,12 +18,13 @@ This module must not use the event loop, the clock or the store.
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from heapq import heapify, heappop, heappush
-from itertools import groupby
+from itertools import accumulate, groupby, islice
 from operator import attrgetter
 
 from recipes._core.crash_isolation import Suspicion
@@ -104,6 +105,17 @@ class BatchRoom:
         elif size_max < self.size:
             self.size = size_max
         return True
+
+    def take_from(self, queue: deque[Message]) -> list[Message]:
+        """Remove and count as many of a queue's first messages as fit, if none of them limits the size."""
+        sizes = [len(message.value) for message in islice(queue, self.size - self.count)]
+        totals = list(accumulate(sizes, initial=self._bytes))
+        count = min(len(sizes), bisect_left(totals, BATCH_BYTES_MAX))
+        self.count += count
+        self._bytes = totals[count]
+        if self._bytes >= BATCH_BYTES_MAX:
+            self.size = self.count
+        return [queue.popleft() for _ in range(count)]
 
 
 class Backlog:
@@ -200,7 +212,7 @@ class Backlog:
     def read(self, messages: list[Message], position: int = 0) -> None:
         """Add the messages of the next revisions. There are no others up to the revision ``position``."""
         self._read.extend(list(together) for _, together in groupby(messages, attrgetter("offset")))
-        self._read_bytes += sum(map(_memory_of, messages))
+        self._read_bytes += _memory_of(messages)
         self.is_full = self._read_bytes >= self.prefetch_bytes
         self._position = position
         self.may_deliver = True
@@ -238,7 +250,7 @@ class Backlog:
             self._revived[message.id, message.offset] = message
             self._unseen.discard(message.id)
             if self._may_be_handed_out(message, has_crashed=message.id in self._after_crash):
-                self._enqueue(message)
+                self._enqueue([message])
         self._knows_revived = are_all
         self._apply_skips()
         self.may_deliver = True
@@ -296,9 +308,15 @@ class Backlog:
         if not joins(first):
             self._free.appendleft(first)
             return []
-        messages = self._gather(first, room, joins)
+        messages = self._gather(first, room, room.take_from if self._is_calm else partial(_take_while, joins))
         self.in_flight.update({message.id: message for message in messages})
         return messages
+
+    @property
+    def _is_calm(self) -> bool:
+        """Whether no pending message has failed, is a suspect or is revived, so that a batch need not check each."""
+        has_history = self._tries or self._due or self._size_limits or self._suspects or self._revived
+        return not has_history and not self._died
 
     @property
     def has_isolated(self) -> bool:
@@ -316,25 +334,22 @@ class Backlog:
         self.may_deliver = True
         return messages
 
-    def _gather(self, first: Message, room: BatchRoom, joins: Callable[[Message], bool]) -> list[Message]:
+    def _gather(
+        self, first: Message, room: BatchRoom, take: Callable[[deque[Message]], list[Message]]
+    ) -> list[Message]:
         """Return a batch: the first message of as many keys as possible, and then the messages behind those."""
-        free = self._free
-        heads = [first]
-        while not room.is_full:
-            if not free and not self._admit_next():
-                break
-            if free:
-                if not joins(free[0]):
-                    break
-                heads.append(free.popleft())
-        followers = []
+        heads = [first, *take(self._free)]
+        while not room.is_full and not self._free and self._admit_next(room.size - room.count):
+            heads += take(self._free)
+        followers: list[Message] = []
         for head in heads:
+            if room.is_full:
+                break
             key = head.id[:KEY_DIGITS]
-            behind = self._behind[key]
-            while behind and joins(behind[0]):
-                followers.append(behind.popleft())
-                self._waiting_bytes -= len(followers[-1].value)
-                self._followers[key] = self._followers.get(key, 0) + 1
+            if self._behind[key] and (taken := take(self._behind[key])):
+                self._followers[key] = len(taken)
+                followers += taken
+        self._waiting_bytes -= sum([len(message.value) for message in followers])
         return heads + followers
 
     def _joins(self, room: BatchRoom, message: Message) -> bool:
@@ -365,7 +380,7 @@ class Backlog:
         room.add(first, room.size)
         self._free.extendleft(reversed(self._uncounted))
         self._uncounted.clear()
-        return self._gather(first, room, joins)
+        return self._gather(first, room, partial(_take_while, joins))
 
     def _next_free(self, admit: Callable[[Message, Suspicion], bool]) -> Message | None:
         while True:
@@ -384,14 +399,36 @@ class Backlog:
             if not self._admit_next():
                 return None
 
-    def _admit_next(self) -> bool:
-        """Start tracking the next prefetched revision. Return False if there is none, or it has to wait."""
-        if not self._read:
+    def _admit_next(self, wanted: int = 1) -> bool:
+        """Start tracking the next prefetched revision, or several until they have ``wanted`` messages.
+
+        Returns:
+            False if there is none, or it has to wait.
+        """
+        read = self._read
+        if not read:
             return False
-        self._forget_before(self._read[0][0].offset)
-        if self.is_stopped or self.admitted - self._admitted_stored >= self._ahead:
+        self._forget_before(read[0][0].offset)
+        window = self._ahead - (self.admitted - self._admitted_stored)
+        if self.is_stopped or window <= 0:
             return False
-        self._admit(self._read.popleft())
+        is_inherited = self._died or read[0][0].offset <= self._known_through
+        wanted = 1 if is_inherited else min(wanted, window, LEFT_MAX - self._open)
+        revisions = []
+        while read and wanted > 0:
+            revisions.append(read.popleft())
+            wanted -= len(revisions[-1])
+        messages = [message for together in revisions for message in together]
+        self._read_bytes -= _memory_of(messages)
+        if self._read_bytes <= self.prefetch_bytes // 2:
+            self.is_full = False
+        if is_inherited:
+            self._admit_inherited(messages)
+        else:
+            self._track(revisions)
+            self._enqueue(messages)
+        if self._skips and any(message.id in self._skips for message in messages):
+            self._apply_skips()
         return True
 
     def _suspicion(self, message: Message) -> Suspicion:
@@ -430,11 +467,8 @@ class Backlog:
         """Return the waiting messages of the ordering key that has the most."""
         return max(self._behind.values(), key=len, default=())
 
-    def _admit(self, messages: list[Message]) -> None:
-        """Start tracking the messages of a revision, and queue them for delivery."""
-        self._read_bytes -= sum(map(_memory_of, messages))
-        if self._read_bytes <= self.prefetch_bytes // 2:
-            self.is_full = False
+    def _admit_inherited(self, messages: list[Message]) -> None:
+        """Admit a revision that an earlier owner may have handled, or may have had in flight when it died."""
         offset = messages[0].offset
         if self._unread and self._unread[0] == offset:
             self._unread.popleft()
@@ -444,31 +478,37 @@ class Backlog:
                 return
         elif offset <= self._known_through:
             return  # processed by a previous owner
-        self._left[offset] = len(messages)
-        if len(messages) > 1:
-            self._done.setdefault(offset, set())
-        self._through = max(self._through, offset)
-        self._open += len(messages)
-        self.admitted += len(messages)
+        self._track([messages])
         if self._died and offset > self._known_through:
             self._died = self._suspects_ahead > 0 and offset <= self._taken_over_at
             self._suspects_ahead -= len(messages)
-        for message in messages:
-            self._unseen.discard(message.id)
-            if not self._died or self._examine(message):
-                self._enqueue(message)
-        if self._skips and offset in self._skips.values():
-            self._apply_skips()
+        self._enqueue([message for message in messages if not self._died or self._examine(message)])
 
-    def _enqueue(self, message: Message) -> None:
-        """Queue a message for delivery behind earlier messages with the same key."""
-        behind = self._behind.get(message.id[:KEY_DIGITS])
-        if behind is None:
-            self._behind[message.id[:KEY_DIGITS]] = deque()
-            self._free.append(message)
-        else:
-            behind.append(message)
-            self._waiting_bytes += len(message.value)
+    def _track(self, revisions: list[list[Message]]) -> None:
+        """Record the messages of consecutive revisions as pending."""
+        count = 0
+        for messages in revisions:
+            offset = messages[0].offset
+            self._left[offset] = len(messages)
+            count += len(messages)
+            if len(messages) > 1:
+                self._done.setdefault(offset, set())
+            if self._unseen:
+                self._unseen.difference_update(message.id for message in messages)
+        self._through = max(self._through, offset)
+        self._open += count
+        self.admitted += count
+
+    def _enqueue(self, messages: list[Message]) -> None:
+        """Queue messages for delivery, each behind the earlier messages with the same key."""
+        for message in messages:
+            key = message.id[:KEY_DIGITS]
+            if key in self._behind:
+                self._behind[key].append(message)
+                self._waiting_bytes += len(message.value)
+            else:
+                self._behind[key] = deque()
+                self._free.append(message)
 
     def _examine(self, message: Message) -> bool:
         """Check a message that may have crashed the previous owner. Return whether to redeliver it."""
@@ -506,6 +546,18 @@ class Backlog:
         self._let_go(message)
         self._settle(message)
         self._next_behind(message)
+
+    def all_done(self, messages: list[Message]) -> None:
+        """Like :meth:`done`, for the messages of a batch. Hot: the ``coordination`` benchmark covers it."""
+        if not self._is_calm:
+            for message in messages:
+                self.done(message)
+            return
+        for message in messages:
+            del self.in_flight[message.id]
+            self._settle_offset(message)
+            self._next_behind(message)
+        self.may_deliver = True
 
     def failed(self, message: Message, reason: str, *, due: float, final: bool = False, traceback: str = "") -> None:
         """Count a failed attempt. The message is delivered again from the time ``due``, or moves to ``dead``."""
@@ -595,7 +647,10 @@ class Backlog:
         self._size_limits.pop(message.id, None)
         if self._is_revived(message):
             self.ended.append(message)
-            return
+        else:
+            self._settle_offset(message)
+
+    def _settle_offset(self, message: Message) -> None:
         self._open -= 1
         self.settled.append(message.offset)
         if message.offset in self._done:
@@ -741,5 +796,12 @@ def _remove(queue: deque[Message], message_id: str) -> Message | None:
     return message
 
 
-def _memory_of(message: Message) -> int:
-    return MESSAGE_BYTES + len(message.value) + len(message._metadata)
+def _take_while(joins: Callable[[Message], bool], queue: deque[Message]) -> list[Message]:
+    taken = []
+    while queue and joins(queue[0]):
+        taken.append(queue.popleft())
+    return taken
+
+
+def _memory_of(messages: list[Message]) -> int:
+    return sum([MESSAGE_BYTES + len(message.value) + len(message._metadata) for message in messages])

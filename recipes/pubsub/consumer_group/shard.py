@@ -343,8 +343,7 @@ class Shard:
     def all_done(self, messages: list[Message]) -> None:
         """Like :meth:`done`, for the messages of a batch."""
         self._check(messages[0])
-        for message in messages:
-            self._backlog.done(message)
+        self._backlog.all_done(messages)
         self._has_changed()
 
     def failed(
