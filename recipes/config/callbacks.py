@@ -195,6 +195,7 @@ class Callbacks(Generic[Model]):
 
     async def _call(self, registration: _Registration, old: Model, new: Model) -> None:
         is_first = registration.first_call is _FirstCall.DUE
+        failed_before = registration.failure
         timer = start_later(HUNG_SECONDS, lambda: self._on_hung(registration))
         try:
             # A field may be a property, which is the application's code.
@@ -206,10 +207,12 @@ class Callbacks(Generic[Model]):
             registration.failure = f"the callback {registration.name} raised {type(error).__name__}"
         finally:
             timer.cancel()
+        has_news = is_first or self._hung or registration.failure != failed_before
         self._hung = ""
         if is_first:
             registration.first_call = _FirstCall.DONE
-        self._report()
+        if has_news:
+            self._report()
 
     def _on_hung(self, registration: _Registration) -> None:
         self._hung = f"the callback {registration.name} has not returned after {HUNG_SECONDS:g} s"

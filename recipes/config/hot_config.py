@@ -300,18 +300,18 @@ class HotConfig(Reloader[Model], Generic[Model]):
         return await self.store._update(update, why or f"set {', '.join(named)}", who, None)
 
     def _field_update(self, changes: Mapping[str, object], bases: Sequence[Raw]) -> FieldUpdate:
+        """Return the edit of the own document, given the stored bases. It runs the application's validators."""
         loader = self._loader
-        own = self._layers[-1]
-        default = loader.default
-        if bases:
-            if self._applied is not None and isinstance(loader.load([*bases, self._applied.raws[-1]]), Invalid):
-                bases = self._applied.raws[:-1]  # this process rejects the stored ones
-            without_own = loader.load([*bases, {}])
-            default = None if isinstance(without_own, Invalid) else without_own.model
-        outlives_deletion = own.keeps or loader.default is None
-        if outlives_deletion and self._applied is not None and self._applied.raws[-1] and not self._uses_own_canary:
-            kept = loader.load([*bases, self._applied.raws[-1]]) if bases else self._applied
-            default = default if isinstance(kept, Invalid) else kept.model
+        applied = self._applied
+        if bases and applied is not None and isinstance(loader.load([*bases, applied.raws[-1]]), Invalid):
+            bases = applied.raws[:-1]  # this process rejects the stored ones
+
+        # If nothing is stored, the edit starts from what the process then uses.
+        outlives_deletion = (self._layers[-1].keeps or loader.default is None) and not self._uses_own_canary
+        kept = applied.raws[-1] if applied is not None and outlives_deletion else {}
+        in_use = loader.load([*bases, kept])
+        default = None if isinstance(in_use, Invalid) else in_use.model
+
         editor = self._editor(bases)
         edit = partial(editor.edit, changes=changes, default=default)
         return FieldUpdate(partial(editor.paths, changes), edit, partial(edit, is_canary=True))

@@ -89,6 +89,8 @@ def _class_defaults(value: object) -> dict[str, object]:
 
 # in an editor
 
+_PLAIN_FLAG: Description = describe_default(Flag(), ())["value"]
+
 
 def shared_default(schema: Schema, stored: Json, group: Path) -> Json:
     """Return the feature flags that programs use for a group that is not stored, or None."""
@@ -152,10 +154,15 @@ def presets_of(schema: Schema, group: Path) -> set[str] | None:
     for one in _descriptions(schema, {}, group):
         if one == WHOLE:
             return None
-        plain_flag = describe_default(Flag(), ())["value"]
         names.update(one.get("fields", ()))
-        names.update(name for name, value in one.get("value", {}).items() if plain_flag.get(name, value) != value)
+        names.update(name for name, value in one.get("value", {}).items() if _PLAIN_FLAG.get(name, value) != value)
     return names
+
+
+def without_flag_defaults(flag: Json) -> Json:
+    """Return the fields in which a flag differs from ``Flag()``."""
+    fields = flag if isinstance(flag, dict) else {}
+    return {name: value for name, value in fields.items() if _PLAIN_FLAG.get(name) != value}
 
 
 def _created_groups(stored: Json, named: Collection[Path]) -> Iterator[Path]:

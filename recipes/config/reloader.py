@@ -215,12 +215,11 @@ class Reloader(Openable, Generic[Model]):
 
     def _report_progress(self) -> None:
         """Confirm a canary version once the callbacks have applied it, and let the reader records follow."""
-        is_applied = self._callbacks.is_settled and not self._callbacks.failure
+        failure = self._callbacks.failure
         for layer in self._layers:
-            if is_applied:
+            if self._callbacks.is_settled and not failure:
                 layer.confirm_canary()
-            if layer.on_progress is not None:
-                layer.on_progress()
+            layer.announce(failure)
 
     def _start_error(self, invalid: Invalid, stored: Sequence[Stored]) -> ConfigInvalidError:
         index = -1 if invalid.layer is None else invalid.layer

@@ -146,6 +146,11 @@ def properties_at(schema: Schema, path: tuple[str, ...]) -> list[dict[str, Json]
     return [_object(rules["properties"]) for rules in choices if "properties" in rules]
 
 
+def is_flag(schema: Schema, path: tuple[str, ...]) -> bool:
+    """Return whether a field is a feature flag."""
+    return any(FLAG_MARK in rules for rules in rules_at(schema, path))
+
+
 def flag_default(schema: Schema, path: tuple[str, ...]) -> Json:
     """Return the declared default of the flag at a path, or None."""
     return next((rules.get("default") for rules in rules_at(schema, path) if rules.get(FLAG_MARK)), None)

@@ -10,17 +10,23 @@ from dataclasses import dataclass
 from functools import partial
 
 from recipes.client.types import Json
-from recipes.config._bases import check_inherited_lists, merge
+from recipes.config._bases import bases_in, check_inherited_lists, dependents_in, merge
 from recipes.config.binding import to_plain
 from recipes.config.document import DocumentFormat, Path, flatten, nest, walk, write_document
 from recipes.config.editing import assign, assignments, for_tree, is_about, lost_nulls, misspelled
 from recipes.config.field_names import field_at, has_field, path_of
 from recipes.config.keys import schema_key
 from recipes.config.merging import with_field
-from recipes.config.presets import is_preset_by_argument, lost_presets, presets_of, shared_default
+from recipes.config.presets import (
+    is_preset_by_argument,
+    lost_presets,
+    presets_of,
+    shared_default,
+    without_flag_defaults,
+)
 from recipes.config.redaction import Redactor
 from recipes.config.rollout import decode_paths
-from recipes.config.schema import Schema, problems, properties_at, rules_at
+from recipes.config.schema import Schema, is_flag, problems, properties_at, rules_at
 from recipes.config.secret_fields import ALIASES_MARK
 
 
@@ -94,7 +100,10 @@ class SchemaEditor:
         if group and has_field(self.inherited, group):
             return None
         is_below_base = bool(group) and has_field(self.inherited, group[:1])
-        return shared_default(self.schema, self._merged(stored) if is_below_base else stored, group)
+        default = shared_default(self.schema, self._merged(stored) if is_below_base else stored, group)
+        is_layered = bool(bases_in(self.schema) or dependents_in(self.schema))
+        # Each copied field would hide a later change of a weaker layer, such as a kill switch.
+        return without_flag_defaults(default) if is_layered and is_flag(self.schema, group) else default
 
     def _check_bases(self, stored: Json, named: Collection[Path]) -> None:
         check_inherited_lists(self.inherited, stored, named)

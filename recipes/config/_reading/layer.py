@@ -97,6 +97,7 @@ class Layer:
         self.in_use: Candidate | None = None
         self.rejections: list[Rejection] = []
         self.on_progress: Callable[[], None] | None = None
+        self._announced: Progress | None = None
         self._seen = (0, 0)  # the active and the canary version that were last applied or rejected
         self._cached: State = {}  # from before this process started
         self._was_stored = False  # distinguishes a deleted configuration from one that never existed
@@ -199,6 +200,14 @@ class Layer:
         """Return how far this process has followed the key, given why its callbacks failed, if they did."""
         used = self.in_use or NOTHING
         return Progress(*self._seen, used.version, used.is_staged, bool(self.rejections), failure)
+
+    def announce(self, failure: str) -> None:
+        """Call ``on_progress`` if the progress has changed. A change of another layer therefore costs no write."""
+        progress = self.progress(failure)
+        has_changed = progress != self._announced
+        self._announced = progress
+        if has_changed and self.on_progress is not None:
+            self.on_progress()
 
     def _log_change(self, before: Candidate | None, used: Candidate) -> None:
         if before is not None and before[:2] == used[:2]:

@@ -81,9 +81,14 @@ class Loader(Generic[Model]):
 
     def load(self, raws: Sequence[Raw]) -> LoadedConfig[Model] | Invalid:
         """Return the configuration that one stored version of each layer results in."""
+        try:
+            return self._load(raws) if any(raws) else self._load_default(raws)
+        except RecursionError:
+            reason = "it is nested too deeply"
+            return Invalid(ConfigInvalidError(f"{self.binding.key} cannot be read: {reason}", reason=reason), None)
+
+    def _load(self, raws: Sequence[Raw]) -> LoadedConfig[Model] | Invalid:
         binding = self.binding
-        if not any(raws):
-            return self._load_default(raws)
 
         # 1. Parse each layer.
         documents: dict[int, ParsedDocument] = {}

@@ -10,7 +10,7 @@ from recipes.config._stored_bases import MergedView
 from recipes.config.document import Path
 from recipes.config.flags import Flag, flag_from_fields
 from recipes.config.presets import shared_default
-from recipes.config.schema import FLAG_MARK, Schema, field_paths, rules_at
+from recipes.config.schema import Schema, field_paths, is_flag
 from recipes.console.urls import Query, RequestError
 
 
@@ -31,7 +31,7 @@ def read_flags(view: MergedView) -> dict[str, Flag]:
 
 
 def _is_flag(schema: Schema, path: Path) -> bool:
-    return not any("." in name for name in path) and any(FLAG_MARK in rules for rules in rules_at(schema, path))
+    return not any("." in name for name in path) and is_flag(schema, path)
 
 
 def _matches(plain: Json, pattern: Path, path: Path) -> Iterator[tuple[Path, Json]]:

@@ -17,11 +17,12 @@ from recipes.config.internals import readers_of
 from recipes.inventory.permissions import permissions
 from recipes.inventory.service_grants import grants_for
 from recipes.testing import FaultProxy
+from recipes.testing.plugin import kv_env, kv_service
 from tests.recipes.config.test_status import Declare, _short_delays, declare, kinds
 from tests.recipes.ctl.test_admin import SECONDS, Kvctl, kvctl
 from tests.support.waiting import eventually
 
-__all__ = ["_short_delays", "declare", "kvctl"]
+__all__ = ["_short_delays", "declare", "kv_env", "kv_service", "kvctl"]
 
 
 class Database(BaseModel, extra="forbid"):
@@ -89,6 +90,13 @@ def test_undeclared_fields_are_ignored_only_in_a_base() -> None:
 def test_stronger_layer_wins_whichever_alias_it_uses(weak: str, strong: str) -> None:
     assert load({weak: "weak"}, {strong: "strong"}).model.level == "strong"
     assert load({weak: "weak"}, {strong: "strong"}, None).model.level == "strong"
+
+
+@pytest.mark.slow
+def test_deeply_nested_document_is_rejected() -> None:
+    raws = [{b"": b"{}"}, {b"": b'{"a":' * 600 + b"1" + b"}" * 600}]
+    loader = Loader(Binding("c", dict[str, int], "json"), checked_bases("c", "common", is_tree=False), None)
+    assert isinstance(loader.load(raws).error, ConfigInvalidError)
 
 
 def test_default_argument_fills_the_fields_that_no_base_sets() -> None:
@@ -258,6 +266,14 @@ async def test_first_edit_needs_only_the_presets_that_no_base_supplies(kv: Clien
 
 
 @pytest.mark.asyncio
+async def test_first_edit_of_a_flag_stores_only_what_its_class_does_not_supply(kv: Client) -> None:
+    async with config_of(kv) as config:
+        await schemas_stored(kv)
+        await config.store.update({"beta.percent": 5})
+    assert await stored(kv) == {"beta": {"enabled": True, "percent": 5}}
+
+
+@pytest.mark.asyncio
 async def test_edit_of_a_base_warns_of_a_document_that_overrides_it(
     kv: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -288,3 +304,13 @@ async def test_kvctl_shows_sources_and_redacts_the_secrets_of_every_reader(kv: C
 
 async def _declares(kv: Client, field: str) -> bool:
     return field in (await ConfigStore(kv, "common").schema())["properties"]
+
+
+def test_harness_reads_bases_and_leaves_the_cache_file_alone(kv_service: Any, tmp_path: Path) -> None:
+    svc = sync.Service("shop")
+    settings = svc.config("c", Shop, base="common", cache=tmp_path / "cache")
+    kv_service(svc)
+    svc.client.put("common", {"price": 5})
+    with svc:
+        assert settings.current.price == 5
+    assert not (tmp_path / "cache").exists()
