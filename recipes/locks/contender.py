@@ -227,10 +227,14 @@ class Contender(LeasedKey):
         self._begin_entering()
         if holds := await self._write(self._enter_if_free()):
             self._follow(self.token)
+        elif self._unknown:  # a lost attempt may still be applied, so its lease must not be reused either
+            unnamed_leases.discard(self._lease_id)
+            await self.leave()
         return holds
 
     async def _enter_if_free(self) -> bool:
-        attempts = Attempts(self._session)
+        seconds = self._client._core.config.timeout_seconds
+        attempts = Attempts(self._session, self.key, seconds=seconds, extra=self._fields)
         turn = self._turn
         revision = 0
         while True:
@@ -244,22 +248,31 @@ class Contender(LeasedKey):
                 request = self._with_put(Txn(uncontended).message(self._client.namespace))
                 turn.add_terms(request, self._client.namespace)
                 add_queue_reads(request.failure.add, turn, self._client.namespace)
+                if self._unknown:
+                    request.failure.add().request_range.key = self._full_key
                 result = await self._client.rpc.kv.txn(request, timeout=attempts.timeout)
                 if not result.succeeded and revision:
                     await turn.settle(self._client, attempts.timeout)
             except LeaseNotFoundError:
                 raise self._lease_gone() from None
-            except OutcomeUnknownError:
-                self._unknown += 1
-                raise
             except RecipeError as error:
-                self._entering = may_have_written(error)
-                raise
+                self._unknown += isinstance(error, OutcomeUnknownError)
+                if attempts.over or not (self._unknown and is_outage(error)):
+                    self._entering = self._unknown > 0 or may_have_written(error)
+                    raise
+                await attempts.backoff(error)
+                continue
             if result.succeeded:
                 self.token = result.header.revision
                 return True
-            self._entering = False
-            blocker = blocker_in(result.responses, turn, self._client.namespace, token=0)
+            responses = list(result.responses)
+            if self._unknown and (own := responses.pop().response_range.kvs):
+                # A lost attempt has created the key, which it does only if this contender holds.
+                self._unknown -= 1
+                self.token = own[0].create_revision
+                return True
+            self._entering = self._unknown > 0
+            blocker = blocker_in(responses, turn, self._client.namespace, token=0)
             if blocker is UNKNOWN:
                 blocker = turn.behind(len(await leased_keys(self._client, *turn.prefixes, timeout=attempts.timeout)))
             if blocker is not None:
