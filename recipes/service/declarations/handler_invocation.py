@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextlib import closing
 from functools import wraps
 from types import MappingProxyType
@@ -64,7 +64,11 @@ class Invoker:
         self._function = decorator(self._function)
 
     def handler(
-        self, parse: Callable[[Any], Mapping[str, Any]] = lambda _: {}, *, is_context: bool = True
+        self,
+        parse: Callable[[Any], Mapping[str, Any]] = lambda _: {},
+        *,
+        is_context: bool = True,
+        contexts: Callable[[Any], Sequence[object]] | None = None,
     ) -> Callable[[Any], Awaitable[object]]:
         """Return the function that a recipe calls with each item.
 
@@ -72,14 +76,24 @@ class Invoker:
             parse: Returns an item's arguments. It runs where the handler does, since validators may block, but outside
                 the hooks: an invalid call never reaches the application.
             is_context: Whether the item is a job, delivery, cron run or leadership, which the handler may ask for.
+            contexts: Returns the list that the handler and the hooks get instead, if the item is a batch.
         """
         runtime = self._runtime
+
+        def context_of(item: object, expose: Callable[[object], object]) -> object:
+            if contexts is None:
+                return expose(item) if is_context else None
+            is_wanted = self._signature.context is not None or runtime.hooks
+            return list(map(expose, contexts(item))) if is_wanted else None
+
+        def for_thread(context: object) -> object:
+            return self._context_adapter.adapt(runtime.expose(context))
 
         @wraps(self._function, updated=())  # warnings name the function that it runs
         async def on_loop(item: object) -> object:
             with HandlerScope(runtime):
                 arguments = parse(item)
-                context = item if is_context else None
+                context = context_of(item, _unchanged)
                 if not runtime.hooks and not uses_database():
                     return self._checked(await self._bind(context, arguments)())
                 return await self._await_in_hooks(context, arguments, lambda: self._bind(context, arguments)())
@@ -90,7 +104,7 @@ class Invoker:
             try:
                 with HandlerScope(runtime):
                     arguments = parse(item)
-                    context = self._context_adapter.adapt(runtime.expose(item)) if is_context else None
+                    context = context_of(item, for_thread)
                     result = None
                     with runtime.hooks.on_thread(self._for_hooks(context, arguments)):
                         result = settle(call_checked(self._bind(context, arguments), ()))
@@ -144,6 +158,10 @@ class Invoker:
         """Await the coroutine that a lambda or a plain wrapper returned. The hooks wrap it again, on the loop."""
         with closing(result), HandlerScope(self._runtime):  # a hook may fail before it is awaited
             return await self._await_in_hooks(context, arguments, lambda: result)
+
+
+def _unchanged(context: object) -> object:
+    return context
 
 
 def dead_letter_hook(

@@ -38,7 +38,7 @@ class HandlerCall:
         name: The name of the queue, topic, cron job or election.
         arguments: The validated arguments that were passed, by parameter name. Read-only.
         context: The ``Job``, ``Delivery``, ``Fire`` or ``Leadership``, whether or not the handler asks for it. None if
-            the call has none.
+            the call has none. For a batch, the list of its deliveries.
     """
 
     kind: CallKind

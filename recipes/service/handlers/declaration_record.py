@@ -23,7 +23,10 @@ WRAPPERS_MAX = 50
 
 _DUPLICATE_FIXES: dict[Kind, str] = {
     "task": "give one of them another name=",
-    "subscription": "the two would split the messages, so give one of them another group=",
+    "subscription": (
+        "the two would split the messages. If they handle different kinds of message, pass match='FIELD' to both, "
+        "with the field that names the kind; if each needs every message, give one of them another group="
+    ),
     "broadcast": "give one of the functions another name",
     "cron": "give one of them another name=",
     "leader": "give one of them another name",
@@ -157,6 +160,14 @@ class Declarations:
         if earlier is not None and not declaration.site.repeats(earlier.site):
             fix = _DUPLICATE_FIXES[declaration.kind]
             raise ValueError(f"service {self._service!r} already has the {declaration.description}; {fix}")
+        self._records[declaration.description] = declaration
+
+    def get(self, description: str) -> Declaration | None:
+        """Return the record with this description, if there is one."""
+        return self._records.get(description)
+
+    def replace(self, declaration: Declaration) -> None:
+        """Replace the record with the same description, as a further handler of a subscription with ``match=`` does."""
         self._records[declaration.description] = declaration
 
     def of_kind(self, *kinds: Kind) -> list[Declaration]:

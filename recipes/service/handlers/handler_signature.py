@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 import sys
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from types import NoneType, SimpleNamespace, UnionType
@@ -71,6 +71,7 @@ class HandlerSignature:
         label: The decorator and the function, for error messages.
         is_context_manager: Whether it was made by ``contextmanager`` or ``asynccontextmanager``.
         context: The parameter that receives the context, if there is one.
+        context_is_list: Whether it is a list, as for the deliveries of a batch.
         context_class: Its type, unless only a type checker imports that.
         wants_blocking_context: Whether its type is from ``recipes.sync``.
         public: The signature without that parameter. Annotations are resolved where that is possible already.
@@ -107,11 +108,15 @@ class HandlerSignature:
         self._full = declared.replace(
             parameters=parameters, return_annotation=_resolve_if_possible(declared.return_annotation, namespace)
         )
-        contexts = [one.name for one in parameters if _provider(one.annotation, namespace) == decorator]
+        contexts = [one.name for one in parameters if _provider(_item_type(one.annotation), namespace) == decorator]
         if len(contexts) > 1:
             raise TypeError(f"{self.label}: {' and '.join(contexts)} ask for the same object; remove one")
         self.context = contexts[0] if contexts else None
-        context_type = None if self.context is None else _bare_type(self._full.parameters[self.context].annotation)
+        annotation = None if self.context is None else self._full.parameters[self.context].annotation
+        self.context_is_list = _item_type(annotation) is not annotation
+        if self.context_is_list and decorator != "subscribe":
+            raise TypeError(f"{self.label}: {self.context!r} receives one object; remove the list from its annotation")
+        context_type = _bare_type(_item_type(annotation))
         self.context_class = context_type if isinstance(context_type, type) else None
         self.wants_blocking_context = "sync" in _library_path(context_type, namespace).split(".")
         self._has_positional_only = any(one.kind is one.POSITIONAL_ONLY for one in parameters)
@@ -275,6 +280,15 @@ def _library_path(annotation: object, namespace: dict[str, Any]) -> str:
     if isinstance(kind, type) and kind.__module__.startswith("recipes."):
         return f"{kind.__module__}.{kind.__name__}"
     return ""
+
+
+def _item_type(annotation: object) -> object:
+    """Return the type of a list's or a sequence's items. Return any other annotation unchanged."""
+    if isinstance(annotation, str):
+        found = re.fullmatch(r"(?:\w+\.)*(?:list|List|Sequence)\[(.+)\]", annotation)
+        return annotation if found is None else found[1]
+    is_list = get_origin(annotation) in (list, Sequence) and get_args(annotation)
+    return get_args(annotation)[0] if is_list else annotation
 
 
 def _bare_type(annotation: object) -> object:

@@ -461,6 +461,6 @@ async def test_kvctl_listings_escape_control_characters_and_bytes_that_are_not_u
     assert shown in await kvctl("locks", "release", name)
     await kv.revoke_lease(lease)
     assert json.loads(await kvctl("queue", name, "-w", "json"))[0]["value"] == text
-    assert await kvctl("topics", "dead", name, name, "-w", "json") == "[]\n"
+    assert "has no consumer group" in await kvctl("topics", "dead", name, name, code=1)
     assert r"lock caf\xe9 is not held" in await kvctl("locks", "release", name, code=1)
     assert "not UTF-8" in await kvctl("config", "publish", "c", "--why", name, stdin="{}", code=128)
