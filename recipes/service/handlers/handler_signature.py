@@ -108,14 +108,16 @@ class HandlerSignature:
         self._full = declared.replace(
             parameters=parameters, return_annotation=_resolve_if_possible(declared.return_annotation, namespace)
         )
-        contexts = [one.name for one in parameters if _provider(_item_type(one.annotation), namespace) == decorator]
+        # Only a subscription has batches. A locked function's caller may pass it a list of other locks.
+        types = {
+            one.name: _item_type(one.annotation) if decorator == "subscribe" else one.annotation for one in parameters
+        }
+        contexts = [name for name, kind in types.items() if _provider(kind, namespace) == decorator]
         if len(contexts) > 1:
             raise TypeError(f"{self.label}: {' and '.join(contexts)} ask for the same object; remove one")
         self.context = contexts[0] if contexts else None
         annotation = None if self.context is None else self._full.parameters[self.context].annotation
         self.context_is_list = _item_type(annotation) is not annotation
-        if self.context_is_list and decorator != "subscribe":
-            raise TypeError(f"{self.label}: {self.context!r} receives one object; remove the list from its annotation")
         context_type = _bare_type(_item_type(annotation))
         self.context_class = context_type if isinstance(context_type, type) else None
         self.wants_blocking_context = "sync" in _library_path(context_type, namespace).split(".")
