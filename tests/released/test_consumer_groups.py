@@ -14,7 +14,8 @@ import pytest
 from recipes.primitives.partitioner.rebalancing import Assignment
 from recipes.sync import Client, Topic
 from recipes.testing import EmbeddedNode
-from tests.released.checkout import FOURTH, ROOT, checkout
+from tests.recipes.inventory.test_commands import kvctl
+from tests.released.checkout import FOURTH, ROOT, SEVENTH, checkout
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -85,3 +86,12 @@ def test_consumer_group_rebalances_shards_across_members_of_an_old_and_the_curre
             leaving.communicate(timeout=60)
             assert leaving.returncode == 0
             check_balanced(kv, len(fleet))
+
+
+def test_pause_names_the_member_of_the_previous_release_that_ignores_it() -> None:
+    with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv, ExitStack() as stack:
+        old, current = (stack.enter_context(instance(code, node.endpoint)) for code in (checkout(SEVENTH), ROOT))
+        check_balanced(kv, 2)
+        output = "".join(kvctl(node.endpoint, "topics", "pause", "orders", "shop"))
+        assert f":{old.pid}-" in output
+        assert f":{current.pid}-" not in output

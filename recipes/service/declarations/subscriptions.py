@@ -40,12 +40,11 @@ def declare_subscription(
     on_dead_letter: Callable[[DeadLetter], object] | None,
     pool: str,
     retry_on: type[Exception] | tuple[type[Exception], ...] | None,
-    match: str | None = None,
-    batch: int | None = None,
+    match: str | None,
+    batch: int | None,
     **group_options: Any,
 ) -> F:
     """Declare a subscription. Its topic's shards may be declared later, until the start."""
-    topics = getattr(topics, "__self__", topics)
     signature = HandlerSignature(function, "subscribe")
     _check_match(runtime, signature, match, batch)
     invoke = Invoker(runtime, function, signature, "subscription", topic)

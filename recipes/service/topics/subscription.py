@@ -39,7 +39,7 @@ class MessageParser:
         if len(self._payloads) > 1 or receives_nothing:
             example = "events: list[OrderPlaced]" if is_batch else "event: OrderPlaced"
             raise TypeError(f"{signature.label}: declare one parameter for the message, such as {example!r}")
-        if signature.context is not None and getattr(signature, "context_is_list", False) != is_batch:
+        if signature.context is not None and signature.context_is_list != is_batch:
             fix = "list[Delivery], since it has batch=" if is_batch else "Delivery, or pass batch="
             raise TypeError(f"{signature.label}: annotate {signature.context!r} with {fix}")
         self._required = required

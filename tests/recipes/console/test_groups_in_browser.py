@@ -61,3 +61,31 @@ def test_console_shows_the_problem_of_a_web_process_until_it_ends(browser, url, 
         with browser.goes("it is dry"):
             reporter.clear()
     assert browser.complaints() == []
+
+
+def test_console_pauses_a_group_skips_its_stuck_message_and_resumes_it(browser, url, svc, namespace):  # noqa: F811
+    handled = []
+
+    @svc.subscribe("orders", group="invoices", max_tries=None, retry_delay=300)
+    def record(text: str) -> None:
+        if text == "stuck":
+            raise ValueError("the printer is jammed")
+        handled.append(text)
+
+    with svc:
+        svc.publish("orders", "stuck", key=7, id=HOSTILE.replace("/", ""))
+        svc.publish("orders", "behind", key=7)
+        browser.open(f"{url}/topics?in={namespace}&topic=orders", width=PHONE)
+        browser.see("invoices is retrying")
+        browser.click("Pause")
+        browser.see("Paused invoices", "invoices is paused since")
+        browser.click("Skip this message")
+        browser.see("It becomes a dead letter")
+        browser.click("Skip")
+        browser.see("an operator skipped it")
+        assert handled == []
+        assert browser.width <= PHONE
+        browser.click("Resume")
+        browser.see("Resumed invoices")
+        until(lambda: handled == ["behind"], lambda: str(handled))
+    assert browser.complaints() == []

@@ -12,6 +12,7 @@ from contextlib import nullcontext
 from dataclasses import dataclass
 from importlib.metadata import version
 from itertools import pairwise
+from typing import Literal
 
 import pytest
 from opentelemetry import baggage, context, metrics, propagate, trace
@@ -24,15 +25,19 @@ from opentelemetry.trace import SpanKind, StatusCode
 from packaging.version import Version
 from prometheus_client import start_http_server
 from prometheus_client.parser import text_string_to_metric_families
+from pydantic import BaseModel
 
 import recipes
 from recipes import AcquireTimeoutError, Client, Job, Lock, Queue, SessionLostError, Topic, Work, sync
 from recipes._core.problems import ProblemReporter
 from recipes._core.trace_headers import additions
 from recipes.testing import EmbeddedNode, FaultProxy, expire_session
+from recipes.testing.plugin import kv_env, kv_service
 from tests.recipes.conftest import Connect
 from tests.support.telemetry import reset_providers
 from tests.support.waiting import eventually
+
+__all__ = ["kv_env", "kv_service"]
 
 
 def span(name: str):
@@ -513,3 +518,44 @@ with Client(sys.argv[1], namespace="unimported/", timeout=30) as kv, Lock(kv, "l
 assert "opentelemetry" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program, node.endpoint], check=True, timeout=120)
+
+
+@pytest.mark.asyncio
+async def test_batch_is_one_span_that_links_to_each_message(spans, scrape, kv_service) -> None:
+    svc = recipes.Service("analytics")
+
+    @svc.subscribe("clicks", batch=10)
+    async def store(clicks: list[int]) -> None:
+        assert current()
+
+    harness = kv_service(svc)
+    async with svc:
+        await svc.client.txn(then=[await svc.prepare_publish("clicks", text, key="ada") for text in "123"])
+        await harness.arun_until_idle()
+    process = spans.one("process clicks")
+    assert (process.parent, process.attributes["messaging.batch.message_count"]) == (None, 3)
+    assert [link.context.span_id for link in process.links] == [
+        one.context.span_id for one in spans.named("send clicks")
+    ]
+    assert [value for _, value in scrape()["recipes_batch_size_sum"]] == [3]
+
+
+class Placed(BaseModel):
+    kind: Literal["placed"]
+
+
+@pytest.mark.asyncio
+async def test_message_of_an_undeclared_kind_is_counted(scrape, kv_service) -> None:
+    svc = recipes.Service("billing")
+
+    @svc.subscribe("orders", match="kind")
+    async def placed(event: Placed) -> None:
+        pass
+
+    harness = kv_service(svc)
+    async with svc:
+        for kind in ("placed", "audited", "shipped"):
+            await svc.publish("orders", {"kind": kind})
+        await harness.arun_until_idle()
+    [(labels, count)] = scrape()["recipes_messages_ignored_total"]
+    assert (labels["messaging_consumer_group_name"], count) == ("billing", 2)

@@ -18,6 +18,7 @@ from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.live_catalog import LiveCatalog
 from recipes.inventory.metrics import RecipeCollector
 from recipes.inventory.topics import read_groups
+from recipes.pubsub.consumer_group._steering import pause_group
 from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess
@@ -139,6 +140,17 @@ async def test_group_that_has_never_owned_a_shard_is_stuck(
     await exported.reach("group_stuck", 1)
     (group,) = await read_groups(kv, TopicKeys("orders"))
     assert (group.state.name, group.state.waiting) == ("no member", waiting)
+
+
+async def test_paused_group_is_not_stuck(kv: Client, exported: Exported) -> None:
+    topic = Topic(kv, "orders")
+    async with topic.consume("billing"):
+        pass
+    await topic.publish("waiting")
+    await exported.reach("group_stuck", 1)
+    await pause_group(kv, TopicKeys("orders"), "billing")
+    await exported.reach("group_paused", 1)
+    await exported.reach("group_stuck", 0)
 
 
 async def test_group_with_a_retried_dead_letter_and_no_member_is_stuck(kv: Client, exported: Exported) -> None:

@@ -13,6 +13,7 @@ from recipes.pubsub.consumer_group import shard
 from recipes.pubsub.consumer_group.expired_messages import fold_expired
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.internals import recipe_uses
+from recipes.service.recipe_use import RecipeUse
 from recipes.service.topics import broadcast, declared_limits
 from tests.recipes.inventory.guarded_cluster import cluster  # noqa: F401
 from tests.support.waiting import eventually
@@ -113,3 +114,28 @@ async def test_unreadable_retried_dead_letters_are_a_problem_until_the_role_may_
             assert problem.kind == "dead_letters_denied"
             await root.auth.grant_permission(svc.name, "readwrite", problem.remedy.split()[-1], prefix=True)
             await eventually(lambda: heard == ["hi"] and not svc.health().problems)
+
+
+async def test_limits_that_a_subscriber_may_not_enforce_are_a_problem_until_it_may_publish(service_of, monkeypatch):
+    monkeypatch.setattr(declared_limits, "INTERVAL_SECONDS", 0.05)
+    svc, root = await service_of("archive")
+    svc.subscribe("visits")(lambda text: None)
+    svc.topic("visits", keep_seconds=0.1)
+
+    def remedies():
+        return [one.remedy for one in svc.health().problems if one.kind == "retention_denied"]
+
+    async def is_trimmed():
+        return not await Topic(root, "visits").messages() and not remedies()
+
+    async with root:
+        await grant(root, svc)
+        await Topic(root, "visits").publish("/home")
+        async with svc:
+            await eventually(remedies)
+            assert remedies()[0].endswith("--publish visits")
+            for needed, _ in grants_for([RecipeUse("publish", "visits")], b""):
+                await root.auth.grant_permission(
+                    svc.name, needed.access, needed.key, range_end=needed.range_end or None
+                )
+            await eventually(is_trimmed)

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import time
 from types import SimpleNamespace
 
 import pytest
 
 from recipes import Client, Service, Topic
-from recipes.pubsub import handled_messages, retention
+from recipes._core import metadata
+from recipes.pubsub import _overdue, handled_messages, retention
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import DEFAULT_POLICY, RetentionPolicy
 from recipes.pubsub.retention_state import read_state
-from recipes.service.topics import declared_limits
+from recipes.service.topics import _limit_check, declared_limits
 from recipes.service.topics.default_topic import DefaultTopic
+from recipes.service.topics.registry import TopicDeclaration
 from tests.recipes.lock_costs import Costs
+from tests.recipes.pubsub.groups import causes
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -130,3 +134,103 @@ async def test_publisher_without_limits_follows_a_raised_age_before_its_next_che
 async def test_too_many_shards_are_rejected_at_the_declaration(svc):
     with pytest.raises(ValueError, match="shards=5000: expected an integer from 1 to 4096"):
         svc.topic("orders", shards=5000)
+
+
+async def messages_of(kv: Client, topic: str) -> list[str]:
+    return [message.text for message in await Topic(kv, topic).messages()]
+
+
+async def ignore(message: bytes) -> None:
+    pass
+
+
+@pytest.fixture
+def frequent_checks(monkeypatch):
+    monkeypatch.setattr(declared_limits, "INTERVAL_SECONDS", 0.05)
+
+
+@pytest.mark.usefixtures("frequent_checks")
+async def test_declared_age_applies_to_the_messages_of_a_publisher_that_declares_nothing(kv: Client, svc, monkeypatch):
+    topic = Topic(kv, "orders")
+    with monkeypatch.context() as earlier:
+        earlier.setattr(metadata, "now_ms", lambda: int(time.time() - 7200) * 1000)
+        await topic.publish("without a time", id="own")
+        await topic.publish_many(["old"] * 40)
+    await topic.publish("young")
+    svc.topic("orders", keep_seconds=3600)
+
+    async def is_trimmed():
+        return await messages_of(kv, "orders") == ["young"]
+
+    async with svc:
+        await eventually(is_trimmed)
+
+
+async def test_message_without_a_time_is_overdue_once_it_was_seen_for_long_enough(kv: Client, monkeypatch):
+    offset = await Topic(kv, "orders").publish("without a time", id="own")
+    overdue = _overdue.OverdueMessages(kv, KEYS, 3600)
+    assert [await overdue.through() for _ in range(2)] == [0, 0]
+    later = _overdue.now() + 3600
+    monkeypatch.setattr(_overdue, "now", lambda: later)
+    assert await overdue.through() == offset
+
+
+@pytest.mark.usefixtures("eager_checks")
+async def test_prefix_of_a_subscriber_protects_its_topic_from_the_start(kv: Client, svc):
+    svc.topic("ord", prefix=True, keep_messages=None)
+    svc.subscribe("orders")(ignore)
+    async with svc:
+        pass
+    await Topic(kv, "orders").consume("shop").delete()
+    await store_handled(kv, bytes(10_000))
+    await DefaultTopic(kv, "orders").publish(bytes(50_000))
+    assert (await read_state(kv, KEYS)).messages == 31
+
+
+@pytest.mark.usefixtures("frequent_checks")
+async def test_prefix_limits_reach_the_topics_of_other_publishers_except_those_with_their_own(kv, svc, monkeypatch):
+    monkeypatch.setattr(declared_limits, "PREFIX_TOPICS_MAX", 2)
+    await Topic(kv, "room.0", keep_messages=50).publish_many(["kept"] * 3)
+    for name in ("room.0", "room.1", "room.2", "room.3"):
+        for text in "ab":
+            await Topic(kv, name).publish(text)
+    svc.topic("room.", prefix=True, keep_messages=1)
+
+    async def are_trimmed():
+        return [await messages_of(kv, f"room.{number}") for number in (1, 2, 3)] == [["b"]] * 3
+
+    async with svc:
+        await eventually(are_trimmed)
+        assert causes(svc, "retention_behind")
+    assert len(await messages_of(kv, "room.0")) == 5
+
+
+async def test_prefix_that_yields_to_a_consumed_topics_own_limits_is_a_problem(kv: Client, svc):
+    await Topic(kv, "orders", keep_messages=50).publish("declared")
+    svc.topic("ord", prefix=True, keep_messages=1)
+    svc.subscribe("orders")(ignore)
+    async with svc:
+        assert "the limits of the prefix 'ord' do not apply" in causes(svc, "retention_conflict")[0]
+    assert (await read_state(kv, KEYS)).policy.keep_messages == 50
+
+
+async def test_limits_that_stay_overwritten_for_longer_than_a_deploy_are_a_problem(kv: Client, monkeypatch):
+    problems = _limit_check.LimitProblems(kv, "topic 'orders'")
+    declaration = TopicDeclaration("orders", False, RetentionPolicy.of(None, None, None), 8)
+    check = _limit_check.LimitCheck(kv, "orders", declaration, problems, is_named=True)
+    reported = []
+    for minute in range(5):
+        monkeypatch.setattr(_limit_check, "now", lambda minute=minute: 60.0 * minute)
+        await check.run()
+        reported.append(problems._conflict.is_active)
+        await kv.put(KEYS.policy, RetentionPolicy.of(10, None, None).encode())
+    assert reported == [False, False, False, False, True]
+
+
+async def test_own_limits_of_a_topic_keep_the_shards_of_its_prefix(svc):
+    svc.topic("eu.", prefix=True, shards=32)
+    svc.topic("eu.orders", keep_messages=10)
+    svc.topic("eu.refunds", shards=8)
+    svc.topic("orders", keep_messages=10)
+    names = ("eu.orders", "eu.refunds", "orders", "other")
+    assert [svc._topics.shards_of(name) for name in names] == [32, 8, 8, None]
