@@ -1,8 +1,10 @@
-"""A topic and its consumer groups, through deploys that change shards and retention.
+"""A topic and its consumer groups, through deploys that change shards, batches and retention.
 
 - Conservation: each group handles or dead-letters each message, unless it is counted as lost or a seek skips it.
 - No false alarm: no handled message is reported as lost, and a healthy fleet has no problems.
 - Order and time: a key's messages are first handled in order, and no retry begins before it is due.
+- Batches: only a message that fails alone uses an attempt.
+- Steering: a paused group begins nothing, and with ``max_tries=None`` only a skip dead-letters a message.
 - Retention: only a declared limit deletes a message.
 - Convergence: after a deploy, its shards and limits apply.
 """

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import math
-from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from kvserver.proto.kv_pb2 import Event
 from tests.campaigns.engine_model.fleet import Worker
-from tests.campaigns.engine_model.pubsub.script import MAX_TRIES, Limits
+from tests.campaigns.engine_model.pubsub.script import Limits
 from tests.campaigns.engine_model.simulation import Simulation
 
 COMMIT_SECONDS = 0.2
@@ -19,26 +20,36 @@ METADATA_BYTES = 80
 
 RETRY_FACTOR = 4
 
+ENDLESS_RETRY_SECONDS_MAX = 60
+
+KINDS = ("placed", "paid", "placed", "audited")
+"""The kinds of consecutive messages. With ``match=``, no handler declares the last."""
+
 CLOCK_RESOLUTION_SECONDS = 0.001
 """That of a stored due time."""
 
 
 @dataclass(eq=False)
 class Message:
-    """A message. Its payload is its number, padded to its size."""
+    """A message. Its payload has its kind and number, padded to its size."""
 
     number: int
     key: str | None
     size: int
     seconds: float
     failures: int
+    id: str = ""
     offset: int = 0
     stored_at: float = math.inf
     is_deleted: bool = False
 
     @property
+    def kind(self) -> str:
+        return KINDS[self.number % len(KINDS)]
+
+    @property
     def payload(self) -> str:
-        return str(self.number).ljust(self.size)
+        return json.dumps({"kind": self.kind, "number": self.number}).ljust(self.size)
 
     def __repr__(self) -> str:
         return f"message {self.number}"
@@ -46,7 +57,10 @@ class Message:
 
 @dataclass(eq=False)
 class Attempt:
-    """A call of a handler. ``tries`` counts the earlier failures, as its delivery says."""
+    """A call of a handler. ``tries`` counts the earlier failures, as its delivery says.
+
+    Its outcome is "split" if it failed in a batch with other messages.
+    """
 
     worker: Worker
     tries: int
@@ -60,19 +74,32 @@ class History:
 
     Attributes:
         raced_seek: Whether it was published or deleted during a seek, which may or may not have covered it.
+        is_ignored: Whether no handler declares its kind, so that the ledger does not see when it is acknowledged.
     """
 
     attempts: list[Attempt] = field(default_factory=list)
     is_dead: bool = False
     is_skipped: bool = False
     raced_seek: bool = False
+    is_ignored: bool = False
 
     def ended(self, outcome: str) -> list[Attempt]:
         return [attempt for attempt in self.attempts if attempt.outcome == outcome]
 
     @property
     def is_settled(self) -> bool:
-        return self.is_dead or self.is_skipped or self.raced_seek or bool(self.ended("handled"))
+        return self.is_dead or self.is_skipped or self.raced_seek or self.is_ignored or bool(self.ended("handled"))
+
+
+class Histories(dict[Message, History]):
+    """The history of each message in one group."""
+
+    def __init__(self, *, matches_kinds: bool) -> None:
+        self._matches_kinds = matches_kinds
+
+    def __missing__(self, message: Message) -> History:
+        self[message] = History(is_ignored=self._matches_kinds and message.kind == KINDS[-1])
+        return self[message]
 
 
 class TopicLedger:
@@ -92,11 +119,14 @@ class TopicLedger:
     def retained(self) -> list[Message]:
         return [message for message in self.published.values() if not message.is_deleted]
 
+    def message_of(self, payload: bytes) -> Message:
+        return self.messages[json.loads(payload)["number"]]
+
     def on_events(self, events: list[Event]) -> None:
         for event in events:
             message_id = event.kv.key.split(b"/")[2]
             if event.type == Event.PUT:
-                self._store(message_id, self.messages[int(event.kv.value.rstrip())], event.kv.mod_revision)
+                self._store(message_id, self.message_of(event.kv.value), event.kv.mod_revision)
             else:
                 self._delete(self.published[message_id])
 
@@ -104,6 +134,7 @@ class TopicLedger:
         self._simulation.log(f"{message} is stored at offset {offset} as {message_id[:8].decode()}")
         if message.offset:
             self._simulation.report("conservation/duplicate", f"{message} is published twice")
+        message.id = message_id.decode()
         message.offset = offset
         message.stored_at = self._simulation.world.now
         self.published[message_id] = message
@@ -115,10 +146,11 @@ class TopicLedger:
             self._simulation.report("retention/deleted", f"{message} is deleted, although no declared limit allows it")
 
     def _has_expired(self, message: Message) -> bool:
-        """A message's lifetime is set when it is published."""
+        """A message gets a lifetime from its publisher, or is trimmed by a process that declares one."""
         age = self._simulation.world.now - message.stored_at
         was_delayed = self._simulation.fleet.had_fault(None, message.stored_at, message.stored_at)
-        lifetimes = [limits.keep_seconds for limits in self._limits_at(message.stored_at) if limits.keep_seconds]
+        declared = [*self._limits_at(message.stored_at), *self._limits_at(self._simulation.world.now)]
+        lifetimes = [limits.keep_seconds for limits in declared if limits.keep_seconds]
         return any(age >= seconds - COMMIT_SECONDS or was_delayed for seconds in lifetimes)
 
     def _is_surplus(self, message: Message) -> bool:
@@ -141,13 +173,21 @@ class TopicLedger:
 
 
 class GroupLedger:
-    """The attempts of one consumer group."""
+    """The attempts of one consumer group.
+
+    Attributes:
+        to_skip: The messages that the operator has asked it to dead-letter.
+        paused_at: Since when it is paused.
+    """
 
     def __init__(self, simulation: Simulation, topic: TopicLedger, name: str) -> None:
         self._simulation = simulation
         self._topic = topic
         self.name = name
-        self.histories: dict[Message, History] = defaultdict(History)
+        self._max_tries = simulation.script.release.max_tries or math.inf
+        self.histories = Histories(matches_kinds=simulation.script.release.matches_kinds)
+        self.to_skip: set[Message] = set()
+        self.paused_at = math.inf
 
     @property
     def waiting(self) -> list[Message]:
@@ -176,7 +216,8 @@ class GroupLedger:
         if is_certain and (replayed, skipped) != expected:
             self._simulation.report("conservation/seek", f"a seek counts {replayed, skipped} instead of {expected}")
         for message in retained_before:
-            self.histories[message] = History(is_skipped=message.offset < first)
+            self.histories.pop(message, None)
+            self.histories[message].is_skipped = message.offset < first
         for message in raced:
             self.histories[message] = History(raced_seek=True)
 
@@ -187,14 +228,21 @@ class GroupLedger:
         had_fault = self._simulation.fleet.had_fault(worker, attempt.ended_at, attempt.ended_at + COMMIT_SECONDS)
         return not was_abandoned and not had_fault
 
-    def begin(self, message: Message, attempt: Attempt) -> None:
+    def begin(self, message: Message, attempt: Attempt, ahead: Sequence[Message] = ()) -> None:
+        """Record an attempt. ``ahead`` has the messages before it in its batch."""
         self._simulation.log(f"{self.name} begins {message} after {attempt.tries} tries")
         history = self.histories[message]
         if history.is_skipped:
             self._simulation.report("conservation/seek", f"{self.name} begins {message}, which a seek has skipped")
         if not history.is_settled:
-            self._check_order(message)
+            self._check_order(message, ahead)
             self._check_retry(message, attempt)
+            self._check_tries(message, attempt)
+        if history.is_ignored:
+            self._simulation.report("conservation/kind", f"{self.name} begins {message}, whose kind it ignores")
+        is_paused = self._simulation.world.now > self.paused_at + COMMIT_SECONDS
+        if is_paused and not self._simulation.fleet.had_fault(None, self.paused_at):
+            self._simulation.report("steering/pause", f"{self.name} begins {message} while it is paused")
         history.attempts.append(attempt)
 
     def end(self, message: Message, attempt: Attempt, outcome: str) -> None:
@@ -202,22 +250,28 @@ class GroupLedger:
         attempt.outcome = outcome
         attempt.ended_at = self._simulation.world.now
 
-    def _check_order(self, message: Message) -> None:
+    def _check_order(self, message: Message, ahead: Sequence[Message]) -> None:
         if message.key is None:
             return
         for other in self.waiting:
             is_earlier = other.key == message.key and (other.offset, other.number) < (message.offset, message.number)
-            has_tries_left = all(attempt.tries + 1 < MAX_TRIES for attempt in self.histories[other].attempts)
-            if is_earlier and has_tries_left:
+            has_tries_left = all(attempt.tries + 1 < self._max_tries for attempt in self.histories[other].attempts)
+            if is_earlier and has_tries_left and other not in ahead and other not in self.to_skip:
                 self._simulation.report("order/key", f"{self.name} begins {message} before it has handled {other}")
 
     def _check_retry(self, message: Message, attempt: Attempt) -> None:
         for failed in filter(self._is_committed, self.histories[message].ended("failed")):
-            due = failed.ended_at + failed.worker.release.retry_delay * RETRY_FACTOR**failed.tries
+            delay = failed.worker.release.retry_delay * RETRY_FACTOR**failed.tries
+            due = failed.ended_at + (min(delay, ENDLESS_RETRY_SECONDS_MAX) if self._max_tries == math.inf else delay)
             if (early := due - self._simulation.world.now) > CLOCK_RESOLUTION_SECONDS:
                 self._simulation.report("time/early", f"{self.name} retries {message} {early:.3f} s before it is due")
             if attempt.tries <= failed.tries:
                 self._simulation.report("time/tries", f"{self.name} has forgotten a failed attempt of {message}")
+
+    def _check_tries(self, message: Message, attempt: Attempt) -> None:
+        counted = [one for one in self.histories[message].attempts if one.outcome != "split"]
+        if attempt.tries > len(counted) and not self._simulation.fleet.had_fault(None, 0):
+            self._simulation.report("batches/tries", f"{self.name} has charged {message} with another's failure")
 
     def on_letter_events(self, events: list[Event]) -> None:
         for event in events:
@@ -225,5 +279,7 @@ class GroupLedger:
             self._simulation.log(f"{self.name} dead-letters {message}")
             history = self.histories[message]
             history.is_dead = True
-            if len(history.attempts) < MAX_TRIES and not self._simulation.fleet.had_fault(None, message.stored_at):
+            may_have_crashed = self._max_tries < math.inf and self._simulation.fleet.had_fault(None, message.stored_at)
+            tries = len(history.attempts) - len(history.ended("split"))
+            if tries < self._max_tries and not may_have_crashed and message not in self.to_skip:
                 self._simulation.report("time/dead", f"{self.name} dead-letters {message} before its last attempt")

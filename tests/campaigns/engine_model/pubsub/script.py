@@ -10,6 +10,9 @@ from tests.campaigns.engine_model.script import Deploy, Drain, Kill, Outage, Rec
 
 MAX_TRIES = 3
 
+POISON = 1000
+"""The failures of a message that never succeeds."""
+
 
 @record
 class Limits(Record):
@@ -24,13 +27,20 @@ class Limits(Record):
 
 @record
 class Release(Record):
-    """What the service declares. A deploy changes only the shards and the limits."""
+    """What the service declares. A deploy changes only the shards, the limits and the size of batches.
+
+    Attributes:
+        matches_kinds: Whether each group has a handler for two of the three kinds of message.
+    """
 
     shards: int = 2
     limits: Limits | None = None
     groups: tuple[str, ...] = ("billing",)
     concurrency: int = 1
     retry_delay: float = 0.1
+    max_tries: int | None = MAX_TRIES
+    matches_kinds: bool = False
+    batch: int | None = None
 
 
 @record
@@ -40,7 +50,8 @@ class Publish(Step):
     Attributes:
         keys: How many ordering keys they share, or 0 for none.
         seconds: How long each takes to handle.
-        failures: How many attempts of the first message fail, in the group "billing".
+        failures: How many attempts of one message fail, in the group "billing".
+        failing: The place of that message, modulo ``count``.
         is_foreign: Whether the publisher is another service, which declares nothing about the topic.
         is_batch: Whether one txn publishes them all, so that they share an offset.
     """
@@ -53,6 +64,7 @@ class Publish(Step):
     failures: int = 0
     is_foreign: bool = False
     is_batch: bool = False
+    failing: int = 0
 
 
 @record
@@ -67,8 +79,20 @@ class Downtime(Step):
     seek: Literal["oldest", "middle", "newest"] | None = None
 
 
+@record
+class Pause(Step):
+    """Pause the group "billing" for a while."""
+
+    seconds: float = 3
+
+
+@record
+class Skip(Step):
+    """Skip the oldest message of the group "billing" that fails, or else its oldest waiting one."""
+
+
 def generate(seed: int) -> Script:
-    occasional = [Deploy, Downtime, Downtime, Drain, Kill, Outage]
+    occasional = [Deploy, Downtime, Downtime, Drain, Kill, Outage, Pause, Skip, Skip]
     return random_script(seed, _release, _step, usual=[Publish, Publish, Publish, Deploy], occasional=occasional)
 
 
@@ -78,16 +102,30 @@ def _release(rng: Random, previous: Release | None) -> Release:
     by_count = Limits(keep_messages=pick([3, 8]))
     by_time = Limits(keep_seconds=pick([4, 8]), keep_messages=pick([None, None, 8]))
     limits = pick([None, None, by_count, by_time, Limits(keep_bytes=800), Limits(keep_seconds=7 * 86400)])
+    batch = pick([None, 3, 50])
     if previous is None:
         groups = pick([("billing",)] * 5 + [("billing", "audit")])
-        return Release(shards, limits, groups, pick([1, 1, 3]), pick([0.1, 1, 3]))
-    return replace(previous, shards=pick([shards, shards, previous.shards]), limits=pick([limits, previous.limits]))
+        retries = pick([0.1, 1, 3]), pick([MAX_TRIES, MAX_TRIES, None])
+        matches_kinds = rng.random() < 0.25
+        return Release(
+            shards, limits, groups, pick([1, 1, 3]), *retries, matches_kinds, None if matches_kinds else batch
+        )
+    return replace(
+        previous,
+        shards=pick([shards, shards, previous.shards]),
+        limits=pick([limits, previous.limits]),
+        batch=None if previous.matches_kinds else pick([batch, previous.batch, previous.batch]),
+    )
 
 
 def _step(rng: Random, kind: type[Step], at: float) -> Step:
     pick = rng.choice
     if kind is Downtime:
         return Downtime(at, pick([1, 3, 10]), pick([None, None, None, "oldest", "middle", "newest"]))
+    if kind is Pause:
+        return Pause(at, pick([1, 3, 10]))
+    if kind is Skip:
+        return Skip(at)
     if rng.random() < 0.1:
         return Publish(at, size=1_000_000, is_foreign=True)
     return Publish(
@@ -97,7 +135,8 @@ def _step(rng: Random, kind: type[Step], at: float) -> Step:
         keys=pick([0, 1, 2, 5]),
         size=pick([100, 100, 300]),
         seconds=pick([0.01, 0.01, 0.01, 0.3, 0.3, 1.5]),
-        failures=pick([0, 0, 0, 1, 2, MAX_TRIES]),
+        failures=pick([0, 0, 0, 1, 2, MAX_TRIES, POISON]),
         is_foreign=rng.random() < 0.2,
-        is_batch=rng.random() < 0.1,
+        is_batch=rng.random() < 0.2,
+        failing=pick([0, 1, 4]),
     )

@@ -10,16 +10,29 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, Literal
+
+from pydantic import BaseModel
 
 from recipes import Delivery
-from recipes.errors import InUseError
+from recipes.errors import InUseError, RecipeError
 from recipes.inventory.topics import lost_by_group, shards
+from recipes.pubsub.consumer_group._steering import pause_group, resume_group, skip_message
 from recipes.pubsub.consumer_group.seek import seek
 from recipes.pubsub.keys import TopicKeys
 from tests.campaigns.engine_model.fleet import Worker, new_service
 from tests.campaigns.engine_model.pubsub.ledger import Attempt, GroupLedger, Message, TopicLedger
-from tests.campaigns.engine_model.pubsub.script import MAX_TRIES, Downtime, Limits, Publish, Release, generate
+from tests.campaigns.engine_model.pubsub.script import (
+    MAX_TRIES,
+    POISON,
+    Downtime,
+    Limits,
+    Pause,
+    Publish,
+    Release,
+    Skip,
+    generate,
+)
 from tests.campaigns.engine_model.script import Script, Step
 from tests.campaigns.engine_model.simulation import Simulation
 from tests.campaigns.engine_model.world import current_thread
@@ -39,11 +52,19 @@ LOSS_WARNING = re.compile(r"(trimmed|deleted|expired).* before .*handled")
 LOSS_PROBLEM = "messages_lost"
 
 
+class Placed(BaseModel):
+    kind: Literal["placed"]
+
+
+class Paid(BaseModel):
+    kind: Literal["paid"]
+
+
 class PubSub(Simulation):
     """A web process and another service publish, and the workers consume."""
 
     generate = staticmethod(generate)
-    warm_up = Script(0, Release(limits=Limits(2, 800, 4)), (Publish(0, 4, failures=MAX_TRIES),))
+    warm_up = Script(0, Release(limits=Limits(2, 800, 4), matches_kinds=True), (Publish(0, 4, failures=MAX_TRIES),))
     extra_slots = 1
 
     def __init__(self, script: Script, trace: Callable[[str], None] | None) -> None:
@@ -51,6 +72,7 @@ class PubSub(Simulation):
         self._topic = TopicLedger(self)
         self._groups = [GroupLedger(self, self._topic, name) for name in script.release.groups]
         self._one_seek = asyncio.Lock()
+        self._one_pause = asyncio.Lock()
         self._loss_warnings: list[str] = []
         self.network.observe(KEYS.messages, self._topic.on_events)
         for group in self._groups:
@@ -62,30 +84,57 @@ class PubSub(Simulation):
         release = worker.release
         service = new_service(is_blocking=self.script.blocking, workers=worker.slot != WEB)
         service.topic(TOPIC, shards=release.shards, **(release.limits.arguments if release.limits else {}))
-        options = {"max_tries": MAX_TRIES, "retry_delay": release.retry_delay, "concurrency": release.concurrency}
+        options = {name: getattr(release, name) for name in ("max_tries", "retry_delay", "concurrency", "batch")}
+        if release.matches_kinds:
+            options["match"] = "kind"
         for group in self._groups:
-            service.subscribe(TOPIC, group=group.name, **options)(self._handler(worker, group))
+            for handler in self._handlers(worker, group):
+                service.subscribe(TOPIC, group=group.name, **options)(handler)
         return service
 
-    def _handler(self, worker: Worker, group: GroupLedger) -> Callable[..., object]:
-        def plain(delivery: Delivery) -> None:
-            with self._handling(worker, group, delivery) as seconds:
+    def _handlers(self, worker: Worker, group: GroupLedger) -> list[Callable[..., object]]:
+        def plain(deliveries: list[Delivery]) -> None:
+            with self._handling(worker, group, deliveries) as seconds:
                 current_thread().block(seconds)
 
-        async def coroutine(delivery: Delivery) -> None:
-            with self._handling(worker, group, delivery) as seconds:
+        async def coroutine(deliveries: list[Delivery]) -> None:
+            with self._handling(worker, group, deliveries) as seconds:
                 await asyncio.sleep(seconds)
 
-        return plain if self.script.blocking else coroutine
+        def plain_single(delivery: Delivery) -> None:
+            plain([delivery])
+
+        async def single(delivery: Delivery) -> None:
+            await coroutine([delivery])
+
+        def plain_placed(event: Placed, delivery: Delivery) -> None:
+            plain([delivery])
+
+        async def placed(event: Placed, delivery: Delivery) -> None:
+            await coroutine([delivery])
+
+        def paid(event: Paid, delivery: Delivery) -> None:
+            plain([delivery])
+
+        is_blocking = self.script.blocking
+        if worker.release.matches_kinds:
+            return [plain_placed if is_blocking else placed, paid]
+        if worker.release.batch is not None:
+            return [plain if is_blocking else coroutine]
+        return [plain_single if is_blocking else single]
 
     @contextmanager
-    def _handling(self, worker: Worker, group: GroupLedger, delivery: Delivery) -> Iterator[float]:
-        message = self._topic.messages[int(delivery.message.value.rstrip())]
-        attempt = Attempt(worker, delivery.tries)
-        group.begin(message, attempt)
-        yield message.seconds
-        fails = group.name == "billing" and len(group.histories[message].ended("failed")) < message.failures
-        group.end(message, attempt, "failed" if fails else "handled")
+    def _handling(self, worker: Worker, group: GroupLedger, deliveries: list[Delivery]) -> Iterator[float]:
+        messages = [self._topic.message_of(delivery.message.value) for delivery in deliveries]
+        attempts = [Attempt(worker, delivery.tries) for delivery in deliveries]
+        for place, message in enumerate(messages):
+            group.begin(message, attempts[place], messages[:place])
+        yield max(message.seconds for message in messages)
+        is_poisoned = any(len(group.histories[one].ended("failed")) < one.failures for one in messages)
+        fails = group.name == "billing" and is_poisoned
+        failure = "failed" if len(messages) == 1 else "split"
+        for message, attempt in zip(messages, attempts, strict=True):
+            group.end(message, attempt, failure if fails else "handled")
         if fails:
             raise ValueError("as the script says")
 
@@ -111,8 +160,33 @@ class PubSub(Simulation):
                 if step.seek is not None:
                     await self._seek(self._groups[0], step.seek)
                 await asyncio.sleep(step.seconds / 2)
+            case Pause():
+                await self._pause(self._groups[0], step.seconds)
+            case Skip():
+                waiting = self._groups[0].waiting
+                if message := next((one for one in waiting if one.failures), None) or next(iter(waiting), None):
+                    await self._skip(self._groups[0], message)
             case _:
                 await super().take(step)
+
+    async def _pause(self, group: GroupLedger, seconds: float) -> None:
+        async with self._one_pause:
+            try:
+                await pause_group(self._client, KEYS, group.name, "operator")
+            except RecipeError as error:
+                self.log(f"the pause is rejected: {error}")
+                return
+            group.paused_at = self.world.now
+            await asyncio.sleep(seconds)
+            group.paused_at = math.inf
+            await resume_group(self._client, KEYS, group.name)
+
+    async def _skip(self, group: GroupLedger, message: Message) -> None:
+        group.to_skip.add(message)
+        try:
+            self.log(f"{message} {(await skip_message(self._client, KEYS, group.name, message.id)).outcome.value}")
+        except RecipeError as error:
+            self.log(f"the skip is rejected: {error}")
 
     async def _seek(self, group: GroupLedger, place: str) -> None:
         async with self._one_seek:
@@ -141,7 +215,8 @@ class PubSub(Simulation):
     def _new_message(self, step: Publish, index: int) -> Message:
         messages = self._topic.messages
         key = f"customer {index % step.keys}" if step.keys else None
-        messages.append(Message(len(messages), key, step.size, step.seconds, 0 if index else step.failures))
+        failures = step.failures if index == step.failing % step.count else 0
+        messages.append(Message(len(messages), key, step.size, step.seconds, failures))
         return messages[-1]
 
     async def _send(self, service: Any, call: Callable[[Any], Any], batch: list[Message]) -> None:
@@ -157,6 +232,10 @@ class PubSub(Simulation):
 
     async def check_outcome(self) -> None:
         await self.wait_for_fleet()
+        if self.script.release.max_tries is None:
+            for message in self._topic.published.values():
+                if message.failures == POISON:
+                    await self._skip(self._groups[0], message)
         await self.wait_until(lambda: not any(group.waiting for group in self._groups), FINISH_SECONDS)
         await self.converge(self._differences, CONVERGE_SECONDS)
         for group in self._groups:
