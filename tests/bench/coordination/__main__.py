@@ -42,10 +42,11 @@ def _prepare(rows: list[Row], running: dict[str, ServerProcess], seconds: float)
     from tests.bench.coordination import coordinators, loads
     from tests.bench.coordination.rows import PUBLISHERS
 
-    for backlog in {row.backlog for row in rows if row.backlog}:
-        for entrant in PUBLISHERS:
+    topics = {(row.backlog, row.keys, one.server) for row in rows if row.backlog for one in row.entrants}
+    for backlog, keys, server in sorted(topics):
+        for entrant in (one for one in PUBLISHERS if one.server == server):
             print(f"publishing {backlog:,} messages to {entrant.server}", file=sys.stderr)
-            measure(partial(loads.fill, entrant.client, backlog=backlog), running[entrant.server], seconds)
+            measure(partial(loads.fill, entrant.client, backlog=backlog, keys=keys), running[entrant.server], seconds)
     if zookeeper := running.get("ZooKeeper"):
         measure(partial(loads.lock, coordinators.Kazoo, threads=4, locks=2), zookeeper, JVM_WARM_UP_RUNS * seconds)
 

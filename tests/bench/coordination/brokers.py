@@ -16,6 +16,7 @@ from recipes import Client, Service, Topic
 
 PAGE_MESSAGES = 1000
 GROUP_BATCH_MESSAGES = 256
+HANDLER_BATCH_MESSAGES = 500
 
 
 class Event(BaseModel):
@@ -28,6 +29,7 @@ class Event(BaseModel):
 PAYLOAD = Event(number=1, note="n" * 100).model_dump_json().encode()
 
 Handler = Callable[[Event], Awaitable[None]]
+BatchHandler = Callable[[list[Event]], Awaitable[None]]
 
 
 class Broker:
@@ -41,8 +43,8 @@ class Broker:
         """Connect, and create the topic if the broker needs that."""
         raise NotImplementedError
 
-    def publish(self) -> Awaitable[object]:
-        """Store one message durably."""
+    def publish(self, key: int | None = None) -> Awaitable[object]:
+        """Store one message durably. Only our topics have ordering keys; the others deliver in one order."""
         raise NotImplementedError
 
     async def follow(self, received: Callable[[], None], page: int) -> None:
@@ -53,6 +55,10 @@ class Broker:
         """Validate, handle and acknowledge every message, as the only member of a new group."""
         raise NotImplementedError
 
+    async def consume_batches(self, group: str, handler: BatchHandler) -> None:
+        """Like :meth:`consume`, for a handler that takes up to 500 messages. By default it gets one at a time."""
+        await self.consume(group, lambda event: handler([event]))
+
 
 class Recipes(Broker):
     """``Topic`` and ``@svc.subscribe``, with default settings."""
@@ -60,8 +66,8 @@ class Recipes(Broker):
     async def connect(self) -> None:
         self._topic = Topic(Client(self.endpoint), self.topic)
 
-    def publish(self) -> Awaitable[object]:
-        return self._topic.publish(PAYLOAD)
+    def publish(self, key: int | None = None) -> Awaitable[object]:
+        return self._topic.publish(PAYLOAD, key=key)
 
     async def follow(self, received: Callable[[], None], page: int) -> None:
         async for _ in self._topic.subscribe(replay=True).messages():
@@ -73,6 +79,12 @@ class Recipes(Broker):
         async with service:
             await asyncio.Future()
 
+    async def consume_batches(self, group: str, handler: BatchHandler) -> None:
+        service = Service(group, endpoints=self.endpoint)
+        service.subscribe(self.topic, batch=HANDLER_BATCH_MESSAGES)(handler)
+        async with service:
+            await asyncio.Future()
+
 
 class RedisStreams(Broker):
     """redis-py. A group acknowledges each batch with one command."""
@@ -80,7 +92,7 @@ class RedisStreams(Broker):
     async def connect(self) -> None:
         self._redis = redis.asyncio.from_url(f"redis://{self.endpoint}", max_connections=1000)
 
-    def publish(self) -> Awaitable[object]:
+    def publish(self, key: int | None = None) -> Awaitable[object]:
         return self._redis.xadd(self.topic, {"json": PAYLOAD})
 
     async def follow(self, received: Callable[[], None], page: int) -> None:
@@ -109,7 +121,7 @@ class NatsPush(Broker):
         self._stream = connection.jetstream(timeout=60)
         await self._stream.add_stream(name=self.topic, subjects=[self.topic])
 
-    def publish(self) -> Awaitable[object]:
+    def publish(self, key: int | None = None) -> Awaitable[object]:
         return self._stream.publish(self.topic, PAYLOAD)
 
     async def follow(self, received: Callable[[], None], page: int) -> None:
@@ -145,6 +157,26 @@ class NatsPull(NatsPush):
             for message in await consumer.fetch(GROUP_BATCH_MESSAGES):
                 await handler(Event.model_validate_json(message.data))
                 await message.ack()
+
+    async def consume_batches(self, group: str, handler: BatchHandler) -> None:
+        consumer = await self._stream.pull_subscribe(self.topic, durable=group)
+        while True:
+            messages = await consumer.fetch(HANDLER_BATCH_MESSAGES)
+            await handler([Event.model_validate_json(message.data) for message in messages])
+            for message in messages:
+                await message.ack()
+
+
+class NatsPullAckAll(NatsPush):
+    """nats-py with one acknowledgement for a whole batch. It covers all earlier messages, so members cannot share."""
+
+    async def consume_batches(self, group: str, handler: BatchHandler) -> None:
+        config = ConsumerConfig(ack_policy=AckPolicy.ALL)
+        consumer = await self._stream.pull_subscribe(self.topic, durable=group, config=config)
+        while True:
+            messages = await consumer.fetch(HANDLER_BATCH_MESSAGES)
+            await handler([Event.model_validate_json(message.data) for message in messages])
+            await messages[-1].ack()
 
 
 class FastStreamPush(NatsPush):

@@ -19,30 +19,30 @@ GROUP_RUNS = 4
 """A group is measured for this many times as long as other loads, because it begins by filling its buffers."""
 
 
-async def _connect(kind: type[Broker], meter: Meter, backlog: int = 0) -> Broker:
+async def _connect(kind: type[Broker], meter: Meter, backlog: int = 0, keys: int = 0) -> Broker:
     """Return a client of a new topic, or of the one that :func:`fill` has given this many messages."""
-    broker = kind(meter.endpoint, f"backlog-{backlog}" if backlog else meter.name)
+    broker = kind(meter.endpoint, f"backlog-{backlog}-{keys}" if backlog else meter.name)
     await broker.connect()
     return broker
 
 
-async def publish(kind: type[Broker], meter: Meter, publishers: int, backlog: int = 0) -> None:
+async def publish(kind: type[Broker], meter: Meter, publishers: int, backlog: int = 0, keys: int = 0) -> None:
     """Publish from concurrent tasks, each waiting for its acknowledgement."""
-    broker = await _connect(kind, meter, backlog)
+    broker = await _connect(kind, meter, backlog, keys)
     remaining = iter(range(backlog)) if backlog else count()
 
     async def publisher() -> None:
-        for _ in remaining:
-            await broker.publish()
+        for number in remaining:
+            await broker.publish(number % keys if keys else None)
             meter.tick()
 
     await asyncio.gather(*(publisher() for _ in range(publishers)))
 
 
-async def fill(kind: type[Broker], meter: Meter, backlog: int) -> None:
+async def fill(kind: type[Broker], meter: Meter, backlog: int, keys: int) -> None:
     """Create the topic that all rounds of :func:`replay` and :func:`drain` read."""
     meter.expect(backlog)
-    await publish(kind, meter, FILLING_PUBLISHERS, backlog)
+    await publish(kind, meter, FILLING_PUBLISHERS, backlog, keys)
 
 
 async def fan_out(kind: type[Broker], meter: Meter, subscribers: int) -> None:
@@ -83,6 +83,20 @@ async def drain(kind: type[Broker], meter: Meter, backlog: int) -> None:
 
     broker = await _connect(kind, meter, backlog)
     await broker.consume(meter.name, handler)
+
+
+async def drain_batches(kind: type[Broker], meter: Meter, backlog: int, keys: int) -> None:
+    """Like :func:`drain`, with a handler that takes a list."""
+    handled = count()
+
+    async def handler(events: list[Event]) -> None:
+        if next(handled):
+            meter.tick(len(events))
+        else:
+            meter.expect(backlog - len(events), runs_max=GROUP_RUNS)
+
+    broker = await _connect(kind, meter, backlog, keys)
+    await broker.consume_batches(meter.name, handler)
 
 
 def _repeat_on_threads(step: Callable[[Coordinator], None], clients: list[Coordinator]) -> None:

@@ -24,6 +24,7 @@ class Row(NamedTuple):
     Attributes:
         headlines: The products that the README compares it with.
         backlog: The messages that its topic is filled with first.
+        keys: How many ordering keys those share, or 0 for none.
     """
 
     name: str
@@ -32,6 +33,7 @@ class Row(NamedTuple):
     headlines: tuple[str, ...] = ()
     backlog: int = 0
     is_latency: bool = False
+    keys: int = 0
 
 
 COORDINATORS = (
@@ -48,6 +50,7 @@ GROUPS = (
     Entrant("FastStream on NATS", "NATS", brokers.FastStreamPush, "push"),
     Entrant("FastStream on NATS", "NATS", brokers.FastStreamPull, "pull"),
 )
+BATCHES = (*READERS[:3], _NATS._replace(client=brokers.NatsPullAckAll, variant="pull, one ack per batch"))
 
 
 def rows(backlog: int) -> list[Row]:
@@ -55,6 +58,11 @@ def rows(backlog: int) -> list[Row]:
     zookeeper = ("ZooKeeper",)
     nats = (_NATS.product,)
     small = backlog // 10
+
+    def batches(name: str, keys: int) -> Row:
+        load = partial(loads.drain_batches, backlog=backlog, keys=keys)
+        return Row(f"pub/sub: group, batch=500, {name}", load, BATCHES, () if keys else nats, backlog, keys=keys)
+
     return [
         Row("discovery: new instance to reader", loads.discover, COORDINATORS, zookeeper, is_latency=True),
         Row("locks: one thread", partial(loads.lock, threads=1, locks=1), COORDINATORS, zookeeper),
@@ -68,5 +76,7 @@ def rows(backlog: int) -> list[Row]:
         Row(f"pub/sub: replay of {backlog:,}", partial(loads.replay, backlog=backlog), READERS, (), backlog),
         Row(f"pub/sub: group, backlog of {small:,}", partial(loads.drain, backlog=small), GROUPS, (), small),
         Row(f"pub/sub: group, backlog of {backlog:,}", partial(loads.drain, backlog=backlog), GROUPS, nats, backlog),
+        batches("no keys", 0),
+        batches("ten keys", 10),
         Row("hot reload: change to reader", loads.reload, COORDINATORS, zookeeper, is_latency=True),
     ]
