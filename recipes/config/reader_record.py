@@ -17,21 +17,21 @@ from typing import Any
 import orjson
 
 from recipes._base.arguments import unique_owner
-from recipes._base.lifecycle import first_of, start_detached
+from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
+from recipes._core.record_writer import RecordWriter
 from recipes._core.session_source import SharedSession
 from recipes.client.cancellation import closing, past_deadline
 from recipes.client.event_loops.loop_shutdown import start_later
-from recipes.client.retry import Retry, is_transient
 from recipes.client.session import Session
 from recipes.client.txn import Delete, Get, Operation, Put, Txn, Version
 from recipes.client.types import TxnResult
 from recipes.config._reading.layer import Layer
 from recipes.config.hot_config import HotConfig
 from recipes.config.keys import models_prefix, readers_prefix, refusals_prefix
-from recipes.config.status import Progress, encode_record
+from recipes.config.status import encode_record
 from recipes.config.stored_schema import retire_models
-from recipes.errors import ClientError, LeaseNotFoundError
+from recipes.errors import ClientError
 
 logger = get_logger(__name__)
 
@@ -39,8 +39,6 @@ DELAY_SECONDS_MIN = 0.3
 DELAY_SECONDS_MAX = 10.0
 DELAY_SECONDS_PER_READER = 0.005
 """A record waits between one and three times the delay, so that the change itself reaches all readers first."""
-
-RETRY_SECONDS_MAX = 30.0
 
 RECORDS_MAX = 5000
 """Maximum records per configuration. Beyond it, a write deletes the oldest, so a crash loop cannot fill the store."""
@@ -95,37 +93,16 @@ class _LayerRecord:
                 await closing(self._client, self._delete())
 
     async def _maintain(self) -> None:
-        retry = Retry(logger, f"configuration {self._name}: the reader record", max_backoff=RETRY_SECONDS_MAX)
-        while True:
-            await self._layer.reports.wait_for_schema()
-            await self._config._callbacks.wait_until_settled()
-            progress = self._layer.progress(self._config._callbacks.failure)
-            self._unschedule()
-            session = None
-            try:
-                session = None if self._sessions is None else await self._sessions.live()
-                await self._write(progress, session)
-            except ClientError as error:
-                if await self._can_retry(error, session):
-                    await retry.backoff(error)
-                    continue
-                # Not a warning: read-only roles are legitimate. The next change tries again.
-                logger.info("configuration %s: `kvctl config status` cannot list this process: %s", self._name, error)
-            except RuntimeError:
-                if self._client._core.channel.closed:  # the process is exiting
-                    return
-                raise
-            retry.reset()
-            lost = [] if session is None else [session.lost.wait()]
-            await first_of(self._due.wait(), *lost)
-            self._schedule()
-            await self._due.wait()
+        writer = RecordWriter(self._client, logger, f"configuration {self._name}: the reader record", self._log_denied)
+        await writer.maintain(self._sessions, self._write, self._due.wait, self._wait_for_turn)
 
-    async def _can_retry(self, error: ClientError, session: Session | None) -> bool:
-        if isinstance(error, LeaseNotFoundError) and session is not None:
-            session.probe()
-            return True
-        return is_transient(error) or (self._sessions is not None and await self._sessions.recover(error))
+    async def _wait_for_turn(self) -> None:
+        self._schedule()
+        await self._due.wait()
+
+    def _log_denied(self, error: ClientError) -> None:
+        # Not a warning: read-only roles are legitimate.
+        logger.info("configuration %s: `kvctl config status` cannot list this process: %s", self._name, error)
 
     def _schedule(self) -> None:
         """Plan a write. Only a timer is set, because waking the task would delay the change itself."""
@@ -139,7 +116,11 @@ class _LayerRecord:
             self._timer.cancel()
             self._timer = None
 
-    async def _write(self, progress: Progress, session: Session | None) -> None:
+    async def _write(self, session: Session | None) -> None:
+        await self._layer.reports.wait_for_schema()
+        await self._config._callbacks.wait_until_settled()
+        progress = self._layer.progress(self._config._callbacks.failure)
+        self._unschedule()
         record = encode_record(self._service, socket.gethostname(), self._layer.instance.name, os.getpid(), progress)
         everyone = readers_prefix(self._name)
         write: list[Operation] = [Put(self._key, record, lease=session), Get(everyone, prefix=True, count_only=True)]

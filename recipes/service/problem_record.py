@@ -7,11 +7,10 @@ problem, and has its own lease: web processes have no other, and a healthy proce
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import os
 import socket
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -19,30 +18,27 @@ from typing import NamedTuple
 
 import orjson
 
-from kvserver.errors import Code
 from recipes._base.arguments import unique_owner
 from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
 from recipes._base.problem import Problem
+from recipes._core.record_writer import RecordWriter
 from recipes._core.session_source import PrivateSession
 from recipes.client.cancellation import past_deadline
 from recipes.client.client import Client
 from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.lease_clock import now
-from recipes.client.retry import Retry
-from recipes.errors import ClientError, LeaseNotFoundError
+from recipes.client.session import Session
+from recipes.errors import ClientError
 from recipes.service.keys import problem_key, service_of_problem_key
 from recipes.service.supervisor import Supervisor
 from recipes.service.worker_info import MALFORMED
-from recipes.service.worker_record import RETRY_SECONDS_MAX, grant_command
+from recipes.service.worker_record import grant_command
 
 logger = get_logger(__name__)
 
 WRITE_INTERVAL_SECONDS = 5.0
 """The shortest time between two changes of a record, so that flapping problems do not load the cluster."""
-
-DENIED_RETRY_SECONDS = 60.0
-"""The longest backoff of a process that has a problem, but may not write its record."""
 
 STORED_PROBLEMS_MAX = 20
 """A record has only the oldest problems of a process."""
@@ -69,6 +65,7 @@ class ProblemRecord:
         self._ttl = ttl
         self._key = problem_key(service, unique_owner())
         self._problems = client._problems
+        self._written: list[Problem] = []
         self._changed = asyncio.Event()
         self._closed = asyncio.Event()
         on_change = partial(post_unless_closed, asyncio.get_running_loop(), self._changed.set)
@@ -83,58 +80,49 @@ class ProblemRecord:
         await asyncio.wait({self._task})
 
     async def _maintain(self) -> None:
-        denied = Retry(logger, self._key, max_backoff=DENIED_RETRY_SECONDS)
-        level = logging.INFO  # not a warning: the problem was one, and roles of earlier releases may lack the prefix
+        writer = RecordWriter(self._client, logger, f"service {self._service}: the problem record", self._log_denied)
         while True:
-            await self._wait_for_change([])
+            await self._wait_until(bool)
+            sessions = PrivateSession(self._client, self._ttl)
             try:
-                await self._publish_until_healthy()
-            except ClientError as error:
-                if error.code != Code.PERMISSION_DENIED:
-                    raise
-                grant = grant_command(self._client, self._service)
-                logger.log(level, "service %s: kvctl cannot show its problems; run: %s", self._service, grant)
-                level = logging.DEBUG
-                await denied.backoff()
+                maintaining = writer.maintain(sessions, self._write, self._wait_for_change)
+                await first_of(maintaining, self._wait_until_healthy())
+            finally:
+                with past_deadline(True):  # an unreachable cluster must not delay the shutdown
+                    await sessions.close()
             await asyncio.sleep(WRITE_INTERVAL_SECONDS)
 
-    async def _publish_until_healthy(self) -> None:
-        what = f"service {self._service}: the problem record"
-        retry = Retry(logger, what, on=_is_permitted, max_backoff=RETRY_SECONDS_MAX)
-        sessions = PrivateSession(self._client, self._ttl)
-        try:
-            while problems := self._current():
-                try:
-                    session = await sessions.live()
-                    await self._client.put(self._key, _encode(problems), lease=session)
-                except ClientError as error:
-                    if isinstance(error, LeaseNotFoundError):
-                        sessions.current.probe()
-                    await retry.after(error)
-                    continue
-                retry.reset()
-                await asyncio.sleep(WRITE_INTERVAL_SECONDS)
-                await first_of(self._wait_for_change(problems), session.lost.wait())
-        finally:
-            with past_deadline(True):  # an unreachable cluster must not delay the shutdown
-                await sessions.close()
+    async def _write(self, session: Session | None) -> None:
+        self._written = self._current()
+        await self._client.put(self._key, _encode(self._written), lease=session)
+
+    async def _wait_for_change(self) -> None:
+        await asyncio.sleep(WRITE_INTERVAL_SECONDS)
+        await self._wait_until(lambda problems: bool(problems) and problems != self._written)
+
+    async def _wait_until_healthy(self) -> None:
+        while True:
+            await asyncio.sleep(WRITE_INTERVAL_SECONDS)
+            if not self._current():
+                return
+
+    def _log_denied(self, _: ClientError) -> None:
+        # Not a warning: the problem was one.
+        grant = grant_command(self._client, self._service)
+        logger.info("service %s: kvctl cannot show its problems; run: %s", self._service, grant)
 
     def _current(self) -> list[Problem]:
         return [report.problem for report in self._problems.current(now())[:STORED_PROBLEMS_MAX]]
 
-    async def _wait_for_change(self, known: list[Problem]) -> None:
+    async def _wait_until(self, holds: Callable[[list[Problem]], bool]) -> None:
         while True:
             self._changed.clear()
             expires_at = min((report.expires_at for report in self._problems.current(now())), default=math.inf)
-            if self._current() != known:
+            if holds(self._current()):
                 return
             with suppress(TimeoutError):
                 async with asyncio.timeout(None if math.isinf(expires_at) else expires_at - now()):
                     await self._changed.wait()
-
-
-def _is_permitted(error: BaseException) -> bool:
-    return isinstance(error, ClientError) and error.code != Code.PERMISSION_DENIED
 
 
 def _encode(problems: Iterable[Problem]) -> bytes:

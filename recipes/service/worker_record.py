@@ -19,17 +19,15 @@ from collections.abc import Callable, Iterable, Sequence
 import orjson
 
 from kvserver import __version__
-from kvserver.errors import Code
 from recipes._base.arguments import unique_owner
-from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
+from recipes._core.record_writer import RecordWriter
 from recipes._core.session_source import SessionSource
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
-from recipes.client.retry import Retry
 from recipes.client.session import Session
 from recipes.client.txn import Delete, Operation, Put, Txn, Version
-from recipes.errors import ClientError, LeaseNotFoundError
+from recipes.errors import ClientError
 from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.keys import digest_in, handler_list_key, handler_lists_prefix, processes_prefix
 from recipes.service.supervisor import Supervisor
@@ -42,9 +40,6 @@ DIGEST_BYTES = 8
 
 CLEANED_LISTS_MAX = 50
 """How many lists of earlier deploys a new list can replace in its txn."""
-
-RETRY_SECONDS_MAX = 30.0
-"""The longest backoff. On a full store every process of a fleet retries this write."""
 
 
 def describe_handlers(declarations: Iterable[Declaration]) -> list[dict[str, object]]:
@@ -117,24 +112,11 @@ class WorkerRecord:
             await asyncio.wait({self._task})
 
     async def _maintain(self) -> None:
-        retry = Retry(logger, f"service {self._service}: the worker record", max_backoff=RETRY_SECONDS_MAX)
-        while True:
-            self._changed.clear()
-            try:
-                session = await self._sessions.live()
-                await self._write(session)
-            except ClientError as error:
-                # Roles granted by earlier releases lack these prefixes.
-                if error.code == Code.PERMISSION_DENIED and not await self._sessions.recover(error):
-                    self._warn_denied()
-                    self._closed.set()
-                    return
-                await retry.backoff(error)
-                continue
-            retry.reset()
-            await first_of(self._changed.wait(), session.lost.wait())
+        writer = RecordWriter(self._client, logger, f"service {self._service}: the worker record", self._warn_denied)
+        await writer.maintain(self._sessions, self._write, self._changed.wait)
 
-    async def _write(self, session: Session) -> None:
+    async def _write(self, session: Session | None) -> None:
+        self._changed.clear()
         declarations = self._handlers()
         pools = sorted({declaration.pool for declaration in declarations if declaration.kind != "broadcast"})
         described = describe_handlers(declarations)
@@ -148,13 +130,9 @@ class WorkerRecord:
         self._keys.add(key)
         write: list[Operation] = [Put(key, self._encode(digest, pools), lease=session)]
         write += [Delete(previous) for previous in self._keys - {key}]
-        try:
-            is_new_list = not await self._client.txn(when=[Version(list_key) > 0], then=write)
-            if is_new_list:
-                await self._client.txn(then=[Put(list_key, handlers), *write, *await self._cleanup(list_key)])
-        except LeaseNotFoundError:
-            session.probe()
-            raise
+        is_new_list = not await self._client.txn(when=[Version(list_key) > 0], then=write)
+        if is_new_list:
+            await self._client.txn(then=[Put(list_key, handlers), *write, *await self._cleanup(list_key)])
         self._keys = {key}
         if is_new_list:  # once per release, and not in every process of a fleet
             tasks = [one.name for one in self._declared if one.kind == "task"]
@@ -184,10 +162,9 @@ class WorkerRecord:
                 deletes.append(Txn(when=[Version(records, prefix=True) == 0], then=[Delete(stored.raw_key)]))
         return deletes
 
-    def _warn_denied(self) -> None:
+    def _warn_denied(self, _: ClientError) -> None:
         logger.warning(
-            "service %s: this process is not listed as a worker, but its handlers run; "
-            "to list it, run this and restart the process: %s",
+            "service %s: this process is not listed as a worker, but its handlers run; to list it, run: %s",
             self._service,
             grant_command(self._client, self._service),
         )

@@ -148,7 +148,7 @@ async def test_malformed_problem_records_are_skipped(kv):
 @pytest.mark.asyncio
 async def test_denied_record_logs_the_grant_once_and_appears_after_it(cluster, monkeypatch, caplog):  # noqa: F811
     caplog.set_level(logging.INFO, problem_record.logger.name)
-    monkeypatch.setattr(problem_record, "DENIED_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr("recipes._core.record_writer.DENIED_SECONDS_MAX", 0.01)
     monkeypatch.setenv("KVCTL_USER", "web:pw")
     await asyncio.to_thread(cluster.run, "role add web")
     await asyncio.to_thread(cluster.add_user, "web")
