@@ -119,6 +119,7 @@ if TYPE_CHECKING:
     from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber
     from recipes.pubsub.subscriber import Message, Resync, Subscriber
     from recipes.pubsub.topic import Topic
+    from recipes.service._registration_handle import RegistrationHandle
     from recipes.service.handlers.around_hooks import HandlerCall
     from recipes.service.health import Health
     from recipes.service.service import Service
@@ -226,6 +227,7 @@ __all__ = [
     "Reader",
     "RecipeError",
     "Registration",
+    "RegistrationHandle",
     "RegistrationState",
     "Registry",
     "Rendezvous",
@@ -368,6 +370,7 @@ _MODULES = {
     "Reader": "recipes._base.lifecycle",
     "RecipeError": "recipes.errors",
     "Registration": "recipes.discovery.registration",
+    "RegistrationHandle": "recipes.service._registration_handle",
     "RegistrationState": "recipes.discovery.registration",
     "Registry": "recipes.discovery.registry",
     "Rendezvous": "recipes.discovery.load_balancing",

@@ -88,6 +88,10 @@ class Adapter:
 
     original: Callable[..., object]
 
+    def decorated(self, decorator: Callable[[Callable[..., object]], Callable[..., object]]) -> Callable[..., object]:
+        """Return this function within a decorator, which runs where the function's outcome is known."""
+        return decorator(cast(Callable[..., object], self))
+
 
 def check_callback(name: str, function: F, *arguments: str) -> F:
     """Like :func:`check_function`, and log a warning if the function cannot take these positional arguments.

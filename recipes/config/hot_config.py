@@ -231,7 +231,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
     def on_invalid(self, callback: Callable[[ConfigInvalidError], object]) -> Callable[[ConfigInvalidError], object]:
         """Register ``callback(error)`` for rejected configurations. Usable as a decorator; must not block."""
-        self._invalid_callbacks.append(check_callback("callback", callback, "error"))
+        self._invalid_callbacks.add(check_callback("callback", callback, "error"))
         return callback
 
     # writing

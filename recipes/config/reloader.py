@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -27,6 +27,7 @@ from recipes._base.callables import call_listener
 from recipes._base.lifecycle import Condition, Openable, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.file_cache import FileCache, Snapshot
+from recipes._core.function_monitor import Listeners
 from recipes.client.client import Client
 from recipes.client.event_loops.background import call_user_code
 from recipes.client.event_loops.forking import keep, register_after_fork
@@ -120,7 +121,7 @@ class Reloader(Openable, Generic[Model]):
         cached_keys = b" + ".join(layer.watched.prefix for layer in self._layers)
         self._cache = None if cache is None else FileCache(cache, cached_keys)
         self._callbacks: Callbacks[Model] = Callbacks(client, store.key, self._report_progress)
-        self._invalid_callbacks: list[Callable[[ConfigInvalidError], object]] = []
+        self._invalid_callbacks = Listeners(client, "on_invalid callback", f"configuration {store.key}")
         self._reset()
         register_after_fork(self)
 
@@ -210,7 +211,7 @@ class Reloader(Openable, Generic[Model]):
         self.last_error = errors[-1] if errors else None
         for error in new_errors:
             self.refused += 1
-            for callback in list(self._invalid_callbacks):
+            for callback in self._invalid_callbacks.current():
                 call_listener(f"configuration {self.store.key}: an on_invalid callback", callback, error)
 
     def _report_progress(self) -> None:
@@ -328,6 +329,7 @@ class Reloader(Openable, Generic[Model]):
         self._tasks = []
         for task in tasks:
             task.cancel()
+        self._invalid_callbacks.close()
         await self._callbacks.close()
         if tasks:
             await asyncio.wait(tasks)

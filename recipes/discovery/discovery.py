@@ -10,6 +10,7 @@ The loop publishes each state as one immutable snapshot. Callers read, pick and 
 from __future__ import annotations
 
 import _thread
+import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -23,12 +24,14 @@ from recipes._base.instance import Instance
 from recipes._base.lifecycle import Condition, Openable, any_thread
 from recipes._base.loggers import get_logger
 from recipes._core.file_cache import FileCache, Snapshot
+from recipes._core.function_monitor import Listeners
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.key_ranges import to_bytes, to_text
+from recipes.discovery._opening import Opening
 from recipes.discovery.instance_set import InstanceSet, without
-from recipes.discovery.load_balancing import RoundRobin, Strategy, pick_with
+from recipes.discovery.load_balancing import Strategy, default_strategy, pick_with
 from recipes.discovery.outlier_ejection import Ejection, Outliers
 from recipes.discovery.removal_grace import RemovalGrace
 from recipes.errors import ClientError, NoInstanceError
@@ -54,6 +57,8 @@ class InstanceChange:
 
 Listener = Callable[[InstanceChange], object]
 
+_NO_TAGS: frozenset[str] = frozenset()
+
 
 class Discovery(Openable):
     """A live view of a service's instances, with client-side load balancing. Created by ``Registry.discover``.
@@ -61,9 +66,9 @@ class Discovery(Openable):
     Args:
         client: The client.
         service: The service name.
-        strategy: The load-balancing strategy used by :meth:`pick`.
+        strategy: The load-balancing strategy used by :meth:`pick`. Defaults to weighted round robin.
         tags: Include only instances that have all of these tags.
-        ejection: The policy for temporarily ejecting failing instances. None disables ejection.
+        ejection: The policy for temporarily ejecting failing instances. By default, only HTTP and gRPC clients eject.
         cache: Path of a file in which to cache the view.
         wait: If True, opening fails when the cluster is unreachable and there is no cache.
         format: The record format.
@@ -95,7 +100,7 @@ class Discovery(Openable):
         self._client = client
         self.service = service
         self.invalid_records = 0
-        self._strategy = strategy if strategy is not None else RoundRobin()
+        self._strategy = strategy if strategy is not None else default_strategy()
         self._tags = frozenset(as_tuple(tags))
         self._ejection = ejection
         self._cache = FileCache(cache, client.namespace + prefix) if cache is not None else None
@@ -103,7 +108,8 @@ class Discovery(Openable):
         self._cut = len(client.namespace) + len(prefix)
         self._outstanding: dict[str, int] = {}
         self._lock = _thread.RLock()  # for _outstanding. Native: an interrupt can leave gevent's held
-        self._listeners: list[Listener] = []
+        self._listeners = Listeners(client, "listener", f"the view of service {service!r}")
+        self._opening: Opening | None = None
         self._mirror = Mirror(
             client,
             prefix,
@@ -113,7 +119,7 @@ class Discovery(Openable):
             subject=f"the view of service {service!r}",
             reported_as=("discovery", service),
         )
-        self._grace = RemovalGrace(self._mirror, self._changed)
+        self._grace = RemovalGrace(self._mirror, self._changed, lambda: len(self._known.available()))
         self._reset()
         register_after_fork(self)
 
@@ -128,6 +134,7 @@ class Discovery(Openable):
     def after_fork(self) -> None:
         """Leave the in-flight counts and round-robin positions to the parent. The view resumes automatically."""
         self._outstanding = {}
+        self._opening = None
         self._lock = _thread.RLock()
         self._known = InstanceSet(self._known.by_id, object())
         if self._grace.records:
@@ -138,14 +145,22 @@ class Discovery(Openable):
     @property
     def instances(self) -> tuple[Instance, ...]:
         """All known instances regardless of status, sorted by ID."""
-        self._mirror.check_started()
+        if self._opening is None:
+            self._mirror.check_started()
         return self._known.all()
 
     @property
     def available(self) -> tuple[Instance, ...]:
         """The instances with status ``up``, sorted by ID."""
-        self._mirror.check_started()
+        if self._opening is None:
+            self._mirror.check_started()
         return self._known.available()
+
+    @property
+    def ejected(self) -> tuple[Instance, ...]:
+        """The available instances that :meth:`pick` avoids because their calls have failed, sorted by ID."""
+        available = self.available
+        return () if self._outliers is None else tuple(without(available, self._outliers.keep(available)))
 
     @property
     def revision(self) -> int:
@@ -178,9 +193,10 @@ class Discovery(Openable):
         Raises:
             NoInstanceError: No matching instance is up.
         """
-        self._mirror.check_started()
+        if self._opening is None:
+            self._mirror.check_started()
         known = self._known
-        wanted = frozenset(as_tuple(tags))
+        wanted = _NO_TAGS if tags == () else frozenset(as_tuple(tags))
         matching = known.available(wanted)
         if not matching:
             raise NoInstanceError(self._no_instance_message(known, wanted))
@@ -252,6 +268,11 @@ class Discovery(Openable):
         if failed is not None:
             self.report(instance, failed=failed)
 
+    def _eject_by_default(self) -> None:
+        if self._ejection is None:
+            self._ejection = Ejection()
+            self._outliers = Outliers(self._ejection)
+
     def _is_failure(self, error: BaseException, by_default: bool | None = None) -> Literal[True] | None:
         """``by_default`` is an adapter's verdict. The application's own ``errors`` or ``is_failure`` override it."""
         if self._ejection is None:
@@ -305,7 +326,7 @@ class Discovery(Openable):
         """
         if listener is None:
             return self.on_change
-        self._listeners.append(check_callback("listener", listener, "change"))
+        self._listeners.add(check_callback("listener", listener, "change"))
         return listener
 
     # watching
@@ -314,12 +335,13 @@ class Discovery(Openable):
         instances = dict(self._known.by_id)
         events = self._apply(changes, instances)
         events += self._apply(self._grace.take_replaced(instances.values()), instances)
+        self._grace.review_soon()
         self._known = InstanceSet(instances, self._known.view_key)
         self._mirror.publish_revision()
         if self._cache is not None:
             self._cache.save(self._grace.records | self._mirror.state)
         for happened in events:
-            for listener in list(self._listeners):
+            for listener in self._listeners.current():
                 call_listener(f"service {self.service}: a listener", listener, happened)
         self._condition.notify_all()
 
@@ -374,10 +396,26 @@ class Discovery(Openable):
         if known is None and not self._wait:
             known = Snapshot({}, 0.0)
         await self._mirror.start(known)
+        self._opening = None
         return self
+
+    def _open_soon(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Open the view on a loop, from any thread. Until then it can be read, and is empty."""
+        self._opening = Opening(loop, self._open_in_background)
+
+    async def _open_in_background(self) -> None:
+        try:
+            await self.open()
+        except ClientError as error:  # the view stays empty
+            logger.warning("service %s: cannot read its instances: %s", self.service, error)
+            self._condition.end(error)
+            raise
 
     async def close(self) -> None:
         """Stop watching."""
+        if self._opening is not None:
+            await self._opening.cancel()
+        self._listeners.close()
         self._grace.close()
         await self._mirror.close()
         if self._cache is not None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import traceback
 from collections.abc import Awaitable, Callable
+from http import HTTPStatus
 from typing import NamedTuple, TypeAlias
 
 from recipes._base.callables import ABANDONED, check_function, perform
@@ -44,14 +45,26 @@ HUNG_CALLS_MAX = 64
 """Calls that may hang at a time. One outage would need years to reach it; many separate ones can."""
 
 
-def check_of(check: Check | str | None, address: str, interval: float) -> Check | None:
-    """Return the function for a ``check=`` argument, which may be ``"tcp"`` or a URL."""
+def check_of(check: Check | str | None, address: str, timeout: float) -> Check | None:
+    """Return the function for a ``check=`` argument, which may be ``"tcp"``, a URL or a path."""
     if not isinstance(check, str):
         return check
+    target = check
+    if check.startswith("/"):
+        scheme, _, rest = address.rpartition("://")
+        target = f"{scheme or 'http'}://{rest.partition('/')[0]}{check}"
     try:
-        return NetworkCheck(check, address, interval * CHECK_SHARE_MAX).verify
+        return NetworkCheck(target, address, timeout * CHECK_SHARE_MAX).verify
     except ValueError as error:
-        raise ValueError(f"check={hide_url_passwords(check)!r}: {error}") from None
+        hint = "" if "://" in target else ", or a path that starts with a slash"
+        raise ValueError(f"check={hide_url_passwords(check)!r}: {error}{hint}") from None
+
+
+def _http_status(result: object) -> int | None:
+    """Return the status of a response object, or of a view's ``(body, status)``. Return None for any other result."""
+    in_tuple = result[1:2] if isinstance(result, tuple) else ()
+    statuses = (*in_tuple, *(getattr(result, name, None) for name in ("status_code", "status", "code")))
+    return next((int(one) for one in statuses if isinstance(one, int) and 100 <= one <= 599), None)
 
 
 class _Failure(NamedTuple):
@@ -66,20 +79,30 @@ class HealthCheck:
     Args:
         client: The registration's client.
         check: The application's check function.
-        interval: Seconds between checks; also the timeout of each check.
+        interval: Seconds between checks.
         what: The name to use in log messages.
         on_change: Called on the event loop when ``healthy`` changes.
         failures: Consecutive failures before the instance is unhealthy.
+        timeout: Seconds after which a check fails. Defaults to the interval.
 
     Attributes:
         healthy: The current result. False until the first success.
     """
 
     def __init__(
-        self, client: Client, check: Check, interval: float, what: str, on_change: Callable[[], None], failures: int
+        self,
+        client: Client,
+        check: Check,
+        interval: float,
+        what: str,
+        on_change: Callable[[], None],
+        failures: int,
+        timeout: float | None = None,
     ) -> None:
         self._check = check_function("check", check)
         self._interval = interval
+        self._timeout = timeout or interval
+        self._has_warned = False
         self._failures = failures
         self._what = what
         self._on_change = on_change
@@ -92,7 +115,7 @@ class HealthCheck:
 
     async def check_first(self) -> None:
         """Run the initial check at startup. If it is slow, :meth:`run` keeps waiting for it."""
-        self.healthy = await self._result(min(self._interval, FIRST_CHECK_SECONDS)) is None
+        self.healthy = await self._result(min(self._timeout, FIRST_CHECK_SECONDS)) is None
         self._has_passed = self.healthy
         if not self.healthy:
             logger.info("%s: waiting for the health check to pass before registering", self._what)
@@ -105,7 +128,7 @@ class HealthCheck:
         while True:
             await asyncio.sleep(delay)
             await self._back_off_while_hung()
-            failure = await self._result(self._interval)
+            failure = await self._result(self._timeout)
             self._cancel_timed_out()
             if failure is None:
                 failures = 0
@@ -163,14 +186,29 @@ class HealthCheck:
 
     async def _call(self) -> _Failure | None:
         try:
-            result = await perform(self._check)
-            return None if result else _Failure("health check failed: it did not return True")
+            return self._failure_in(await perform(self._check))
         except ProbeFailedError as error:
             return _Failure(str(error))
         except Exception as error:
             cause = hide_url_passwords(f"health check failed: {type(error).__name__}: {error}")
             shows_password = url_passwords("".join(traceback.format_exception(error)))
             return _Failure(cause, error=None if shows_password else error)
+
+    def _failure_in(self, result: object) -> _Failure | None:
+        """Judge a check's result. A web framework's response is true whatever its status."""
+        status = _http_status(result)
+        if status is not None and status >= HTTPStatus.BAD_REQUEST:
+            return _Failure(f"health check failed: it returned a response with the status {status}")
+        if not result:
+            return _Failure("health check failed: it did not return True")
+        if status is None and not hasattr(result, "__bool__") and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "%s: the health check returned a %s, which passes whatever it contains: return a bool",
+                self._what,
+                type(result).__name__,
+            )
+        return None
 
     def stop(self) -> None:
         """Cancel the running checks. A function running in a thread cannot be interrupted and is abandoned."""

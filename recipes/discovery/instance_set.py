@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Mapping, Sequence
+from itertools import accumulate
 
 from recipes._base.instance import Instance, Status
 
@@ -15,9 +16,13 @@ class Candidates(tuple[Instance, ...]):
 
     Attributes:
         filter_key: Identifies the filter, also after the instances have changed. Round robin has a position for each.
+        weights: Their cumulative weights, or None if all are equal.
+        failing: The ids of those that would be ejected, if the limit on ejections allowed it.
     """
 
     filter_key: Hashable
+    weights: list[float] | None
+    failing: frozenset[str]
 
 
 def filter_key_of(instances: Sequence[Instance]) -> Hashable:
@@ -25,17 +30,28 @@ def filter_key_of(instances: Sequence[Instance]) -> Hashable:
     return instances.filter_key if isinstance(instances, Candidates) else None
 
 
-def candidates(instances: Iterable[Instance], filter_key: Hashable) -> Candidates:
+def failing_in(instances: Sequence[Instance]) -> frozenset[str]:
+    """Return the ids of the instances that fail, but are not ejected."""
+    return instances.failing if isinstance(instances, Candidates) else frozenset()
+
+
+def candidates(
+    instances: Iterable[Instance], filter_key: Hashable, failing: frozenset[str] = frozenset()
+) -> Candidates:
     """Return instances as the result of a filter."""
     result = Candidates(instances)
     result.filter_key = filter_key
+    result.failing = failing
+    weights = [instance.weight for instance in result]
+    result.weights = list(accumulate(weights)) if len(set(weights)) > 1 else None
     return result
 
 
 def without(instances: Sequence[Instance], excluded: Iterable[Instance]) -> Candidates:
     """Return the instances that are not excluded. As a filter of its own, a retry takes no other call's turn."""
     ids = frozenset(instance.id for instance in excluded)
-    return candidates((instance for instance in instances if instance.id not in ids), (filter_key_of(instances), ids))
+    rest = (instance for instance in instances if instance.id not in ids)
+    return candidates(rest, (filter_key_of(instances), ids), failing_in(instances))
 
 
 class InstanceSet:

@@ -5,6 +5,7 @@ A routed call may be retried on another instance, and a streamed response ends a
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection
 
 from recipes._base.instance import Instance
@@ -24,3 +25,35 @@ def end_call(view: Discovery, instance: Instance, counts: dict[str, int], failed
 def counts_as_failure(view: Discovery, error: BaseException, *, by_default: bool | None) -> bool | None:
     """Return True if an error counts towards outlier ejection, else None. The view's settings override the default."""
     return view._is_failure(error, by_default=by_default)
+
+
+def eject_by_default(view: Discovery) -> None:
+    """Give a view the default ejection policy, unless it has one."""
+    view._eject_by_default()
+
+
+def open_soon(view: Discovery, loop: asyncio.AbstractEventLoop) -> None:
+    """Open a view on a loop, without waiting. Until then it is empty."""
+    view._open_soon(loop)
+
+
+def is_opening(view: Discovery) -> bool:
+    """Return whether :func:`open_soon` has not succeeded yet."""
+    return view._opening is not None
+
+
+async def wait_until_open(view: Discovery) -> None:
+    """Wait for the result of :func:`open_soon`.
+
+    Raises:
+        ClientError: The cluster has rejected the listing.
+    """
+    if (opening := view._opening) is not None:
+        await opening.wait()
+        if opening.error is not None:
+            raise opening.error
+
+
+def is_closed(view: Discovery) -> bool:
+    """Return whether a view was closed, or could not be opened."""
+    return view._mirror.closed or (view._opening is not None and view._opening.error is not None)

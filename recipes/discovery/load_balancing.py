@@ -1,8 +1,9 @@
 """Client-side load-balancing strategies.
 
-A strategy receives the instances that are up and may keep its own state. When to use which:
+A strategy receives the instances that are up and may keep its own state. The default is round robin in proportion
+to the instances' weights. When to use another:
 
-- :class:`RoundRobin`: calls of similar cost;
+- :class:`RoundRobin`: equal shares, whatever the weights;
 - :class:`WeightedRandom`: instances of different capacity;
 - :class:`LeastOutstanding`: calls of widely varying cost; requires ``borrow()``;
 - :class:`TwoChoices`: the same with many callers, which must not all rush to one idle instance;
@@ -19,14 +20,14 @@ from bisect import bisect_right
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from hashlib import blake2b
-from itertools import accumulate
+from itertools import accumulate, count
 from operator import attrgetter
 from typing import Protocol
 
 from recipes._base.arguments import whole_number
 from recipes._base.instance import Instance
 from recipes.client.event_loops.forking import after_fork_in_child
-from recipes.discovery.instance_set import candidates, filter_key_of
+from recipes.discovery.instance_set import Candidates, candidates, failing_in, filter_key_of
 from recipes.discovery.memoized import Memoized
 from recipes.discovery.outlier_ejection import Ejection, Outliers  # noqa: F401 - their released import path
 
@@ -34,6 +35,9 @@ POSITIONS_MAX = 1024
 """How many filters a round robin tracks. Beyond that, each starts again at a random instance."""
 
 _ID = attrgetter("id")
+
+_GOLDEN_STEP = 0x9E3779B97F4A7C15
+"""The fractional part of the golden ratio, times 2**64."""
 
 _rng = random.Random()
 after_fork_in_child(_rng.seed)  # otherwise all workers of a prefork server would make the same picks
@@ -84,6 +88,32 @@ class RoundRobin:
         if len(self._positions) >= POSITIONS_MAX:
             self._positions.clear()
         return self._positions.setdefault(filter_key_of(instances), _Position(_rng.choice(instances).id))
+
+
+class _WeightedRoundRobin(RoundRobin):
+    """The default strategy. With equal weights it is round robin.
+
+    Otherwise each turn advances by the golden ratio around the cumulative weights. Like smooth weighted round robin,
+    that interleaves the instances and keeps each within a few calls of its share, but it needs neither a lock nor a
+    pass over all instances.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._turns = count(_rng.randrange(2**20))
+
+    def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
+        """Return the next instance."""
+        weights = (instances if type(instances) is Candidates else candidates(instances, None)).weights
+        if weights is None:
+            return RoundRobin.pick(self, instances, outstanding)
+        share = next(self._turns) * _GOLDEN_STEP % 2**64 / 2**64
+        return instances[bisect_right(weights, share * weights[-1], hi=len(weights) - 1)]
+
+
+def default_strategy() -> Strategy:
+    """Return a new strategy for a view or a :class:`ZoneFirst` that was given none."""
+    return _WeightedRoundRobin()
 
 
 class WeightedRandom:
@@ -167,9 +197,11 @@ class Rendezvous:
 class ZoneFirst:
     """Zone-aware load balancing: prefers the caller's zone and falls back to all instances.
 
+    With ``ejection``, it also falls back while more of the zone's instances fail than may be ejected.
+
     Args:
         zone: The caller's zone.
-        strategy: Selects among the candidates. Defaults to :class:`RoundRobin`.
+        strategy: Selects among the candidates. Defaults to round robin, in proportion to the weights.
         field: The metadata key that holds an instance's zone.
         least: Minimum number of instances in the caller's zone. With fewer, calls go to all zones so that the remaining
             instances are not overloaded.
@@ -177,14 +209,15 @@ class ZoneFirst:
 
     def __init__(self, zone: str, strategy: Strategy | None = None, *, field: str = "zone", least: int = 1) -> None:
         self._zone = zone
-        self._strategy = strategy if strategy is not None else RoundRobin()
+        self._strategy = strategy if strategy is not None else default_strategy()
         self._field = field
         self._least = whole_number("least", least)
         self._near = Memoized(self._in_zone)
 
     def _in_zone(self, instances: Sequence[Instance]) -> tuple[Instance, ...]:
-        near = (instance for instance in instances if instance.metadata.get(self._field) == self._zone)
-        return candidates(near, filter_key_of(instances))
+        near = [instance for instance in instances if instance.metadata.get(self._field) == self._zone]
+        is_failing = not failing_in(instances).isdisjoint(map(_ID, near))
+        return candidates(() if is_failing else near, filter_key_of(instances))
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
         """Return an instance in the caller's zone if it has enough, otherwise one from any zone."""
@@ -192,7 +225,9 @@ class ZoneFirst:
         return pick_with(self._strategy, near if len(near) >= self._least else instances, outstanding, key)
 
 
-_THREAD_SAFE = frozenset((RoundRobin, WeightedRandom, LeastOutstanding, TwoChoices, Rendezvous, ZoneFirst))
+_THREAD_SAFE = frozenset(
+    (RoundRobin, _WeightedRoundRobin, WeightedRandom, LeastOutstanding, TwoChoices, Rendezvous, ZoneFirst)
+)
 
 _custom_lock = _thread.RLock()  # one for all views, since they may share a strategy
 

@@ -132,7 +132,8 @@ class Outliers:
         allowed = math.floor(len(instances) * self._ejection.share_max)
         excluded = set(ejected[len(ejected) - min(len(ejected), allowed) :])
         kept = [instance for instance in instances if instance.id not in excluded]
-        return candidates(kept, filter_key_of(instances)) if isinstance(instances, tuple) else kept
+        readmitted = frozenset(ejected) - excluded
+        return candidates(kept, filter_key_of(instances), readmitted) if isinstance(instances, tuple) else kept
 
     def forget(self, instance_id: str) -> None:
         """Drop the state of a removed instance, so that a new one with the same ID starts clean."""

@@ -88,6 +88,7 @@ class Registration(Openable):
         drain: float = 0.0,
         has_random_id: bool = False,
         check_failures: int = CHECK_FAILURES,
+        check_timeout: float | None = None,
     ) -> None:
         self._client = client
         self._instance = instance
@@ -100,7 +101,13 @@ class Registration(Openable):
             None
             if check is None
             else HealthCheck(
-                client, check, check_interval, f"registration of {instance}", self._mark_dirty, check_failures
+                client,
+                check,
+                check_interval,
+                f"registration of {instance}",
+                self._mark_dirty,
+                check_failures,
+                check_timeout,
             )
         )
         format.encode(instance, ttl)  # fail early if the format cannot represent the instance

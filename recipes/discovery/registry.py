@@ -55,6 +55,7 @@ class Registry:
         check_failures: int = CHECK_FAILURES,
         wait: bool = True,
         drain: float | timedelta = 0.0,
+        check_timeout: float | timedelta | None = None,
     ) -> Registration:
         """Return a registration for a service instance. Use it with ``async with``.
 
@@ -72,15 +73,17 @@ class Registry:
             version: The software version.
             status: ``up``, ``draining`` or ``down``.
             ttl: Seconds until the record expires after the process dies.
-            check: ``"tcp"`` (the address accepts connections), a URL that must respond with 2xx, or a function, plain
-                or ``async``, that returns whether the instance is healthy. It is registered only while healthy.
-                Startup does not wait for the first success, so the check may call the application's own address.
-            check_interval: Seconds between checks; also the timeout of each check. Defaults to a third of ``ttl``.
+            check: ``"tcp"`` (the address accepts connections), a URL or a path on the address that must respond with
+                2xx, or a function, plain or ``async``, that returns whether the instance is healthy. It is registered
+                only while healthy. Startup does not wait for the first success, so the check may call the
+                application's own address.
+            check_interval: Seconds between checks. Defaults to a third of ``ttl``.
             check_failures: Consecutive failed checks before the instance is deregistered.
             wait: If True, entering waits until the record is stored, and fails if the cluster is unreachable. If False,
                 entering returns immediately and the instance is registered in the background.
             drain: Seconds to mark the instance as draining on exit before deleting its record, so that clients stop
                 selecting it while it can still respond.
+            check_timeout: Seconds after which a check fails. Defaults to the interval.
 
         ::
 
@@ -102,18 +105,20 @@ class Registry:
         )
         ttl = check_ttl(ttl)
         interval = ttl / 3 if check_interval is None else duration("check_interval", check_interval)
+        timeout = interval if check_timeout is None else duration("check_timeout", check_timeout)
         drain = duration("drain", drain, zero=True)
         return Registration(
             self._client,
             instance,
             ttl,
             self._format,
-            check_of(check, address, interval),
+            check_of(check, address, timeout),
             interval,
             wait=wait,
             drain=drain,
             has_random_id=instance_id is None,
             check_failures=whole_number("check_failures", check_failures),
+            check_timeout=timeout,
         )
 
     def discover(
@@ -130,9 +135,10 @@ class Registry:
 
         Args:
             service: The service name.
-            strategy: The strategy for ``pick()``. Defaults to :class:`~recipes.discovery.load_balancing.RoundRobin`.
+            strategy: The strategy for ``pick()``. Defaults to round robin, in proportion to the instances' weights.
             tags: Include only instances that have all of these tags.
-            ejection: The policy for temporarily ejecting failing instances.
+            ejection: The policy for temporarily ejecting failing instances. By default there is none, but an HTTP or
+                gRPC client that is given the view applies ``Ejection()``; ``Ejection(share_max=0)`` prevents that.
             cache: Path of a cache file, which lets the view open while the cluster is unreachable.
             wait: If True, opening fails when the cluster is unreachable and there is no cache. If False, the view
                 starts empty in that case and fills once a server responds.

@@ -1,7 +1,8 @@
 """Delays the removals that a view has missed during an outage.
 
 The outage may have cut off the instances too. Their leases have then expired although they keep serving, and they
-register again when they reconnect. A view that reconnects first must not drop them all in the meantime.
+register again when they reconnect. A view that reconnects first must not drop them all in the meantime. Once most
+instances have a record again, the view stops using the rest: they may have withdrawn, and their ports may be reused.
 """
 
 from __future__ import annotations
@@ -19,6 +20,9 @@ from recipes._core.prefix_mirror import Change, Mirror
 GRACE_SECONDS = 15.0
 """How long a vanished instance stays: time for several attempts to reconnect, and to register again."""
 
+SETTLE_SECONDS = 1.0
+"""How long after a change the view counts its instances. The missed removals may arrive in several responses."""
+
 
 @dataclass(slots=True)
 class _Kept:
@@ -33,9 +37,14 @@ class RemovalGrace:
     Args:
         mirror: The view's mirror.
         remove: Applies the removals when the grace period ends.
+        count_available: Returns how many instances of the view are up, including those that are kept.
     """
 
-    def __init__(self, mirror: Mirror, remove: Callable[[list[Change]], None]) -> None:
+    def __init__(
+        self, mirror: Mirror, remove: Callable[[list[Change]], None], count_available: Callable[[], int]
+    ) -> None:
+        self._count_available = count_available
+        self._review: asyncio.TimerHandle | None = None
         self._mirror = mirror
         self._remove = remove
         self._kept: dict[bytes, _Kept] = {}
@@ -60,6 +69,7 @@ class RemovalGrace:
         if not may_have_expired or not self._mirror.was_missed(change):
             return False
         self._kept[change.key] = _Kept(instance, change.old, self._start_timer(change.key))
+        self._cancel_review()
         return True
 
     def take_replaced(self, instances: Iterable[Instance]) -> list[Change]:
@@ -70,13 +80,34 @@ class RemovalGrace:
         addresses = {instance.address for instance in instances if instance.id not in kept_ids}
         return [self._take(key) for key, kept in list(self._kept.items()) if kept.instance.address in addresses]
 
+    def review_soon(self) -> None:
+        """Plan to end the grace periods if most instances are registered by then."""
+        if self._kept and self._review is None:
+            loop = asyncio.get_running_loop()
+            self._review = loop.call_later(SETTLE_SECONDS, self._remove_minority, context=Context())
+
+    def _remove_minority(self) -> None:
+        self._review = None
+        if self._mirror.stale_seconds:  # the view may not have seen all removals
+            self.review_soon()
+        elif 0 < 2 * len(self._kept) < self._count_available():
+            self._remove([self._take(key) for key in list(self._kept)])
+
+    def _cancel_review(self) -> None:
+        if self._review is not None:
+            self._review.cancel()
+            self._review = None
+
     def restart_timers(self) -> None:
         """Start the grace periods again on a forked child's loop."""
+        self._review = None
+        self.review_soon()
         for key, kept in self._kept.items():
             kept.timer = self._start_timer(key)
 
     def close(self) -> None:
         """Cancel the pending removals."""
+        self._cancel_review()
         for key in list(self._kept):
             self._forget(key)
 

@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from datetime import timedelta
 from types import MappingProxyType
+from typing import Any
 
 from recipes._base.instance import Instance, Status
 from recipes._base.loggers import get_logger
@@ -59,6 +60,8 @@ class SharedRegistration(Registration):
         tags: tuple[str, ...],
         weight: float,
         version: str,
+        check_interval: float | None = None,
+        check_timeout: float | None = None,
     ) -> SharedRegistration:
         """Return an unopened registration; the arguments are those of ``Registry.register``."""
         instance_id = address.rpartition("://")[2].replace("/", "-")
@@ -66,7 +69,14 @@ class SharedRegistration(Registration):
             service, instance_id, address, MappingProxyType(dict(metadata or {})), weight, tags, version
         )
         ttl = check_ttl(ttl)
-        return cls(client, instance, ttl, Native(), check_of(check, address, ttl / 3), ttl / 3, wait=False)
+        interval = check_interval or ttl / 3
+        function = check_of(check, address, check_timeout or interval)
+        return cls(client, instance, ttl, Native(), function, interval, wait=False, check_timeout=check_timeout)
+
+    def change(self, fields: Mapping[str, Any]) -> None:
+        """Like :meth:`update`, without waiting. The record is also rewritten if only a sibling has other values."""
+        self._instance = replace(self._instance, **fields)
+        self._mark_dirty()
 
     def discard(self) -> None:
         """Drop an unopened registration without a warning."""
@@ -114,8 +124,18 @@ class SharedRegistration(Registration):
             if wish is not None:
                 self._saw_undo = wish is Status.UP
             self._mark_dirty()
-        elif value != self._encode(self.instance):
+        elif not self._is_from_sibling(value):
             super()._written_by_another(value)
+
+    def _is_from_sibling(self, value: bytes) -> bool:
+        """Return whether a record is this one, apart from the fields that each worker may update."""
+        own = self.instance
+        try:
+            other = self._format.decode(own.service, own.id, value)
+        except (ValueError, TypeError):
+            return False
+        with_own_values = replace(other, metadata=own.metadata, tags=own.tags, weight=own.weight)
+        return self._encode(with_own_values) == self._encode(own)
 
     async def leave(self, *, is_replaced: bool = False) -> bool:
         """Stop maintaining the record: hand it to a sibling, or mark it as draining. Retries during an outage.

@@ -21,6 +21,7 @@ from recipes._base.callables import check_function, perform_handler, self_cancel
 from recipes._base.lifecycle import Condition, undone_by
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_value
+from recipes._core.function_monitor import FunctionMonitor
 from recipes._core.handler_runner import Stoppable
 from recipes._core.host import Host
 from recipes._core.owner import current_caller
@@ -256,9 +257,11 @@ class Election:
     async def _run_on(self, host: Host, handler: Callable[[Leadership], object], value: Storable | None = None) -> None:
         """Like :meth:`run`, with the session of ``host``. The entry point for a service."""
         sessions = host.session(self._client, self._ttl, to_text(self._prefix))
+        monitor = FunctionMonitor(self._client, "leader function", handler, f"election {self.name!r}")
         try:
-            await self._runs.run(self._lead_repeatedly(sessions, check_function("handler", handler), value))
+            await self._runs.run(self._lead_repeatedly(sessions, check_function("handler", handler), value, monitor))
         finally:
+            monitor.close()
             await sessions.close()
 
     def stop(self) -> None:
@@ -269,7 +272,11 @@ class Election:
         self._runs.stop()
 
     async def _lead_repeatedly(
-        self, sessions: SessionSource, handler: Callable[[Leadership], object], value: Storable | None
+        self,
+        sessions: SessionSource,
+        handler: Callable[[Leadership], object],
+        value: Storable | None,
+        monitor: FunctionMonitor,
     ) -> None:
         outages = Retry(logger, repr(self), level=logging.WARNING)
         failures = Retry(logger, repr(self), max_backoff=RECAMPAIGN_SECONDS_MAX)
@@ -281,8 +288,12 @@ class Election:
                     outages.reset()
                     elected_at = now()
                     error = await _Term(self._client, self.name, leadership).serve(handler)
-                    if error is not None:
+                    if error is None:
+                        monitor.succeeded()
+                    else:
                         logger.error("%r: the leader's handler failed; resigning", self, exc_info=error)
+                        # A good term need not end, so the problem ends once the next failure is long overdue.
+                        monitor.failed(error, seconds=2 * (now() - elected_at + RECAMPAIGN_SECONDS_MAX))
                     if now() - elected_at > RECAMPAIGN_SECONDS_MAX:
                         failures.reset()
             except SessionLostError as lost:

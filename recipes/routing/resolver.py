@@ -21,6 +21,7 @@ from recipes.client.event_loops.cross_thread import run_blocking, run_on_loop
 from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.discovery.discovery import Discovery
+from recipes.discovery.internals import eject_by_default, is_opening, wait_until_open
 from recipes.discovery.outlier_ejection import Ejection
 from recipes.errors import ClientError
 from recipes.formats import Native
@@ -88,6 +89,7 @@ class Resolver:
             raise TypeError(f"services={services!r}: pass a list of names")
         for service in map(Wrapper.unwrap, services):
             if isinstance(service, Discovery):
+                eject_by_default(service)
                 self._given[service.service.lower()] = Upstream(service, is_listed=True)
             elif isinstance(service, str):
                 Native().prefix(service)  # validates the name now
@@ -110,6 +112,11 @@ class Resolver:
         upstream = self.find(host)
         if upstream is None and self._may_be_service(host):
             return await self._on_loop(self._open_once(host))
+        if upstream is not None and is_opening(upstream.view):  # from svc.discover() after the start
+            try:
+                await wait_until_open(upstream.view)
+            except ClientError as error:
+                upstream.error = error
         return upstream
 
     def resolve_blocking(self, host: str) -> Upstream | None:

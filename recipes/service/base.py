@@ -30,6 +30,8 @@ from recipes.pubsub.retention_policy import MESSAGES_KEPT, RetentionPolicy
 from recipes.pubsub.subscriber import Resync
 from recipes.pubsub.topic import SHARDS
 from recipes.routing.resolver import AnyClient, Listed
+from recipes.service._registration_handle import RegistrationHandle
+from recipes.service._views import Views
 from recipes.service.app_resources import AppResource
 from recipes.service.connection import Connection
 from recipes.service.declarations.broadcasts import broadcast_decorator
@@ -128,6 +130,8 @@ class BaseService(Generic[Enqueued]):
         self._tasks: dict[str, Task[Any, Any, Enqueued]] = {}
         self._topics = TopicRegistry(self._connection)
         self._runtime.resources.append(DeclaredLimits(self._runtime.client, self._topics))
+        self._views = Views(self._runtime)
+        self._runtime.resources.append(self._views)
         self._limits: dict[tuple[object, ...], Limit] = {}
         self._http_clients: HttpClients | None = None
         self._discovery_caches: dict[str, str | Path] = {}
@@ -486,23 +490,28 @@ class BaseService(Generic[Enqueued]):
         tags: Iterable[str] = (),
         weight: float = 1.0,
         version: str = "",
-    ) -> None:
-        """Register this process as an instance of the service while it runs.
+        check_interval: float | timedelta | None = None,
+        check_timeout: float | timedelta | None = None,
+    ) -> RegistrationHandle:
+        """Register this process as an instance of the service while it runs, and return a handle that updates it.
 
         The worker processes of one server share one record. At SIGTERM the instance is marked as draining, and the
-        server gets the signal ``drain`` seconds later.
+        server gets the signal ``drain`` seconds later. :meth:`serve` registers only with ``register=True``.
 
         Args:
             port: The port to register, with the address from which this machine reaches the cluster.
             address: ``HOST:PORT`` to register instead; or only the host, together with ``port``. The host ``0.0.0.0``
                 stands for this machine's address.
-            check: The instance is listed only while this passes: ``"tcp"`` (its port accepts connections), a URL that
-                responds with 2xx, a function that returns a bool, or None for no check.
+            check: The instance is listed only while this passes: ``"tcp"`` (its port accepts connections), a URL or
+                a path such as ``"/healthz"`` that responds with 2xx, a function that returns a bool, or None for no
+                check. A function also fails if it returns a response object with a status of 400 or above.
             drain: Seconds that callers get to stop choosing the instance before its port closes.
             metadata: Key-value labels.
             tags: Tags that callers can filter by.
             weight: The instance's share of the calls.
             version: The version of its software. Defaults to the service's.
+            check_interval: Seconds between two checks. Defaults to a third of the service's ``ttl``.
+            check_timeout: Seconds after which a check fails. Defaults to the interval.
         """
         self._runtime.check_not_running("register")
         if self._is_duplicate("register") and self._runtime.announcer is not None:
@@ -522,13 +531,18 @@ class BaseService(Generic[Enqueued]):
             self.name,
             ttl=self._runtime.ttl,
             check=check,
+            check_interval=None if check_interval is None else duration("check_interval", check_interval),
+            check_timeout=None if check_timeout is None else duration("check_timeout", check_timeout),
             metadata=metadata,
             tags=as_tuple(tags),
             weight=weight,
             version=version or self._runtime.version,
         )
-        create(self._runtime.client, address or f"{LOOPBACK}:{port}").discard()  # validates the arguments now
-        self._runtime.announcer = Announcer(create, address or "", port or 0, duration("drain", drain, zero=True))
+        declared = create(self._runtime.client, address or f"{LOOPBACK}:{port}")  # validates the arguments now
+        declared.discard()
+        drain = duration("drain", drain, zero=True)
+        self._runtime.announcer = Announcer(create, address or "", port or 0, drain, declared.instance)
+        return RegistrationHandle(self._runtime.announcer)
 
     def around(self, hook: Hook, /) -> Hook:
         """Wrap each call of a task, subscription, cron job, leader or ``on_dead_letter`` function in a hook.
@@ -604,10 +618,11 @@ class BaseService(Generic[Enqueued]):
         return config
 
     def _discover(self, service: str, **options: Any) -> Discovery:
-        self._runtime.check_not_running("discover")
-        view = Discovery(self._runtime.client, service, wait=False, **options)
-        self._runtime.resources.append(view)
-        self._runtime.uses.add(RecipeUse("discovery", service))
+        options["tags"] = as_tuple(options["tags"])
+        arguments = (service, id(options["strategy"]), options["tags"], options["ejection"], options["cache"])
+        view = self._views.add(arguments, partial(Discovery, self._runtime.client, service, wait=False, **options))
+        if self._runtime.loop is None:  # grant-service sees only what an import declares
+            self._runtime.uses.add(RecipeUse("discovery", service))
         if options["cache"] is not None:  # the file has all instances, whatever the view's tags
             self._discovery_caches.setdefault(service, options["cache"])
         return view

@@ -19,11 +19,13 @@ from recipes.client.event_loops.background import background_loop, on_background
 from recipes.client.event_loops.cross_thread import run_on_loop
 from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.event_loops.loop_bypass import running_loop
+from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.multi_loop import CorePerLoop, MultiLoopClient
 from recipes.client.transport.embedded import RestartError
 from recipes.client.transport.environment import config_of
 from recipes.client.transport.settings import ChannelConfig, EmbeddedEndpoint
 from recipes.errors import UnavailableError
+from recipes.service._ignored_variables import report_ignored_namespace, report_ignored_variables
 
 if TYPE_CHECKING:
     from recipes.client.core import Core
@@ -46,6 +48,7 @@ class Connection:
     """
 
     def __init__(self, endpoints: str | None, namespace: str, *, blocking: bool) -> None:
+        self._namespace = to_text(to_bytes(namespace))
         self._resolved: dict[str, str] = {}
         self.endpoints = endpoints and self._resolve(endpoints)
         self._variables()
@@ -63,11 +66,17 @@ class Connection:
     def _settings(self) -> ChannelConfig:
         if self._override is not None:
             return self._override
+        report_ignored_namespace(self._namespace)
         variables = self._variables()
         # Parsing again would create another TLS context, which would count as a change.
         if self._parsed is None or self._parsed[0] != variables:
             self._parsed = variables, config_of(variables, None)
         return self._parsed[1]
+
+    def report_ignored_variables(self, service: str) -> None:
+        """Log the environment variables that have no effect on this connection."""
+        report_ignored_namespace(self._namespace)
+        report_ignored_variables(service, self.endpoints, is_run_by_kvctl=self._override is not None)
 
     def _variables(self) -> dict[str, str]:
         variables = {name: os.environ.get(name, "") for name in os.environ if name.startswith(PREFIXES)}

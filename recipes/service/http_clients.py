@@ -42,7 +42,7 @@ class _ClientResolver(Resolver):
         return [upstream.view.service for upstream in self._given.values()]
 
     async def resolve(self, host: str) -> Upstream | None:
-        return self._own_upstream(host) or await self._shared.resolve(host)
+        return await (self._shared.resolve(host) if self._own_upstream(host) is None else super().resolve(host))
 
     def resolve_blocking(self, host: str) -> Upstream | None:
         return self._own_upstream(host) or self._shared.resolve_blocking(host)

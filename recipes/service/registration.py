@@ -8,17 +8,21 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Literal
+from dataclasses import replace
+from typing import Any, Literal
 
+from recipes._base.instance import Instance
 from recipes._base.lifecycle import start_detached
 from recipes.client.client import Client
+from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.discovery.network_check import NetworkCheck
 from recipes.discovery.own_address import ANY_IPV4, join_host_port, routable_host, url_host, wildcard_host
 from recipes.discovery.shared_registration import SharedRegistration
+from recipes.formats import Native
 from recipes.service.process.gunicorn_master import GunicornMaster
 
 LEAVE_SECONDS = 1.0
@@ -41,6 +45,7 @@ class Announcer:
         address: The instance's address; empty to use this machine's with ``port``.
         port: The instance's port.
         drain: Seconds between marking the instance as draining and closing its port.
+        declared: The record as it was declared, by which updates are validated.
 
     Attributes:
         skips_delay: Whether this is a development server, which no caller needs time to leave.
@@ -48,8 +53,15 @@ class Announcer:
     """
 
     def __init__(
-        self, create: Callable[[Client, str], SharedRegistration], address: str, port: int, drain: float
+        self,
+        create: Callable[[Client, str], SharedRegistration],
+        address: str,
+        port: int,
+        drain: float,
+        declared: Instance,
     ) -> None:
+        self._declared = declared
+        self._updates: dict[str, Any] = {}
         self._create = create
         self._address = address
         self._port = port
@@ -88,7 +100,19 @@ class Announcer:
         if wildcard_host(address) == ANY_IPV4:  # not [::], whose server may refuse this machine's IPv4 address
             address = address.replace(ANY_IPV4, url_host(await routable_host(client)), 1)
         self.registration = self._create(client, address)
+        self._apply_updates()
         await self.registration.open()
+
+    def update(self, fields: Mapping[str, Any]) -> None:
+        """Change fields of the current and of every later registration. Safe on any thread."""
+        Native().encode(replace(self._declared, **fields), 1)  # raises if the record cannot have them
+        self._updates.update(fields)
+        if (opening := self._opening) is not None:
+            post_unless_closed(opening.get_loop(), self._apply_updates)
+
+    def _apply_updates(self) -> None:
+        if self.registration is not None:
+            self.registration.change(self._updates.copy())
 
     def drain(self, cause: Cause = "call") -> asyncio.Task[None]:
         """Start draining, unless that has begun; return the task that ends when the port may be closed."""

@@ -21,13 +21,16 @@ from typing import Protocol
 
 from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import first_of, result_of, start_detached
+from recipes._base.loggers import get_logger
 from recipes._core.host import Host
+from recipes._core.session_source import SharedSession
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.config.hot_config import HotConfig
 from recipes.config.internals import hold_initial_callbacks, run_initial_callbacks
 from recipes.config.reader_record import ReaderRecord
+from recipes.errors import ClientError
 from recipes.locks.election import Leadership
 from recipes.service.app_resources import AppResource, EnteredResources
 from recipes.service.connection import Connection
@@ -43,11 +46,19 @@ from recipes.service.process.start_check import StartCheck
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.registration import Announcer, Cause
 from recipes.service.shutdown import coordinator
-from recipes.service.startup_report import report_late, report_shutdown_limits, report_start
+from recipes.service.startup_report import report_late, report_shutdown_limits, report_start, report_unregistered
 from recipes.service.supervisor import Supervisor
 from recipes.service.tasks.deferral import Deferral
 from recipes.service.topics._subscription_record import create_groups
 from recipes.service.topics.broadcast import Broadcast, BroadcastLoops
+
+logger = get_logger(__name__)
+
+START_SECONDS = 2.0
+"""How long a start waits for an unreachable cluster."""
+
+SESSION_SECONDS_MIN = 0.25
+"""How long it still waits for the lease if the earlier steps have used that time."""
 
 CANCELLED_STOP_SECONDS = 3.0
 """How long a cancelled ``stop()`` still waits for the release, which then continues in the background."""
@@ -131,7 +142,7 @@ class Runtime:
         self.broadcasts: dict[str, Broadcast] = {}
         self.resources: list[Resource] = []
         self.app_resources: list[AppResource] = []
-        self.hooks = AroundHooks()
+        self.hooks = AroundHooks(connection.client, name)
         self.announcer: Announcer | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
         self._opened = AsyncExitStack()
@@ -252,19 +263,28 @@ class Runtime:
                 error.add_note(f"service {self.name!r} lists {module!r} in include=")
                 raise
 
-    def prepare(self, workload: Workload | None, *, register: bool) -> None:
-        """Do the part of the start that belongs on the caller's thread. Call ``coordinator.uninstall()`` to undo it."""
+    def prepare(self, workload: Workload | None, *, register: bool | None, serving: bool = False) -> None:
+        """Do the part of the start that belongs on the caller's thread. Call ``coordinator.uninstall()`` to undo it.
+
+        Args:
+            workload: The handlers to run, if any.
+            register: Whether to register. None if the caller of ``serve()`` has not said, which means no.
+            serving: Whether the process does nothing else.
+        """
         if self._run.is_active:
             return
         self.start_check.note_start()
         self.import_included()
         if workload is not None:
-            workload.check(self.name, self.declarations, serving=not register)
+            workload.check(self.name, self.declarations, serving=serving)
         selected = [] if workload is None else workload.select(self.declarations)
         for declaration in (*selected, *self.declarations.of_kind("broadcast")):
             if declaration.resolve is not None:
                 declaration.resolve()
-        report_start(self.name, self.declarations, workload, serving=not register)
+        report_start(self.name, self.declarations, workload, serving=serving)
+        if self.announcer is not None and not register:
+            report_unregistered(self.name, is_intended=register is False or not self.workers)
+        self.connection.report_ignored_variables(self.name)
         coordinator.install()
         delay = 0.0
         if register and self.announcer is not None:
@@ -279,6 +299,7 @@ class Runtime:
             raise RuntimeError(f"service {self.name!r} is already running: start it once per process")
         run = _Run(is_active=True, workload=workload)
         self._run = run
+        deadline = now() + START_SECONDS
         coordinator.join(self)
         async with run.starting:
             configs = [one for one in self.resources if isinstance(one, HotConfig)]
@@ -324,6 +345,16 @@ class Runtime:
                 run.loops.start()
             shared = self.host.shared_session if run.loops is not None and run.loops.has_handlers else None
             run.reader_records = [ReaderRecord(config, self.name, shared) for config in configs]
+        if shared is not None:
+            await first_of(self._wait_for_session(shared, deadline), run.hurried.wait(), run.ended.wait())
+
+    async def _wait_for_session(self, shared: SharedSession, deadline: float) -> None:
+        """Wait briefly for the handlers' lease, so that ``health().ok`` is true when the start returns."""
+        try:
+            async with asyncio.timeout(max(deadline - now(), SESSION_SECONDS_MIN)):
+                await shared.live()
+        except (ClientError, TimeoutError, RuntimeError) as error:  # the last if the service is stopping
+            logger.debug("service %s starts without a lease, which its handlers keep requesting: %r", self.name, error)
 
     async def _stop_with_loop(self, run: _Run) -> None:
         """Stop the service if ``asyncio.run`` ends without ``stop()``. The exit hooks would find its loop closed."""
@@ -427,6 +458,7 @@ class Runtime:
                     self.loop = None
         finally:
             self._run = _Run()
+            self.hooks.end_problems()
             coordinator.leave(self)
             run.ended.set()
 

@@ -22,6 +22,7 @@ from recipes.jobs.cron.cron import Fire
 from recipes.primitives.rate_limiter.limit import Limit, OnOutage
 from recipes.pubsub.arguments import Publishable
 from recipes.pubsub.topic import Topic
+from recipes.service._unawaited import must_be_awaited
 from recipes.service.base import BaseService, ConfigOptions
 from recipes.service.declarations.service_lock import WOULD_BLOCK, ServiceLock, block_spec
 from recipes.service.handlers._dual_view import DualView, has_blocked, settle
@@ -105,7 +106,12 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         ejection: Ejection | None = None,
         cache: str | Path | None = None,
     ) -> Discovery:
-        """Return a live view of another service's instances; see :meth:`recipes.Registry.discover`."""
+        """Return a live view of another service's instances; see :meth:`recipes.Registry.discover`.
+
+        It also works after the start, and calls with equal arguments then return the same view. On an event loop such
+        a view is empty until its first listing, so ``await view.wait_for()`` before you pick. On any other thread this
+        method waits for that listing, for two seconds at most. Close a late view that you no longer need.
+        """
         return self._discover(service, strategy=strategy, tags=tags, ejection=ejection, cache=cache)
 
     def lock(
@@ -159,6 +165,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         """Like :meth:`httpx`, with httpx2."""
         return cast("httpx2.AsyncClient", self._http_client("httpx2", self.client, services, options))
 
+    @must_be_awaited
     async def publish(
         self,
         topic: str,
@@ -193,8 +200,8 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
     async def start(self) -> None:
         """Open the settings and views, register, and start the handlers.
 
-        It waits at most two seconds for the stored settings and instances. If the cluster is unreachable it starts
-        without them, and catches up in the background.
+        It waits about two seconds at most for the stored settings and instances, and for the handlers' lease. If the
+        cluster is unreachable it starts without them, and catches up in the background.
 
         Raises:
             RuntimeError: It is already running.
@@ -203,10 +210,10 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         """
         await self._start(self._runtime.workload if self._runtime.workers else None, register=True)
 
-    async def _start(self, workload: Workload | None, *, register: bool) -> None:
+    async def _start(self, workload: Workload | None, *, register: bool | None, serving: bool = False) -> None:
         try:
-            self._runtime.prepare(workload, register=register)
-            await self._runtime.start(workload, register=register)
+            self._runtime.prepare(workload, register=register, serving=serving)
+            await self._runtime.start(workload, register=bool(register))
         except BaseException:
             coordinator.uninstall()
             raise
@@ -226,21 +233,23 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         finally:
             coordinator.uninstall()
 
-    async def serve(self, *, pools: Iterable[str] | None = None, concurrency: int | None = None) -> None:
+    async def serve(
+        self, *, pools: Iterable[str] | None = None, concurrency: int | None = None, register: bool | None = None
+    ) -> None:
         """Run the handlers, even with ``workers=False``, until SIGTERM, SIGINT or :meth:`stop`.
-
-        It does not register.
 
         Args:
             pools: Run only the handlers of these pools. Those without ``pool=`` are in ``"default"``. Defaults to all.
             concurrency: Replaces the service's limit for this process.
+            register: Whether to apply :meth:`register`, for a program that runs its own server on another thread or
+                task. By default it does not, and warns of that unless the service has ``workers=False``.
 
         Raises:
             ValueError: No handler is in one of the pools.
         """
         workload = self._runtime.workload.for_serve(pools, concurrency)
         with coordinator.serving(self._runtime):
-            await self._start(workload, register=False)
+            await self._start(workload, register=register, serving=True)
             try:
                 await self._runtime.wait_until_stopped()
             finally:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 import sys
+from collections.abc import Sequence
 
 from recipes._base.loggers import get_logger
 from recipes.service.handlers.declaration_record import Declaration, Declarations
@@ -37,6 +39,7 @@ def report_start(service: str, declarations: Declarations, workload: Workload | 
         logger.info("service %s follows its %s", service, declaration.description)
     if workload is None:
         logger.info("service %s runs no handlers in this process (workers=False)", service)
+        _report_left_out(service, [one for one in declarations if one.kind != "broadcast"], "'kvctl serve'")
     elif declarations:
         _report_workload(service, declarations, workload)
     elif serving or _django_views_are_pending():
@@ -55,6 +58,8 @@ def _report_workload(service: str, declarations: Declarations, workload: Workloa
         logger.info("service %s runs: %s", service, ", ".join(one.description for one in selected))
     if others := sorted({one.pool for one in declarations if one.kind != "broadcast" and not workload.includes(one)}):
         logger.info("service %s leaves these pools to other processes: %s", service, ", ".join(others))
+        left_out = [one for one in declarations if one.pool in others and one.kind != "broadcast"]
+        _report_left_out(service, left_out, f"'kvctl serve --pools {','.join(others)}'")
     # Elsewhere this option is the number of threads. Here it only limits what the handlers' own options allow.
     limits = [one.concurrency or math.inf for one in selected if one.kind not in ("leader", "relay")]
     if workload.concurrency is not None and 0 < sum(limits) < workload.concurrency:
@@ -64,6 +69,22 @@ def _report_workload(service: str, declarations: Declarations, workload: Workloa
             sum(limits),
             workload.concurrency,
         )
+
+
+def _report_left_out(service: str, declarations: Sequence[Declaration], command: str) -> None:
+    if declarations:
+        names = ", ".join(one.description for one in declarations)
+        logger.info("service %s needs another process, such as %s, for: %s", service, command, names)
+
+
+def report_unregistered(service: str, *, is_intended: bool) -> None:
+    """Log that ``serve()`` leaves out the registration. That is a warning unless the program has shown its intent."""
+    logger.log(
+        logging.INFO if is_intended else logging.WARNING,
+        "service %s is not registered by serve(), so callers cannot discover this process: if it listens on the "
+        "registered port, pass register=True (kvctl serve --register), and otherwise register=False (--register=false)",
+        service,
+    )
 
 
 def report_late(service: str, declaration: Declaration) -> None:

@@ -39,6 +39,10 @@ class ThreadedListener(Adapter):
     def __call__(self, *args: object) -> None:
         self._executor.submit(tuple(wrap(argument) for argument in args))
 
+    def decorated(self, decorator: Callable[[Callable[..., object]], Callable[..., object]]) -> ThreadedListener:
+        """Return a listener that runs the decorator on its thread, since a call of this one returns immediately."""
+        return ThreadedListener(decorator(self.original))
+
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ThreadedListener) and self.original == other.original
 

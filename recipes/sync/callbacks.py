@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
 
-from recipes._base.callables import perform_blocking
+from recipes._base.callables import function_name, perform_blocking
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.concurrency import (
     forward_exit,
@@ -49,7 +49,7 @@ class SerialExecutor:
         try:
             perform_blocking(self.function, *self._calls.popleft())
         except BaseException as error:  # sys.exit() would end only this thread, and with it the listener's calls
-            logger.exception("%r failed", self.function)
+            logger.exception("%s failed", function_name(self.function))
             forward_exit(error)
 
 

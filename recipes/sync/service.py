@@ -148,10 +148,10 @@ class Service(BaseService[str]):
         """Start the service as :meth:`recipes.Service.start` does. It is stopped when the process exits."""
         self._start(self._runtime.workload if self._runtime.workers else None, register=True)
 
-    def _start(self, workload: Workload | None, *, register: bool) -> None:
-        starting = Call(self._runtime.start(workload, register=register), lambda _: self._runtime.stop())
+    def _start(self, workload: Workload | None, *, register: bool | None, serving: bool = False) -> None:
+        starting = Call(self._runtime.start(workload, register=bool(register)), lambda _: self._runtime.stop())
         try:
-            self._runtime.prepare(workload, register=register)
+            self._runtime.prepare(workload, register=register, serving=serving)
             starting.run()
         except BaseException:
             starting.abandon()
@@ -176,16 +176,18 @@ class Service(BaseService[str]):
         finally:
             coordinator.uninstall()
 
-    def serve(self, *, pools: Iterable[str] | None = None, concurrency: int | None = None) -> None:
+    def serve(
+        self, *, pools: Iterable[str] | None = None, concurrency: int | None = None, register: bool | None = None
+    ) -> None:
         """Run the handlers, even with ``workers=False``, until SIGTERM, SIGINT or :meth:`stop`.
 
-        It does not register. This is all that a Django management command needs in its ``handle``. For the
-        arguments, see :meth:`recipes.Service.serve`.
+        This is all that a Django management command needs in its ``handle``. For the arguments, see
+        :meth:`recipes.Service.serve`.
         """
         workload = self._runtime.workload.for_serve(pools, concurrency)
         with coordinator.serving(self._runtime):
             self._stopper = None
-            self._start(workload, register=False)
+            self._start(workload, register=register, serving=True)
             try:
                 run(self._runtime.wait_until_stopped())
             finally:

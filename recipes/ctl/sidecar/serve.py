@@ -48,12 +48,13 @@ def run(invocation: Invocation) -> None:
     invocation.read_environment(allow_shadowing=True)
     connection = runtime.connection
     connection.override(invocation.settings().channel_config(split_endpoints(connection.endpoints or "")))
+    register = flags.on("register") if "register" in flags.given else None
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     try:
         if isinstance(service, Service):
-            _serve_async(service.serve(pools=pools, concurrency=concurrency))
+            _serve_async(service.serve(pools=pools, concurrency=concurrency, register=register))
         else:
-            service.serve(pools=pools, concurrency=concurrency)
+            service.serve(pools=pools, concurrency=concurrency, register=register)
     except RecipeError as error:
         raise CommandError(EXIT_ERROR, str(error)) from None
     sys.exit()  # kvctl otherwise skips the exit handlers, which flush the application's logs and traces

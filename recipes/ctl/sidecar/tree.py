@@ -34,7 +34,7 @@ $ kvctl run web --port 8080 --check http://127.0.0.1:8080/health -- ./server
 
 On SIGTERM the instance is drained first; the program receives the signal after --drain."""
 
-_SERVE_LONG = """Runs the handlers of a Service without a web server, and without registering it.
+_SERVE_LONG = """Runs the handlers of a Service without a web server. It registers only with --register.
 
 $ kvctl serve shop.orders:svc --task-concurrency 8
 $ kvctl serve shop.orders:svc --pools imports --concurrency 8
@@ -99,6 +99,7 @@ def sidecar_commands() -> tuple[Command, ...]:
                 Flag(
                     "task-concurrency", 0, "calls at a time of each task without concurrency= (default: the service's)"
                 ),
+                Flag("register", False, "apply svc.register, for a service that starts its own server"),
             ),
             long=_SERVE_LONG,
             group=APPLICATION,

@@ -16,6 +16,7 @@ from recipes._base.arguments import in_seconds
 from recipes._base.callables import check_function, perform_handler
 from recipes._base.lifecycle import first_of
 from recipes._core.attempt import Handler
+from recipes._core.function_monitor import FunctionMonitor
 from recipes._core.host import Host
 from recipes._core.telemetry import HasHeaders, continuing
 from recipes.client.client import Client
@@ -60,6 +61,7 @@ class DeadLetterHook(Generic[L]):
     ) -> None:
         self._function = check_function("on_dead_letter", function)
         self._handler = Handler.checked(self._handle, timeout)
+        self._monitor = FunctionMonitor(client, "on_dead_letter function", function, repr(name))
         self._read = read
         self._store = QueueStore(
             client, HOOK_QUEUE + name, max_tries=HOOK_TRIES, retry_delay=HOOK_RETRY_SECONDS, keep=in_seconds(keep)
@@ -83,11 +85,13 @@ class DeadLetterHook(Generic[L]):
         try:
             await first_of(work(), call_hooks())
         finally:
+            self._monitor.close()
             await calls.close()
 
     async def _handle(self, job: Job) -> None:
         if (letter := await self._read(to_text(job.value))) is not None:
-            with continuing("on_dead_letter", cast(HasHeaders, getattr(letter, "message", letter))):
+            sent = cast(HasHeaders, getattr(letter, "message", letter))
+            with continuing("on_dead_letter", sent), self._monitor.call():
                 await perform_handler(self._function, letter)
 
 

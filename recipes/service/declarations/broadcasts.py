@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import Any
 
-from recipes._base.callables import check_function, perform
+from recipes._base.callables import check_function, function_name, perform
 from recipes.pubsub.subscriber import Resync
 from recipes.service.declarations.handler_invocation import Invoker
 from recipes.service.handlers.declaration_record import Declaration
@@ -70,6 +70,7 @@ def _gap_handler(
     function = await_on_gap if inspect.iscoroutinefunction(on_gap) else call_on_gap
     signature = HandlerSignature(function, "subscribe")
     signature.label = f"on_gap={on_gap!r}"
+    function.__qualname__ = function_name(on_gap)  # what a problem calls it
     invoke = Invoker(runtime, function, signature, "subscription", topic)
     return invoke.handler(lambda gap: {"gap": gap}, is_context=False)
 

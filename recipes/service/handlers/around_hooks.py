@@ -20,6 +20,8 @@ from contextlib import (
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
+from recipes._core.function_monitor import FunctionMonitor
+from recipes.client.client import Client
 from recipes.service.handlers.declaration_site import DeclarationSite
 from recipes.service.handlers.handler_signature import HandlerSignature
 
@@ -52,12 +54,43 @@ class _Hook(NamedTuple):
     is_async: bool
     label: str
     site: DeclarationSite
+    monitor: FunctionMonitor
+
+
+class _HookCall:
+    """One call of a hook. Its monitor sees the code before and after the ``yield``, not the handler."""
+
+    def __init__(self, hook: _Hook, call: HandlerCall) -> None:
+        self._hook = hook
+        self._manager = hook.open(call)
+
+    def __enter__(self) -> None:
+        with self._hook.monitor.call(is_complete=False), _expecting_yield(self._hook):
+            self._manager.__enter__()
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> Any:
+        with self._second_half(error):
+            return self._manager.__exit__(kind, error, traceback)
+
+    async def __aenter__(self) -> None:
+        with self._hook.monitor.call(is_complete=False), _expecting_yield(self._hook):
+            await self._manager.__aenter__()
+
+    async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> Any:
+        with self._second_half(error):
+            return await self._manager.__aexit__(kind, error, traceback)
+
+    def _second_half(self, error: BaseException | None) -> AbstractContextManager[None]:
+        """After the handler has failed, an exception says nothing about the hook, which may be translating that."""
+        return self._hook.monitor.call() if error is None else _NO_HOOKS
 
 
 class AroundHooks:
     """The hooks of one service. The first one declared is the outermost."""
 
-    def __init__(self) -> None:
+    def __init__(self, client: Client, service: str) -> None:
+        self._client = client
+        self._service = service
         self._hooks: list[_Hook] = []
         self._plain_handler = ""  # the label of one, for the error
 
@@ -83,12 +116,18 @@ class AroundHooks:
         if is_async and self._plain_handler:
             raise _mismatch(label, self._plain_handler)
         opener = asynccontextmanager(function) if is_async else contextmanager(function)
-        hook = _Hook(opener, is_async, label, DeclarationSite.current())
+        monitor = FunctionMonitor(self._client, "hook", function, f"service {self._service!r}")
+        hook = _Hook(opener, is_async, label, DeclarationSite.current(), monitor)
         for position, earlier in enumerate(self._hooks):
             if hook.site.repeats(earlier.site):
                 self._hooks[position] = hook
                 return
         self._hooks.append(hook)
+
+    def end_problems(self) -> None:
+        """End the hooks' problems, because the service has stopped."""
+        for hook in self._hooks:
+            hook.monitor.close()
 
     def admit(self, handler: HandlerSignature) -> None:
         """Record a handler that the hooks will wrap. Raise ``TypeError`` if one of them cannot."""
@@ -111,19 +150,17 @@ class AroundHooks:
     def _on_thread(self, call: HandlerCall) -> Iterator[None]:
         with ExitStack() as stack:
             for hook in self._hooks:
-                with _expecting_yield(hook):
-                    stack.enter_context(hook.open(call))
+                stack.enter_context(_HookCall(hook, call))
             yield
 
     @asynccontextmanager
     async def _on_loop(self, call: HandlerCall) -> AsyncIterator[None]:
         async with AsyncExitStack() as stack:
             for hook in self._hooks:
-                with _expecting_yield(hook):
-                    if hook.is_async:
-                        await stack.enter_async_context(hook.open(call))
-                    else:
-                        stack.enter_context(hook.open(call))
+                if hook.is_async:
+                    await stack.enter_async_context(_HookCall(hook, call))
+                else:
+                    stack.enter_context(_HookCall(hook, call))
             yield
 
 

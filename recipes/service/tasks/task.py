@@ -37,6 +37,7 @@ from recipes.jobs.queue.retry_filter import RetryFilter
 from recipes.jobs.queue.status import JobState, JobStatus, TaskStats, read_stats, read_status
 from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.schedules.store import ScheduleStore
+from recipes.service._unawaited import reported_if_dropped
 from recipes.service.handlers.handler_signature import Fenced, HandlerSignature, InvalidPayloadError, Invoke
 from recipes.service.tasks.deferral import Deferral
 from recipes.service.tasks.task_arguments import Arguments, SignatureMismatchError, TaskArguments
@@ -363,7 +364,7 @@ def _awaited(method: Callable[..., Any]) -> Any:
     def call(task: Any, /, *args: object, **kwargs: object) -> object:
         coroutine = method(task, *args, **kwargs)
         coroutine.__qualname__ = f"{task.name}.{method.__name__}"  # what Python's "never awaited" warning names
-        return coroutine
+        return reported_if_dropped(coroutine)
 
     return mark_coroutine_function(call)
 

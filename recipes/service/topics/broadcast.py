@@ -18,6 +18,7 @@ from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
 from recipes._core.attempt import Attempt, Handler
 from recipes._core.dispatcher import Dispatcher
+from recipes._core.function_monitor import FunctionMonitor
 from recipes._core.handler_runner import Runner
 from recipes._core.stop_signal import StopReason
 from recipes._core.telemetry import AttemptTrace
@@ -42,10 +43,19 @@ class _Call(Attempt[T]):
     def __init__(self, handler: Handler[T], item: T, trace: AttemptTrace, failure_text: str) -> None:
         super().__init__(Runner(Dispatcher(), 1), handler, item, trace)
         self._failure_text = failure_text
-        self._has_failed = False
+        self._error: BaseException | None = None
 
-    async def run(self) -> bool:
+    async def run(self, monitor: FunctionMonitor) -> bool:
         """Return whether the function succeeded. A cancellation abandons a plain one."""
+        with monitor.call(is_complete=False):
+            await self._run_in_slot()
+        if self._error is None:
+            monitor.succeeded()
+        else:
+            monitor.failed(self._error)
+        return self._error is None
+
+    async def _run_in_slot(self) -> None:
         await self._runner.reserve()
         self._runner.lane.start(self)
         try:
@@ -56,13 +66,12 @@ class _Call(Attempt[T]):
                 self.abandon()
             await self._runner.until_idle()
             raise
-        return not self._has_failed
 
     def _ack_later(self) -> bool:
         return True
 
     async def _settle(self, failure: BaseException | None) -> None:
-        self._has_failed = True
+        self._error = failure or asyncio.CancelledError()
 
     def _report(self, name: str, error: Exception) -> None:
         self.trace.failed(error)
@@ -101,6 +110,9 @@ class Broadcast:
         self._client = client
         self._handle = Handler.checked(handle, timeout)
         self._on_gap = Handler.checked(on_gap, timeout)
+        owner = f"topic {'prefix ' if is_prefix else ''}{topic!r}"
+        self._handler_monitor = FunctionMonitor(client, "broadcast handler", handle, owner)
+        self._gap_monitor = FunctionMonitor(client, "on_gap function", on_gap, owner)
         self._has_missed_start = False
         self._began = asyncio.Event()
         self._stop = asyncio.Event()
@@ -128,6 +140,13 @@ class Broadcast:
 
     async def run(self) -> None:
         """Handle messages one at a time, from the last position."""
+        try:
+            await self._follow()
+        finally:
+            self._handler_monitor.close()
+            self._gap_monitor.close()
+
+    async def _follow(self) -> None:
         stop = self._stop
         try:
             if self.position is None:
@@ -162,7 +181,7 @@ class Broadcast:
         """Call the handler once. A retry would hold up the messages behind it, so a failure counts as a gap."""
         fields = {"topic": message.topic, "group": "", "message_id": message.id, "attempt": 1}
         what = f"topic {message.topic}: a broadcast handler failed on {message.id}"
-        if await _Call(self._handle, message, AttemptTrace(fields, message), what).run():
+        if await _Call(self._handle, message, AttemptTrace(fields, message), what).run(self._handler_monitor):
             return
         self.failures += 1
         await self._call_on_gap(Resync(after=self.position or 0, trimmed=message.offset))
@@ -172,7 +191,8 @@ class Broadcast:
         await self._call_on_gap(gap)
 
     async def _call_on_gap(self, gap: Resync) -> None:
-        if not await _Call(self._on_gap, gap, AttemptTrace({}), f"topic {self.keys.name}: on_gap failed").run():
+        call = _Call(self._on_gap, gap, AttemptTrace({}), f"topic {self.keys.name}: on_gap failed")
+        if not await call.run(self._gap_monitor):
             self.failures += 1
 
 

@@ -39,9 +39,9 @@ class Discovery(Openable):
     Args:
         client: The client.
         service: The service name.
-        strategy: The load-balancing strategy used by :meth:`pick`.
+        strategy: The load-balancing strategy used by :meth:`pick`. Defaults to weighted round robin.
         tags: Include only instances that have all of these tags.
-        ejection: The policy for temporarily ejecting failing instances. None disables ejection.
+        ejection: The policy for temporarily ejecting failing instances. By default, only HTTP and gRPC clients eject.
         cache: Path of a file in which to cache the view.
         wait: If True, opening fails when the cluster is unreachable and there is no cache.
         format: The record format.
@@ -101,6 +101,11 @@ class Discovery(Openable):
     def available(self) -> tuple[Instance, ...]:
         """The instances with status ``up``, sorted by ID."""
         return self._inner.available
+
+    @property
+    def ejected(self) -> tuple[Instance, ...]:
+        """The available instances that :meth:`pick` avoids because their calls have failed, sorted by ID."""
+        return self._inner.ejected
 
     @property
     def revision(self) -> int:

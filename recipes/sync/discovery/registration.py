@@ -43,6 +43,7 @@ class Registration(Openable):
         drain: float = 0.0,
         has_random_id: bool = False,
         check_failures: int = CHECK_FAILURES,
+        check_timeout: float | None = None,
     ) -> None:
         self._inner = call(
             source.Registration,
@@ -56,6 +57,7 @@ class Registration(Openable):
             drain=drain,
             has_random_id=has_random_id,
             check_failures=check_failures,
+            check_timeout=check_timeout,
         )
 
     @property

@@ -1,7 +1,9 @@
 """Service discovery, through checks that fail or hang, deploys, and partitions that heal unevenly.
 
-- Convergence: each view lists exactly the healthy instances, and an unhealthy one has a problem.
-- Availability: a view keeps the healthy instances whose leases expire while it is cut off itself.
+- Convergence: each view lists exactly the healthy instances with their latest updates, and an unhealthy one has a
+  problem.
+- Availability: a view keeps the healthy instances whose leases expire while it is cut off itself, until most
+  instances are registered again.
 - Promptness: without faults, a stopped instance leaves every view immediately.
 - No false alarm: a healthy instance has no problems.
 """
@@ -61,10 +63,18 @@ class Partition(Step):
     resets: bool = False
 
 
+@record
+class Update(Step):
+    """Change the weight in a worker's record."""
+
+    worker: int = 0
+    weight: int = 2
+
+
 def generate(seed: int) -> Script:
     first = Partition if seed % 3 == 0 else FailCheck
-    occasional = [FailCheck, Partition, Partition, Revoke, Drain, Kill, Outage]
-    return random_script(seed, _release, _step, usual=[first, Deploy], occasional=occasional)
+    occasional = [FailCheck, Partition, Partition, Update, Revoke, Drain, Kill, Outage]
+    return random_script(seed, _release, _step, usual=[first, Update, Deploy], occasional=occasional)
 
 
 def _release(rng: Random, previous: Release | None) -> Release:
@@ -79,6 +89,8 @@ def _step(rng: Random, kind: type[Step], at: float) -> Step:
         return FailCheck(at, rng.randrange(3), pick(["false", "raise", "hang"]), pick([1, 2, 4, 4, 8, None]))
     if kind is Partition:
         return Partition(at, pick([1, 6, 6, 12]), pick([0, 1, 3]), resets=rng.random() < 0.5)
+    if kind is Update:
+        return Update(at, rng.randrange(3), rng.randrange(2, 100))
     return Revoke(at, pick([0.5, 3, 8]))
 
 
@@ -96,6 +108,8 @@ class Discovery(Simulation):
         super().__init__(script, trace)
         self._permissions = Permissions(self)
         self._views: dict[Worker, Any] = {}
+        self._handles: dict[Worker, Any] = {}
+        self._weights: dict[Worker, float] = {}
         self._symptoms: dict[int, tuple[Symptom, float]] = {}
 
     # the application
@@ -114,7 +128,7 @@ class Discovery(Simulation):
         self._permissions.log_in()
         service = new_service(is_blocking=self.script.blocking, version=str(worker.release.version))
         check = plain if worker.release.plain or self.script.blocking else coroutine
-        service.register(address=_address(worker), check=check, drain=NOTICE_SECONDS)
+        self._handles[worker] = service.register(address=_address(worker), check=check, drain=NOTICE_SECONDS)
         self._views[worker] = service.discover(SERVICE)
         return service
 
@@ -127,12 +141,12 @@ class Discovery(Simulation):
             raise ConnectionError("as the script says")
         return self._symptom(worker) is None
 
-    async def _listings(self) -> dict[Worker, dict[str, int]]:
-        """Return the versions by address that each serving worker would call."""
+    async def _listings(self) -> dict[Worker, dict[str, tuple[int, float]]]:
+        """Return the versions and weights by address that each serving worker would call."""
         listings = {}
         for worker in self.fleet.running:
             if worker.is_serving and (available := await worker.read(self._views[worker], "available")) is not None:
-                listings[worker] = {instance.address: int(instance.version) for instance in available}
+                listings[worker] = {one.address: (int(one.version), one.weight) for one in available}
         return listings
 
     # the steps
@@ -148,10 +162,20 @@ class Discovery(Simulation):
                 await asyncio.sleep(step.seconds or 0)
             case Partition():
                 await self._partition(step)
+            case Update():
+                await self._update(self.fleet.worker(step.worker), step.weight)
             case Revoke():
                 await self._permissions.revoke(step)
             case _:
                 await super().take(step)
+
+    async def _update(self, worker: Worker, weight: int) -> None:
+        def update() -> None:
+            self._handles[worker].update(weight=weight)
+            self._weights[worker] = weight
+
+        if worker in self._handles:
+            await worker.run(worker.call(update))
 
     async def _partition(self, step: Partition) -> None:
         """Watch the views until the partition's effects are over, or another fault interferes."""
@@ -170,7 +194,8 @@ class Discovery(Simulation):
                 own = outages.get(caller, 0)
                 covered = [one for one, seconds in outages.items() if own > TTL or seconds <= own]
                 healthy = {_address(one) for one in covered if one.is_serving and one.slot not in self._symptoms}
-                if dropped := healthy.intersection(before.get(caller, ())).difference(listing):
+                dropped = healthy.intersection(before.get(caller, ())).difference(listing)
+                if dropped and len(dropped) >= len(listing):
                     self.report("availability/dropped", f"{caller.name} drops {sorted(dropped)} after a partition")
             await asyncio.sleep(POLL_SECONDS)
 
@@ -193,7 +218,7 @@ class Discovery(Simulation):
     async def _differences(self) -> dict[str, str]:
         found = {}
         healthy = [worker for worker in self.fleet.running if self._symptom(worker) is None]
-        expected = {_address(worker): worker.release.version for worker in healthy}
+        expected = {_address(one): (one.release.version, self._weights.get(one, 1)) for one in healthy}
         for worker, listing in (await self._listings()).items():
             problems = self.problems(worker)
             if listing != expected:

@@ -48,7 +48,7 @@ def test_rendezvous_hashing_is_weighted_and_remaps_only_the_keys_of_a_removed_in
 
 def test_zone_first_prefers_the_local_zone_and_falls_back() -> None:
     everybody = [SMALL, LARGE, THIRD]
-    near = ZoneFirst("b")
+    near = ZoneFirst("b", RoundRobin())
     assert [near.pick(everybody, {}).id for _ in range(4)] in (["2", "3", "2", "3"], ["3", "2", "3", "2"])
     assert ZoneFirst("nowhere").pick(everybody, {}) in everybody
     careful = ZoneFirst("a", RoundRobin(), least=2)

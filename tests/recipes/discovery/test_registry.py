@@ -268,7 +268,7 @@ async def test_discover_filters_by_tags(kv: Client) -> None:
         assert [instance.address for instance in view.instances] == ["a:1"]
 
 
-async def test_discovery_picks_round_robin_by_default_and_counts_borrowed_instances_as_busy(kv: Client) -> None:
+async def test_discovery_picks_by_weight_by_default_and_counts_borrowed_instances_as_busy(kv: Client) -> None:
     registry = Registry(kv)
     async with (
         registry.register("s", "a:1", instance_id="1"),
@@ -276,7 +276,9 @@ async def test_discovery_picks_round_robin_by_default_and_counts_borrowed_instan
         registry.register("s", "c:1", instance_id="3", weight=2),
         registry.discover("s") as view,
     ):
-        assert "".join(view.pick().address[0] for _ in range(6)) in ("abcabc", "bcabca", "cabcab")
+        assert 47 <= [view.pick().id for _ in range(100)].count("3") <= 53
+        equal = view.instances[2:]
+        assert "".join(view.pick(exclude=equal).address[0] for _ in range(4)) in ("abab", "baba")
         least = LeastOutstanding()
         async with view.borrow(strategy=least) as first:
             assert first.address == "c:1"

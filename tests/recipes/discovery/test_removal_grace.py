@@ -49,6 +49,7 @@ class Fleet:
 @pytest_asyncio.fixture
 async def fleet(kv: Client, endpoint: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Fleet]:
     monkeypatch.setattr(removal_grace, "GRACE_SECONDS", 600)
+    monkeypatch.setattr(removal_grace, "SETTLE_SECONDS", 600)
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 1e6)
     async with Session(kv, ttl=60) as session, FaultProxy(endpoint) as link:
         fleet = Fleet(kv, session, link)
@@ -179,3 +180,18 @@ async def test_grace_period_ends_in_a_forked_child(endpoint: str, namespace: str
         sys.executable, "-c", FORKS_DURING_THE_GRACE_PERIOD, endpoint, namespace
     )
     assert await program.wait() == 0
+
+
+@both_apis
+async def test_grace_period_ends_once_most_instances_are_registered_again(
+    fleet: Fleet, view: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(removal_grace, "SETTLE_SECONDS", 0.3)
+    async with fleet.outage(view):
+        await fleet.remove("abc")
+    await eventually(lambda: not view.stale_seconds)
+    await fleet.add("a", version="2")
+    await eventually(lambda: view.instances[0].version == "2")
+    assert len(view.instances) == 3
+    await fleet.add("b")
+    await lists(view, "ab")

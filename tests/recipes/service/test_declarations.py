@@ -87,7 +87,7 @@ def generator():
         (lambda svc: svc.register(), "needs port=8000"),
         (lambda svc: svc.register(port=70000), "port"),
         (lambda svc: svc.register(port=80, address="10.0.0.5:80"), "give only the host"),
-        (lambda svc: svc.register(port=80, check="/health"), "check='/health': expected http://"),
+        (lambda svc: svc.register(port=80, check="health"), "check='health': expected http://"),
         (lambda svc: [svc.register(port=80), svc.register(port=81)], "already registered"),
     ],
 )

@@ -1,0 +1,78 @@
+"""The discovery views of a service, which ``svc.discover`` can add before or after the start."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Hashable
+
+from recipes.client.event_loops.background import background_loop
+from recipes.client.event_loops.cross_thread import run_blocking
+from recipes.client.event_loops.loop_bypass import running_loop
+from recipes.discovery.discovery import Discovery
+from recipes.discovery.internals import is_closed, open_soon, wait_until_open
+from recipes.service.runtime import Runtime
+
+
+class Views:
+    """A resource of the service: its views are open while it runs."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self._declared: list[Discovery] = []
+        self._late: dict[Hashable, Discovery] = {}
+        self._is_open = False
+
+    def add(self, arguments: Hashable, create: Callable[[], Discovery]) -> Discovery:
+        """Return a view. On a running service it is opened now, and later calls with equal arguments share it.
+
+        A caller on an event loop cannot wait for the first listing, so its view is empty until then.
+        """
+        if not self._is_open:
+            self._declared.append(view := create())
+            return view
+        loop = self._loop()
+        view = self._late.get(arguments) or create()
+        if is_closed(view):
+            view = create()
+        if self._late.get(arguments) is not view:
+            self._forget_closed()
+            if (winner := self._late.setdefault(arguments, view)) is view:  # another thread may have been faster
+                open_soon(view, loop)
+            view = winner
+        if running_loop() is None:
+            run_blocking(wait_until_open(view), loop)
+        return view
+
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        if self._runtime.is_blocking:
+            return background_loop()
+        loop = self._runtime.connection.service_loop or running_loop()  # a forked child has no service loop
+        if loop is None:
+            raise RuntimeError("discover() needs an event loop in a forked child: call it from async code")
+        return loop
+
+    def _forget_closed(self) -> None:
+        for arguments, view in self._late.copy().items():
+            if is_closed(view):
+                self._late.pop(arguments, None)
+
+    async def open(self) -> None:
+        """Open the views concurrently, since each may wait briefly for the cluster."""
+        self._is_open = True
+        try:
+            async with asyncio.TaskGroup() as group:
+                for view in self._all():
+                    group.create_task(view.open())
+        except BaseException as error:
+            await self.close()
+            raise (error.exceptions[0] if isinstance(error, ExceptionGroup) else error) from None
+
+    async def close(self) -> None:
+        """Close the views. The next start opens them again, except late ones that the application has closed."""
+        self._is_open = False
+        self._forget_closed()
+        for view in self._all():
+            await view.close()
+
+    def _all(self) -> list[Discovery]:
+        return [*self._declared, *self._late.copy().values()]

@@ -1,0 +1,161 @@
+"""A service says what it ignores: declarations, environment variables, and writes that were never awaited."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+import logging
+
+import pytest
+
+import recipes
+from recipes.client.transport.environment import config_of
+from recipes.ctl.tree import GLOBAL_FLAGS
+from recipes.service import _ignored_variables as variables
+from tests.recipes.discovery.both_apis import both_apis, entered
+from tests.support.waiting import eventually
+
+
+@pytest.fixture
+def create(node, namespace, monkeypatch, caplog):
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
+    monkeypatch.setenv("KVCTL_ENDPOINTS", node.endpoint)
+    caplog.set_level(logging.INFO, "recipes.service")
+    variables._warn_of_namespace.cache_clear()
+    return lambda api, **options: api.Service("shop", **{"namespace": namespace, "ttl": 60, **options})
+
+
+def warnings_in(caplog) -> list[str]:
+    records = [record for record in caplog.records if record.name.startswith("recipes.service")]
+    return [record.getMessage() for record in records if record.levelno >= logging.WARNING]
+
+
+@both_apis
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("register", "workers", "level"),
+    [(None, True, "WARNING"), (None, False, "INFO"), (False, True, "INFO"), (True, True, None)],
+)
+async def test_serve_registers_only_on_request_and_otherwise_says_so(
+    api, create, node, namespace, caplog, register, workers, level
+):
+    svc = create(api, workers=workers)
+    svc.register(address="shop.invalid:80", check=None, drain=0)
+    svc.task(name="jobs")(lambda: None)
+    is_async = api is recipes
+    serving = asyncio.ensure_future(
+        svc.serve(register=register) if is_async else asyncio.to_thread(svc.serve, register=register)
+    )
+    try:
+        await eventually(lambda: svc.health().ok)
+        if register:
+            async with node.client(namespace=namespace) as kv:
+                await eventually(lambda: kv.get("services/shop/shop.invalid:80"))
+    finally:
+        await (svc.stop() if is_async else asyncio.to_thread(svc.stop))
+        await serving
+    levels = [record.levelname for record in caplog.records if "pass register=True" in record.getMessage()]
+    assert levels == ([] if level is None else [level])
+
+
+@pytest.mark.parametrize(
+    ("options", "command"), [({"workers": False}, "'kvctl serve'"), ({"pools": ["web"]}, "--pools imports")]
+)
+def test_start_names_each_handler_that_another_process_must_run(create, caplog, options, command):
+    svc = create(recipes.sync, **options)
+    svc.task(name="resize", pool="imports")(lambda: None)
+    svc.task(name="mail", pool="web")(lambda: None)
+    with svc:
+        (message,) = [text for text in caplog.messages if "needs another process" in text]
+    assert command in message
+    assert ("task 'resize'" in message, "task 'mail'" in message) == (True, "workers" in options)
+
+
+@both_apis
+@pytest.mark.asyncio
+async def test_service_is_healthy_when_its_start_returns(api, create, caplog):
+    svc = create(api)
+    svc.task(name="jobs")(lambda: None)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("recipes.service.runtime.START_SECONDS", 60)
+        for _ in range(3):
+            async with entered(svc):
+                assert svc.health().ok
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "remedy"),
+    [
+        ("KVCTL_NAMESPACE", "staging/", "namespace=os.environ.get('KVCTL_NAMESPACE', '')"),
+        ("KVCTL_ENDPOINT", "secret:1", "did you mean KVCTL_ENDPOINTS?"),
+        ("KVCTL_AUTH_JWT_TOKEN", "secret", "kvctl serve"),
+        ("KVCTL_ENDPOINTS", "secret:1", "Service(endpoints=) takes precedence"),
+        ("KVCTL_XYZ", "secret", "unset it"),
+    ],
+)
+def test_start_warns_once_of_a_variable_without_effect(create, node, monkeypatch, caplog, variable, value, remedy):
+    monkeypatch.setenv(variable, value)
+    with create(recipes.sync, endpoints=node.endpoint):
+        (warning,) = warnings_in(caplog)
+    assert variable in warning
+    assert remedy in warning
+    assert "secret" not in warning
+
+
+def test_variables_that_apply_or_that_kvctl_sets_cause_no_warning(create, node, namespace, monkeypatch, caplog):
+    for name, value in {"NAMESPACE": namespace, "FENCING_TOKEN": "7", "WRITE_OUT": "json", "TYPO": ""}.items():
+        monkeypatch.setenv(f"KVCTL_{name}", value)
+    with create(recipes.sync, endpoints=f"http://{node.endpoint}"):
+        assert warnings_in(caplog) == []
+
+
+def test_publisher_that_never_starts_warns_of_the_namespace(create, monkeypatch, caplog):
+    monkeypatch.setenv("KVCTL_NAMESPACE", "staging/")
+    create(recipes.sync).publish("events", "1")
+    assert ["KVCTL_NAMESPACE=staging/" in warning for warning in warnings_in(caplog)] == [True]
+
+
+def test_known_variables_are_those_of_the_client_and_of_kvctl():
+    read = set()
+
+    class Environment(dict):
+        def get(self, name, default=None):
+            read.add(name)
+            return default
+
+    config_of(Environment(), None)
+    assert {name.removeprefix("KVCTL_") for name in read if name.startswith("KVCTL_")} == variables._READ
+    flags = {flag.name.upper().replace("-", "_") for flag in GLOBAL_FLAGS}
+    assert flags == variables._READ | variables._KVCTL_CONNECTION | variables._KVCTL_ONLY
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("method", ["publish", "enqueue"])
+async def test_write_that_a_plain_function_drops_is_an_error_that_names_from_thread(create, caplog, method):
+    svc = create(recipes, workers=False)
+    task = svc.task(name="jobs")(lambda: None)
+
+    def write():
+        return svc.publish("events", "1") if method == "publish" else task.enqueue()
+
+    def endpoint() -> None:
+        write()
+        gc.collect()
+
+    async with svc:
+        assert await asyncio.to_thread(lambda: svc.from_thread(write()))
+        assert warnings_in(caplog) == []
+        with pytest.warns(RuntimeWarning, match=f"{method}' was never awaited"):
+            await asyncio.to_thread(endpoint)
+    (error,) = warnings_in(caplog)
+    assert f"{method}() was called in a plain function" in error
+    assert "svc.from_thread()" in error
+
+
+def test_publish_is_a_coroutine_function_on_a_plain_thread_too(create):
+    svc = create(recipes)
+    assert inspect.iscoroutinefunction(svc.publish)
+    assert inspect.iscoroutinefunction(recipes.Service.publish)
+    assert list(inspect.signature(svc.publish).parameters)[:2] == ["topic", "value"]
+    assert asyncio.run(svc.publish("events", "1")) > 0
