@@ -1110,6 +1110,21 @@
         Enqueueing stores a job; only a started service that declares a task of that name runs it. The default name is
         `SERVICE.FUNCTION`. See [why a queue is not moving](../how-to/on-call.md#why-is-this-queue-not-moving).
 
+- heading: "### A declaration or a variable is ignored"
+  fixes:
+    - messages:
+        - a Service ignores KVCTL_NAMESPACE=…
+      fix: |
+        `kvctl` and the service use different keys, so this process may handle another environment's messages. Pass
+        `namespace=` to `Service`. Data that it has stored without the namespace does not move.
+    - messages:
+        - …() was called in a plain function and never awaited
+      fix: |
+        Nothing was published or enqueued. Write `svc.from_thread(svc.publish(...))`, or use `recipes.sync.Service`.
+  self_explanatory:
+    - "service … ignores the variable …"
+    - "…: the health check returned a …"
+
 - heading: "## A Service does not shut down cleanly"
   fixes:
     - messages:
