@@ -17,6 +17,7 @@ subtrees:
   - caption: Write an application
     entries:
       - file: how-to/background-tasks
+      - file: how-to/handle-batches
       - file: how-to/push-to-browsers
       - file: how-to/rate-limiting
       - file: etcd-client

@@ -1246,10 +1246,11 @@
       fix: |
         Use [a prefix](pubsub.md#topic-prefixes). If the name has braces, check for a missing `f` before the string.
     - messages:
-        - "…: text that is valid JSON"
+        - "topic …: a message was dropped, because its id"
+        - "queue …: an item was dropped, because its id"
       fix: |
-        Annotate the parameter as `str` to receive [the payload](pubsub.md#payloads) unchanged. For a value that is
-        optional or has several types, publish a model with such a field.
+        Two different payloads were sent with one `id=`, and only the first is stored. Use [an id](pubsub.md#ids) that is
+        never reused. The row ids of SQLite are reused after a delete.
     - messages:
         - "…: … and … can have the same JSON"
       fix: |
