@@ -1,0 +1,1 @@
+"""The outbox and the inbox with real processes and databases, under faults."""

@@ -1,0 +1,360 @@
+"""Writers, relays and consumers on one database and one store, in rounds of faults.
+
+A round injects each fault once. Those of the writers, the relays, the consumers and the servers run concurrently, each
+group in a seeded order. A fault is over when new events have taken effect, so a slow machine takes longer but checks no
+less. The seed fixes the faults, not the timing of the processes. The campaign ends at the first violation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import itertools
+import shutil
+import signal
+import sqlite3
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any, Self
+
+from sqlalchemy import NullPool, create_engine
+
+from recipes import Client, Queue, sync
+from recipes.integrations.sqlalchemy import Inbox, Outbox
+from tests.campaigns.chaos.proxy import DROPPED, LATE, Fault, Proxy
+from tests.campaigns.outbox.history import History
+from tests.campaigns.outbox.observers import JOBS, OVERTAKEN, DatabaseObserver, StoreObserver
+from tests.campaigns.outbox.schema import ACCOUNTS, TASK, TTL, Settings, accounts, metadata
+from tests.campaigns.outbox.traps import Point, Traps
+from tests.campaigns.soak.campaign import Program
+from tests.support.databases import MariaDB, PostgreSQL, async_url
+from tests.support.processes import ServerProcess
+
+PATIENCE_SECONDS = 120.0
+"""What takes longer has stalled."""
+
+POLL_SECONDS = 0.2
+
+SLOTS = list(itertools.product(("writer", "relay", "consumer"), ("blocking", "async")))
+"""The role and the style of each process."""
+
+DATABASES = ("postgresql", "mariadb", "sqlite")
+
+
+class ViolationError(Exception):
+    """The history has a violation, so the campaign ends."""
+
+
+class SQLite:
+    """A SQLite file in the place of a database server. Its outage is a write lock that another program holds."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def __enter__(self) -> Self:
+        self._connection = sqlite3.connect(self._path, PATIENCE_SECONDS, isolation_level=None, check_same_thread=False)
+        self._connection.execute("PRAGMA journal_mode=WAL")  # otherwise a paused reader would block all writers
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._connection.close()
+
+    def create_database(self) -> str:
+        return f"sqlite:///{self._path}"
+
+    def kill(self) -> None:
+        self._connection.execute("BEGIN EXCLUSIVE")
+
+    def start(self) -> None:
+        self._connection.execute("ROLLBACK")
+
+
+def create_tables(url: str) -> None:
+    """Create the application's tables, with those of the outbox and the inbox."""
+    engine = create_engine(url, poolclass=NullPool)
+    service = sync.Service("bank")  # it never connects
+    Outbox(service, engine, metadata=metadata)
+    Inbox(service, engine, metadata=metadata)
+    with engine.begin() as connection:
+        metadata.create_all(connection)
+        connection.execute(accounts.insert(), [{"id": account, "version": 0} for account in ACCOUNTS])
+
+
+async def _run_together(
+    main: Sequence[Coroutine[Any, Any, None]], background: Sequence[Coroutine[Any, Any, None]] = ()
+) -> None:
+    """Run coroutines until all of ``main`` have returned, or any has raised."""
+    async with asyncio.TaskGroup() as group:
+        helpers = [group.create_task(coroutine) for coroutine in background]
+        await asyncio.wait([group.create_task(coroutine) for coroutine in main])
+        for helper in helpers:
+            helper.cancel()
+
+
+class Campaign:
+    """One campaign.
+
+    Args:
+        directory: For the logs, the traps and SQLite's file.
+        seed: Of the faults and of the transactions.
+        database: One of :data:`DATABASES`.
+        store: The server, not started yet.
+        planted: The name of a bug, see :mod:`tests.campaigns.outbox.planted`.
+        is_short: Kill each kind of process at only one point, since restarts take most of a round's time.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        seed: int,
+        database: str,
+        store: ServerProcess,
+        *,
+        planted: str = "",
+        is_short: bool = False,
+    ) -> None:
+        self._is_short = is_short
+        self._directory = directory
+        self._seed = seed
+        self._planted = planted
+        self._rng = Random(seed)
+        servers = {"postgresql": PostgreSQL, "mariadb": MariaDB, "sqlite": partial(SQLite, directory / "bank.db")}
+        self._database = servers[database]()
+        self._store = store
+        self._proxy = Proxy([store.endpoint])
+        self._kv = Client(store.endpoint, timeout=PATIENCE_SECONDS)
+        self._traps = Traps(directory)
+        self._history = History()
+        self._in_store = StoreObserver(self._kv, self._history)
+        self._programs: dict[tuple[str, str], Program] = {}
+        self._starts = itertools.count()
+        self._is_ending = False
+
+    def run(self, seconds: float) -> History:
+        """Inject faults for at least so long and at least one round, let the work finish, and return the evidence."""
+        (self._directory / "notes").touch()
+        with ExitStack() as stack:
+            stack.enter_context(self._database)
+            stack.enter_context(self._store)
+            stack.callback(shutil.copy, self._store.log_path, self._directory / "store.log")
+            stack.callback(self._kill_programs)
+            self._url = self._database.create_database()
+            create_tables(self._url)
+            self._in_database = stack.enter_context(closing(DatabaseObserver(self._url)))
+            asyncio.run(self._run(seconds))
+        self._history.counts.update(
+            {note: count for note, count in self._notes().items() if not note.startswith("ready ")}
+        )
+        self._history.faults.update(self._proxy.injected)
+        return self._history
+
+    async def _run(self, seconds: float) -> None:
+        observer = self._in_store
+        async with self._kv, self._proxy:
+            try:
+                following = [observer.follow_messages(), observer.follow_jobs(), observer.follow_batches()]
+                await _run_together([self._storm_and_finish(seconds)], [*following, self._supervise()])
+            except* ViolationError:
+                for program in self._programs.values():
+                    program.send(signal.SIGUSR2)  # its stacks go to its log
+                await asyncio.sleep(1)
+
+    async def _storm_and_finish(self, seconds: float) -> None:
+        for slot in SLOTS:
+            self._start(slot)
+        await self._until(self._are_ready, "the processes did not start")
+        await self._new_events_take_effect()
+        deadline = time.monotonic() + seconds
+        while True:
+            await _run_together([self._inject(faults) for faults in self._round()], [self._disturb_network()])
+            if time.monotonic() >= deadline:
+                break
+        self._proxy.armed.clear()
+        await self._until(lambda: not self._missing_situations(), lambda: f"never seen: {self._missing_situations()}")
+        await self._finish()
+
+    # Processes.
+
+    def _start(self, slot: tuple[str, str]) -> None:
+        role, style = slot
+        number = next(self._starts)
+        url = async_url(self._url) if style == "async" else self._url
+        endpoints = self._proxy.endpoints if role == "relay" else self._store.endpoint
+        settings = Settings(role, style, endpoints, url, str(self._directory), f"{self._seed}-{number}", self._planted)
+        module = "tests.campaigns.outbox.application"
+        self._programs[slot] = Program(f"{number}-{role}-{style}", self._directory, module, *settings)
+
+    def _kill_programs(self) -> None:
+        for program in self._programs.values():
+            program.kill()
+
+    def _notes(self) -> Counter[str]:
+        return Counter((self._directory / "notes").read_text().splitlines())
+
+    def _are_ready(self) -> bool:
+        notes = self._notes()
+        return all(f"ready {program.pid}" in notes for program in self._programs.values())
+
+    async def _supervise(self) -> None:
+        while True:
+            for program in self._programs.values():
+                if program.returncode or (program.returncode == 0 and not self._is_ending):
+                    self._history.findings.append(f"exit: {program.name} has ended with {program.returncode}")
+            if self._history.violations():
+                raise ViolationError
+            await asyncio.sleep(1)
+
+    # Waiting.
+
+    async def _until(self, condition: Callable[[], Any], what: str | Callable[[], str]) -> Any:
+        """Return the first true result of a condition, which may be async."""
+        try:
+            async with asyncio.timeout(PATIENCE_SECONDS):
+                while True:
+                    result = condition()
+                    if result := await result if inspect.isawaitable(result) else result:
+                        return result
+                    await asyncio.sleep(POLL_SECONDS)
+        except TimeoutError:
+            self._history.findings.append(f"stalled: {what() if callable(what) else what}")
+            raise ViolationError from None
+
+    async def _new_commits(self) -> set[str]:
+        """Wait for an event that is committed after this call. Return all committed events."""
+        before: set[str] | None = None
+
+        async def has_grown() -> set[str]:
+            nonlocal before
+            committed = await self._in_database.committed()
+            if before is None:
+                before = committed
+            return committed if committed > before else set()
+
+        return await self._until(has_grown, "the writers commit nothing")
+
+    async def _new_events_take_effect(self) -> None:
+        """Wait until an event that is committed after this call has taken effect, and all earlier ones too."""
+        committed = await self._new_commits()
+
+        async def are_applied() -> bool:
+            committed.intersection_update(await self._in_database.unapplied())
+            return not committed
+
+        await self._until(are_applied, lambda: f"committed events have no effect: {sorted(committed)[:5]}")
+
+    def _missing_situations(self) -> list[str]:
+        """Return what has not occurred yet, and without which a clean run would prove little."""
+        seen = self._notes() + self._history.counts
+        needed = [JOBS, "rollbacks", "rollbacks to a savepoint"]
+        if not isinstance(self._database, SQLite):  # which has one writer at a time
+            needed.append(OVERTAKEN)
+        return [situation for situation in needed if not seen[situation]]
+
+    # Faults.
+
+    def _round(self) -> list[list[Callable[[], Awaitable[None]]]]:
+        """Return the groups of a round's faults."""
+        writers = [partial(self._kill, Point.WRITER_BEFORE_COMMIT)]
+        relays = [partial(self._kill, Point.RELAY_AFTER_TXN), partial(self._pause_relay, Point.RELAY_BEFORE_TXN)]
+        consumers = [partial(self._kill, Point.CONSUMER_AFTER_COMMIT)]
+        servers = [partial(kill, self._rng.uniform(0, 1.5 * TTL)) for kill in (self._kill_store, self._kill_database)]
+        if not self._is_short:
+            writers += [partial(self._kill, Point.WRITER_AFTER_COMMIT)]
+            relays += [partial(self._kill, Point.RELAY_BEFORE_TXN), partial(self._pause_relay, Point.RELAY_AFTER_TXN)]
+            consumers += [partial(self._kill, Point.CONSUMER_BEFORE_COMMIT), self._pause_consumer]
+        groups = [writers, relays, consumers, servers]
+        for faults in groups:
+            self._rng.shuffle(faults)
+        return groups
+
+    async def _inject(self, faults: Sequence[Callable[[], Awaitable[None]]]) -> None:
+        for fault in faults:
+            await fault()
+        await self._new_events_take_effect()
+
+    def _count(self, fault: str) -> None:
+        self._history.faults[fault] += 1
+        with (self._directory / "faults.log").open("a") as log:
+            print(time.strftime("%T"), fault, file=log)
+
+    async def _stop_at(self, point: Point, verb: str) -> tuple[str, str]:
+        """Wait until a process has stopped at a point, and return its slot."""
+        self._traps.arm(point)
+        pid = await self._until(partial(self._traps.collect, point), f"no {point} was found")
+        [slot] = [slot for slot, program in self._programs.items() if program.pid == pid]
+        self._count(f"{verb}: {slot[1]} {point}")
+        return slot
+
+    async def _kill(self, point: Point) -> None:
+        slot = await self._stop_at(point, "killed")
+        self._programs[slot].kill()
+        self._start(slot)
+
+    async def _pause_relay(self, point: Point) -> None:
+        """Resume the relay when its successor has stored its batch, and no message or job shows that any more."""
+        slot = await self._stop_at(point, "paused")
+        await self._new_events_take_effect()
+        await self._in_store.trim(self._in_database)
+        self._programs[slot].send(signal.SIGCONT)
+
+    async def _pause_consumer(self) -> None:
+        """The message or job is redelivered while its claim is uncommitted, so the second claim has to wait."""
+        slot = await self._stop_at(Point.CONSUMER_BEFORE_COMMIT, "paused")
+        await asyncio.sleep(1.5 * TTL)
+        self._programs[slot].send(signal.SIGCONT)
+
+    async def _kill_store(self, seconds: float) -> None:
+        self._count("killed: the store")
+        self._store.kill()
+        await asyncio.sleep(seconds)
+        await self._new_commits()  # a transaction never waits for the store
+        self._store.start(wait=False)
+        await asyncio.to_thread(self._store.wait_ready, PATIENCE_SECONDS)
+
+    async def _kill_database(self, seconds: float) -> None:
+        self._count("locked: the database" if isinstance(self._database, SQLite) else "killed: the database")
+        await asyncio.to_thread(self._database.kill)
+        await asyncio.sleep(seconds)
+        await asyncio.to_thread(self._database.start)
+
+    async def _disturb_network(self) -> None:
+        """Drop the response to a relay's txn, or deliver that txn after its retry."""
+        rng = Random(self._rng.random())
+        while True:
+            await asyncio.sleep(rng.uniform(2, 6))
+            fault = Fault(rng.choice((DROPPED, LATE)), b"/stored", rng.uniform(0.2, 1.5))
+            self._proxy.armed[fault.pattern] = fault
+
+    # The end.
+
+    async def _finish(self) -> None:
+        """Stop the writers, let the others finish their work, and stop those too."""
+        await self._until(self._are_ready, "the processes did not restart")
+        self._is_ending = True
+        await self._stop(["writer"], signal.SIGUSR1)
+        await self._until(self._is_drained, "the outbox, the queue or the topic was not drained")
+        await self._stop(["relay", "consumer"], signal.SIGTERM)
+        await self._until(lambda: not self._proxy.in_progress, "a late request was not delivered")
+        await self._in_store.catch_up()
+        self._history.committed = await self._in_database.committed()
+        self._history.effects = await self._in_database.effects()
+        self._history.is_complete = True
+
+    async def _stop(self, roles: Sequence[str], how: signal.Signals) -> None:
+        programs = [program for (role, _), program in self._programs.items() if role in roles]
+        for program in programs:
+            program.send(how)
+        await self._until(
+            lambda: all(program.returncode == 0 for program in programs), f"a {' or '.join(roles)} did not exit"
+        )
+
+    async def _is_drained(self) -> bool:
+        if await self._in_database.backlog() or await self._in_database.unapplied():
+            return False
+        stats = await Queue(self._kv, TASK).stats()
+        return not (stats.ready or stats.delayed or stats.claimed)
