@@ -247,6 +247,9 @@ class Pool:
         except BaseException:
             await _close_quietly(connection)
             raise
+        if server.open_connection is not None:  # a hedge and a failover have dialed concurrently
+            connection.abort()
+            return
         if server.connection is not None:
             self._spare(server.connection)  # it accepts no new calls, but some may be in flight
         server.connection = connection

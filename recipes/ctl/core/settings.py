@@ -76,6 +76,7 @@ class ConnectionSettings:
         self.timeout = flags.seconds("command-timeout")
         self.dial_timeout = flags.seconds("dial-timeout")
         self.keepalive = (max(PING_SECONDS_MIN, flags.seconds("keepalive-time")), flags.seconds("keepalive-timeout"))
+        self._has_default_keepalive = flags.given.isdisjoint({"keepalive-time", "keepalive-timeout"})
         self.request_bytes_max = flags.number("max-request-bytes")
         self.response_bytes_max = flags.number("max-recv-bytes")
         if not self.endpoints:
@@ -134,7 +135,7 @@ class ConnectionSettings:
             user=None if credentials is None else credentials.user,
             password="" if credentials is None else credentials.password,
             token=self.token.encode() if self.token and credentials is None else None,
-            keepalive=self.keepalive,
+            keepalive=None if self._has_default_keepalive else self.keepalive,  # None notices silence sooner
             request_bytes_max=self.request_bytes_max,
             response_bytes_max=self.response_bytes_max,
         )

@@ -140,6 +140,13 @@ async def test_busy_event_loop_dials_only_one_healthy_endpoint(pair: Pair, monke
     assert len(dialed) == 1
 
 
+async def test_concurrent_dials_of_one_endpoint_share_a_connection(pair: Pair) -> None:
+    await pair.both()
+    calls = pair.kv._core.channel
+    first, second = await asyncio.gather(*(calls._elsewhere(calls.open_connection) for _ in range(2)))
+    assert first is second
+
+
 async def test_unavailable_error_lists_every_endpoint() -> None:
     endpoints = [f"127.0.0.1:{free_port()}" for _ in range(3)]
     async with Client(endpoints, timeout=0.5) as kv:
