@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from kvserver.wire import frames
-from recipes import Cache, Client, Lock, Queue, Session, Topic
+from recipes import Cache, Client, LeaseNotFoundError, Lock, Queue, Session, Topic
 from recipes._core import prefix_mirror
 from recipes.client.lease_clock import now
 from recipes.client.retry import AttemptTimeout
@@ -94,8 +94,15 @@ async def lock_and_unlock(client: Client) -> None:
         assert len(await client.range("lock/", prefix=True)) == 1
 
 
+async def try_lock_and_unlock(client: Client) -> None:
+    lock = Lock(client, "lock", ttl=NEVER)
+    held = await lock.try_acquire()
+    assert [item.create_revision for item in await client.range("lock/", prefix=True)] == [held.fencing_token]
+    await lock.release()
+
+
 @lost_request_or_response
-@pytest.mark.parametrize("request_", [open_session, lock_and_unlock])
+@pytest.mark.parametrize("request_", [open_session, lock_and_unlock, try_lock_and_unlock])
 async def test_lease_and_lock_requests_are_resent_at_failover(
     members: Members, monkeypatch, fault, request_: Callable[[Client], Awaitable[None]]
 ) -> None:
@@ -103,6 +110,18 @@ async def test_lease_and_lock_requests_are_resent_at_failover(
     silence(members, monkeypatch, fault)
     async with asyncio.timeout(SECONDS):
         await request_(members.client)
+
+
+async def test_lost_attempt_cannot_take_a_lock_after_try_acquire_has_failed(
+    members: Members, kv: Client, monkeypatch
+) -> None:
+    await lock_and_unlock(members.client)
+    (spare,) = members.client._core.keepalives(own_thread=True)._keepers
+    async with asyncio.timeout(SECONDS), Lock(kv, "lock"):
+        silence(members, monkeypatch, FaultProxy.freeze)
+        assert await Lock(members.client, "lock", ttl=NEVER).try_acquire() is None
+    with pytest.raises(LeaseNotFoundError):
+        await kv.lease_ttl(spare)
 
 
 async def test_lock_release_is_resent_at_failover(members: Members, kv: Client, monkeypatch) -> None:
