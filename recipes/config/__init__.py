@@ -1,11 +1,13 @@
 """Hot-reloaded configuration with validation, history and canary rollouts.
 
-- ``hot_config``: :class:`~recipes.config.hot_config.HotConfig`, the application's API. ``reloader`` keeps it current;
-  ``fallback`` finds a version to start with when the active one is invalid;
+- ``hot_config``: :class:`~recipes.config.hot_config.HotConfig`, the application's API. ``reloader`` keeps it current,
+  with the parts in ``_reading``; ``fallback`` finds a version to start with when the active one is invalid;
 - ``store``: :class:`~recipes.config.store.ConfigStore`, the editing API: publish, history, diff, rollback and canary
   rollouts. It needs no model, so ``kvctl config`` uses it too; ``reader`` holds its read operations;
 - ``history``, ``rollout``, ``document``, ``binding``: stored records, document formats, and conversion to the
   application's model; ``merging`` preserves fields used by other versions of the model;
+- ``_bases``, ``_stored_bases``: how shared documents merge, and how tools read them;
+- ``_editing``: writes with the model, the recovery after a rejection, and YAML aliases;
 - ``editing``: changes and comparisons by field; ``flags``: :class:`~recipes.config.flags.Flag`, per-user feature flags;
 - ``redaction``, ``secret_fields``: which fields are secret, and the one way to show a document to people;
 - ``reports``, ``schema``, ``fields``: the schema and rejections that applications report, and schema validation;
@@ -28,6 +30,8 @@ Keys, under the client's namespace:
 ``<key>@readers/processes/…``   one key per process of a service: the version that it uses
 ``<key>@readers/models/…``      the schema of each model that those processes run
 ==============================  ========================================================================================
+
+A base has the same keys. Each process reports to its bases as it does to its own key.
 
 A *version* is the revision at which a document was written. Versions only grow: a rollback stores an old document as a
 new version. A document written with a plain put has no entry; it is saved in the entry of the change that replaces it.

@@ -126,6 +126,7 @@ def test_shell_examples_in_the_docs_use_only_commands_that_exist(page: Path) -> 
         if kind not in ("sh", "shell", "console"):
             continue
         block = re.sub(r"'\n[^']*'|(?<=-c )'[^']*'", "SCRIPT", block)
+        block = re.sub(r'"\$\w+"', "1", block)  # a variable may stand for a number
         for line in block.replace("\\\n", " ").splitlines():
             if kind == "console" and not line.startswith("$ "):
                 continue

@@ -20,6 +20,7 @@ from recipes.testing import FaultProxy
 from recipes.testing.plugin import kv_env, kv_service
 from tests.recipes.config.test_status import Declare, _short_delays, declare, kinds
 from tests.recipes.ctl.test_admin import SECONDS, Kvctl, kvctl
+from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
 __all__ = ["_short_delays", "declare", "kv_env", "kv_service", "kvctl"]
@@ -314,3 +315,35 @@ def test_harness_reads_bases_and_leaves_the_cache_file_alone(kv_service: Any, tm
     with svc:
         assert settings.current.price == 5
     assert not (tmp_path / "cache").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+@pytest.mark.asyncio
+async def test_roles_for_a_service_and_for_the_editor_of_only_its_own_document(monkeypatch: pytest.MonkeyPatch) -> None:
+    with NodeProcess(args=["--bcrypt-cost=4"]) as node:
+        svc = Service("shop", endpoints=node.endpoint)
+        settings = svc.config("c", Shop, default=Shop(), base="common")
+        roles = {
+            "root": [],
+            "shop": [grant.permission for grant in grants_for(svc._runtime.uses, b"")],
+            "editor": permissions("config-editor", "c"),
+        }
+        async with Client(node.endpoint) as kv:
+            version = await ConfigStore(kv, "common").publish({"beta": {"enabled": False}})
+            for name, granted in roles.items():
+                await kv.auth.add_user(name, "pw")
+                await kv.auth.add_role(name)
+                await kv.auth.grant_role(name, name)
+                for one in granted:
+                    await kv.auth.grant_permission(name, one.access, one.key, range_end=one.range_end or None)
+            await kv.auth.enable()
+        monkeypatch.setenv("KVCTL_USER", "shop:pw")
+        root, editor = (Client(node.endpoint, user=name, password="pw") for name in ("root", "editor"))
+        async with root, editor, svc:
+            await shows(root, "common", ("shop", version, "current"))
+            await schemas_stored(root)
+            with pytest.raises(ConfigInvalidError, match="may not read common"):
+                await ConfigStore(editor, "c").update({"beta.percent": 5})
+            await ConfigStore(editor, "c").update({"price": 7})
+            assert not (await settings.wait_for(lambda now: now.price == 7, timeout=SECONDS)).beta.enabled
