@@ -60,6 +60,7 @@ class ShardState:
         dead: Dead-lettered messages.
         owner: The fencing token of the member that owns the shard, or 0.
         failure: The latest failure of a message that is being retried, or None.
+        oldest: The offset of the oldest unprocessed message, or 0.
     """
 
     group: str
@@ -70,6 +71,7 @@ class ShardState:
     dead: int
     owner: int
     failure: Failure | None = None
+    oldest: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,7 +242,15 @@ async def _shard(client: Client, keys: TopicKeys, shard: Shard, progress: ShardP
     first, end = keys.span(number, total)
     dead = await _dead(client, keys, group, first, end)
     return ShardState(
-        group, number, progress.offset, lag.messages, len(progress.tries), dead, progress.owner, progress.failure
+        group,
+        number,
+        progress.offset,
+        lag.messages,
+        len(progress.tries),
+        dead,
+        progress.owner,
+        progress.failure,
+        lag.oldest,
     )
 
 

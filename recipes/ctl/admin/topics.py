@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
+from functools import partial
 
 from kvserver.system.textfile import readable
 from recipes.client.client import Client
@@ -128,7 +129,8 @@ def resume(invocation: Invocation) -> None:
 def skip(invocation: Invocation) -> None:
     """Dead-letter one waiting message of a consumer group."""
     if len(invocation.words) != 3:
-        raise bad_args("topics skip requires a topic, a consumer group, and the ID or offset of a message")
+        hint = connected(invocation, partial(_skip_candidates, *invocation.words)) if len(invocation.words) == 2 else ""
+        raise bad_args(f"topics skip requires a topic, a consumer group, and the ID or offset of a message{hint}")
     name, group, which = invocation.words
 
     async def write(client: Client) -> Skipped:
@@ -137,6 +139,15 @@ def skip(invocation: Invocation) -> None:
 
     message_id, outcome = connected(invocation, write)
     _report(invocation, f"message {message_id} {outcome.value}", id=message_id, outcome=outcome.name.lower())
+
+
+async def _skip_candidates(name: str, group: str, client: Client) -> str:
+    """Name the messages that may be stuck. One whose handler hangs has not failed, so it is the oldest of a shard."""
+    await existing_layout(client, TopicKeys(name), group)
+    shards = [shard for one in await read_groups(client, TopicKeys(name)) if one.name == group for shard in one.shards]
+    failing = " ".join(shard.failure.id for shard in shards if shard.failure is not None)
+    oldest = " ".join(map(str, sorted(shard.oldest for shard in shards if shard.oldest)))
+    return readable(f"; failing: {failing or 'none'}; the oldest waiting offset of each shard: {oldest or 'none'}")
 
 
 async def _warn_of_outdated_members(invocation: Invocation, client: Client, name: str, group: str) -> None:

@@ -216,6 +216,8 @@ async def _list_losses(invocation: Invocation, client: Client) -> list[dict[str,
                 found.append(loss)
     except CompactedError as error:
         invocation.eprint(f"the history before revision {error.compact_revision} is compacted")
+    if len(found) == invocation.flags.number("limit") and invocation.printer().name != "json":
+        invocation.eprint(f"These are the newest {len(found)}. For older ones, raise --limit.")
     times = await times_of(client, [loss.revision for loss in found])
     return [
         {

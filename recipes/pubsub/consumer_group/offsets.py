@@ -34,8 +34,8 @@ import json
 from base64 import b64decode, b64encode
 from bisect import bisect_right
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from itertools import accumulate, groupby, islice, pairwise
+from dataclasses import dataclass, field, replace
+from itertools import accumulate, groupby, pairwise
 from types import MappingProxyType
 from typing import NamedTuple
 
@@ -49,8 +49,8 @@ LEFT_MAX = 1000
 SPAN_MAX = 1 << 24
 """Maximum revisions in the bitmap. Each commit briefly needs it uncompressed, which takes up to 2 MiB."""
 
-PARTIAL_BATCHES_MAX = 100
-"""Maximum entries in ``done``. A further partly handled batch is recorded as unhandled."""
+PARTIAL_BATCHES_MAX = 1000
+"""Maximum entries in ``done``. Each prepared message of a txn takes one. Beyond that, the record ends early."""
 
 
 class Failure(NamedTuple):
@@ -116,6 +116,10 @@ class ShardProgress:
         >>> ShardProgress(7, left=(8, 10**9), through=10**9 + 2).encode()
         b'{"offset": 7, "tries": {}, "left": "AQEBAQA=", "far": "+JPr3AMC"}'
         """
+        if (cut := self._first_surplus_revision()) is not None:
+            # The later revisions count as unhandled too, or a repeated message could overwrite a newer one of its key.
+            done = {offset: ids for offset, ids in self.done.items() if offset < cut}
+            return replace(self, left=self.left[: bisect_right(self.left, cut)], through=cut, done=done).encode()
         record: dict[str, object] = {"offset": self.offset, "tries": dict(self.tries)}
         if self.owner:
             record["owner"] = self.owner
@@ -125,7 +129,7 @@ class ShardProgress:
         if self.left:
             record |= self._pending_fields()
         if self.done:
-            record["done"] = list(islice(_encode_done(self.done), PARTIAL_BATCHES_MAX))
+            record["done"] = list(_encode_done(self.done))
         if self.alone:
             record["alone"] = self.alone
         if self.failure is not None:
@@ -135,6 +139,15 @@ class ShardProgress:
         if self.shards:
             record["shards"] = self.shards
         return json.dumps(record).encode()
+
+    def _first_surplus_revision(self) -> int | None:
+        """Return the oldest revision whose settled messages do not fit into the record."""
+        entries = 0
+        for offset in sorted(self.done):
+            entries += len({message_id[:-2] for message_id in self.done[offset]})
+            if entries > PARTIAL_BATCHES_MAX:
+                return offset
+        return None
 
     def _pending_fields(self) -> dict[str, str]:
         """Return the field ``left``, and ``far`` if the bitmap cannot reach ``through``."""

@@ -82,6 +82,7 @@ def test_kvctl_pauses_skips_and_lists_dead_letters_and_rejects_a_misspelled_grou
             assert topics("pause", "orders", "billing") == "orders, billing: paused\n"
             assert "already paused since" in topics("pause", "orders", "billing")
             assert json.loads(topics("orders", "-w", "json"))[0]["state"] == "paused"
+            assert f"offset of each shard: {offsets[2]}" in topics("skip", "orders", "billing", code=128)
             assert "dead-lettered" in topics("skip", "orders", "billing", str(offsets[2]))
             until(lambda: len(member.dead_letters()) == 3)
         assert json.loads(topics("resume", "orders", "billing", "-w", "json")) == {"paused": False, "changed": True}

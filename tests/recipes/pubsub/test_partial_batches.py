@@ -48,9 +48,10 @@ async def test_only_unhandled_messages_count_as_lost(kv: Client) -> None:
     assert await lost_by_group(kv, KEYS, ["billing"]) == {"billing": 1}
 
 
-async def test_batches_beyond_the_limit_are_recorded_as_unhandled() -> None:
+async def test_record_ends_at_the_first_batch_beyond_the_limit_so_that_repeats_stay_in_order() -> None:
     offsets = range(1, PARTIAL_BATCHES_MAX + 2)
     done = {offset: {"id-00", "id-02"} for offset in offsets}
-    stored = ShardProgress.decode(ShardProgress(0, offsets, offsets[-1], done=done).encode())
+    stored = ShardProgress.decode(ShardProgress(0, offsets, offsets[-1] + 5, done=done).encode())
     assert [stored.has_handled(1, f"id-0{place}") for place in range(3)] == [True, False, True]
     assert not stored.has_handled(offsets[-1], "id-00")
+    assert not stored.has_handled(offsets[-1] + 1)
