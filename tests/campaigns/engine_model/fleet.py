@@ -13,6 +13,7 @@ import recipes
 import recipes.sync
 from kvserver.errors import Code
 from recipes.errors import ClientError
+from tests.campaigns.engine_model import seams
 from tests.campaigns.engine_model.network import HOST, Network
 from tests.campaigns.engine_model.script import Deploy, Script
 from tests.campaigns.engine_model.world import Process, SimulatedThread, World
@@ -27,7 +28,7 @@ RESTART_SECONDS = 0.5
 
 def new_service(name: str = SERVICE, *, is_blocking: bool = False, **options: Any) -> Any:
     create = recipes.sync.Service if is_blocking else recipes.Service
-    return create(name, endpoints=ENDPOINT, ttl=TTL, drain=DRAIN_SECONDS, **options)
+    return create(name, endpoints=seams.endpoints(), ttl=TTL, drain=DRAIN_SECONDS, **options)
 
 
 class Worker(Process):
@@ -37,6 +38,8 @@ class Worker(Process):
         slot: Its place in the fleet, which its successor inherits.
         drained_at: When its drain period ends.
     """
+
+    uses_follower = True
 
     def __init__(self, world: World, slot: int, life: int, release: Any, *, is_blocking: bool) -> None:
         super().__init__(world, f"w{slot}.{life}")
@@ -245,6 +248,12 @@ class Fleet:
         self._program.on_outage(process, seconds)
         self.note_outage(process, seconds)
         self._network.cut(process, seconds, resets=resets)
+
+    def note_failover(self, seconds: float) -> None:
+        """Expect every worker to be without a server for a while, including those that start meanwhile."""
+        for worker in self.running:
+            self._program.on_outage(worker, seconds)
+        self.note_outage(None, seconds)
 
     def note_outage(self, process: Process | None, seconds: float) -> None:
         """Clients back off for about as long as they have failed, and leases may have to expire."""

@@ -17,6 +17,7 @@ from kvserver.node.shell.driver import Driver, Measurements, result_or_error
 from kvserver.proto.kv_pb2 import Event
 from kvserver.proto.rpc_pb2 import WatchResponse
 from kvserver.wire.server import GrpcServer
+from tests.campaigns.engine_model.follower import Follower
 from tests.campaigns.engine_model.world import Process, VirtualLoop, World
 from tests.support.member import make_member
 from tests.support.simfs import SimFileSystem
@@ -27,6 +28,7 @@ CONFIG = Config(data_dir="/data", heartbeat_interval=500, election_timeout=2500)
 """Slow ticks, which would otherwise be most of a run's cost."""
 
 HOST = "member.invalid"
+FOLLOWER_HOST = "follower.invalid"
 
 LATENCY_SECONDS = (0.0003, 0.004)
 
@@ -58,7 +60,11 @@ class _EventSink:
 
 
 class Network:
-    """The member, and the links between it and the processes."""
+    """The member, and the links between it and the processes.
+
+    Attributes:
+        endpoints: What the services connect to.
+    """
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -87,8 +93,17 @@ class Network:
             txn_operations_max=128,
             bcrypt_cost=4,
         )
-        self._server = GrpcServer(build_methods(self._node), clock=loop.time)
+        self._methods = build_methods(self._node)
+        self._servers = {HOST: GrpcServer(self._methods, clock=loop.time)}
+        self.endpoints = [f"{HOST}:2379"]
         loop.call_soon(self._driver.start)
+
+    def add_follower(self) -> Follower:
+        """Give the services a second endpoint."""
+        follower = Follower(self.world, self._methods)
+        self._servers[FOLLOWER_HOST] = GrpcServer(follower.methods, clock=self.member.loop.time)
+        self.endpoints.append(f"{FOLLOWER_HOST}:2379")
+        return follower
 
     def observe(self, prefix: str, receive: Callable[[list[Event]], None]) -> None:
         """Report each change under a prefix that ends in a slash, when the member applies it."""
@@ -121,11 +136,11 @@ class Network:
         self, loop: VirtualLoop, create: Callable[[], asyncio.Protocol], host: str
     ) -> tuple[Any, asyncio.Protocol]:
         """Do what ``loop.create_connection`` does."""
-        if host != HOST:
+        if host not in self._servers:
             raise OSError(f"no route to {host}")
         await self.reach(loop.process)
         near = _Transport(self, loop, loop.process, create())
-        far = _Transport(self, self.member.loop, loop.process, self._server.protocol())
+        far = _Transport(self, self.member.loop, loop.process, self._servers[host].protocol())
         near.peer = far
         far.peer = near
         self._transports += [near, far]

@@ -76,6 +76,13 @@ class Outage(Step):
 
 
 @record
+class CutOff(Step):
+    """Cut one of two members off from the cluster, but not from its clients. By default it outlasts the run."""
+
+    seconds: float = 3600
+
+
+@record
 class ClockStep(Step):
     """Set one worker's wall clock wrong for a while, or with None every clock."""
 
@@ -154,7 +161,16 @@ def random_script(
         else:
             steps.append(random_fault(rng, kind, at, worker) or step(rng, kind, at))
         at = round(at + pick([0, 0.01, 0.1, 0.55, 1, 1, 2, 3, 6]), 3)
-    return Script(seed, releases[0], tuple(steps), workers, blocking=rng.random() < 0.2)
+    return Script(seed, releases[0], with_cut_off(seed, steps), workers, blocking=rng.random() < 0.2)
+
+
+def with_cut_off(seed: int, steps: Sequence[Step]) -> tuple[Step, ...]:
+    """Add a :class:`CutOff` to every fifth script, shortly before one of its steps."""
+    if seed % 5 != 2:
+        return tuple(steps)
+    rng = Random(f"cut-off {seed}")
+    at = max(0.0, round(rng.choice(steps).at - rng.choice([0, 0.01, 1, 2.99]), 3))
+    return tuple(sorted([CutOff(at, rng.choice([1, 3600, 3600])), *steps], key=lambda step: step.at))
 
 
 def random_fault(rng: Random, kind: type[Step], at: float, worker: int) -> Step | None:

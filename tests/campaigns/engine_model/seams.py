@@ -50,6 +50,11 @@ def enter(world: World) -> Network:
     return _network
 
 
+def endpoints() -> list[str]:
+    """Return the endpoints for a service of the current process."""
+    return _network.endpoints if _world.process.uses_follower else _network.endpoints[:1]
+
+
 def _swap_module_state(old: Process, new: Process) -> None:
     old.module_state = [getattr(module, name) for module, name, _ in PER_PROCESS]
     values = new.module_state or [create() for _, _, create in PER_PROCESS]

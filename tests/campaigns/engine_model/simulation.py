@@ -12,7 +12,8 @@ from typing import ClassVar
 from recipes.errors import ClientError, SessionLostError
 from tests.campaigns.engine_model import seams
 from tests.campaigns.engine_model.fleet import Fleet, Program, Worker
-from tests.campaigns.engine_model.script import ClockStep, Deploy, Drain, Kill, Outage, Script, Step
+from tests.campaigns.engine_model.follower import NOTICE_SECONDS
+from tests.campaigns.engine_model.script import ClockStep, CutOff, Deploy, Drain, Kill, Outage, Script, Step
 from tests.campaigns.engine_model.world import LivelockError, Process, World
 
 START_AT = 0.5
@@ -83,6 +84,8 @@ class Simulation(Program):
         self.script = script
         self.world = World(script.seed)
         self.network = seams.enter(self.world)
+        if any(isinstance(step, CutOff) for step in script.steps):
+            self._follower = self.network.add_follower()
         self.operator = Process(self.world, "operator")
         size = script.workers + self.extra_slots
         self.fleet = Fleet(self, script, size, self.network, self.operator, self.log)
@@ -137,6 +140,9 @@ class Simulation(Program):
                 everyone = [self.operator, *fleet.running] if self.outages_reach_operator else fleet.running
                 for process in everyone if step.worker is None else [fleet.worker(step.worker)]:
                     fleet.cut(process, step.seconds, resets=step.resets)
+            case CutOff():
+                fleet.note_failover(NOTICE_SECONDS)
+                self.network.member.spawn(self._follower.cut_off(step.seconds)).add_done_callback(asyncio.Task.result)
             case ClockStep():
                 fleet.set_clock(step.worker, step.offset)
                 await asyncio.sleep(step.seconds)

@@ -104,7 +104,10 @@ class Process:
         clock_offset: How far its wall clock is ahead.
         module_state: Its copy of the library's global variables; see ``seams``.
         at_exit: What the operating system does when it ends.
+        uses_follower: Whether its services also connect to the member that can be cut off.
     """
+
+    uses_follower = False
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world

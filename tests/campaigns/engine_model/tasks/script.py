@@ -17,6 +17,7 @@ from tests.campaigns.engine_model.script import (
     Step,
     random_fault,
     record,
+    with_cut_off,
 )
 
 Outcome = Literal["ok", "raise", "raise once", "poison"]
@@ -131,7 +132,7 @@ def generate(seed: int) -> TaskScript:
     return TaskScript(
         seed,
         lanes,
-        tuple(steps),
+        with_cut_off(seed, steps),
         workers,
         concurrency=pick([None, None, None, 1, 2, 3]),
         blocking=rng.random() < 0.2,
