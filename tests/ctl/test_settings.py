@@ -207,6 +207,13 @@ def test_kvctl_connection_flags_and_variables_reach_the_client(command: str) -> 
     assert (code, "discovery by DNS is not supported" in output) == (1, True)
 
 
+@pytest.mark.usefixtures("intercepted")
+def test_sidecars_use_the_librarys_pings_unless_a_flag_is_given() -> None:
+    with pytest.raises(Connecting) as raised:
+        kvctl(*command_line("template"))
+    assert raised.value.settings["keepalive"] is None
+
+
 def test_console_connection_for_a_logged_in_user_does_not_inherit_the_default_auth_token(intercepted: None) -> None:
     base = ChannelConfig((SocketFile("localhost", 0, path="kv.sock"),), token=b"root")
     connection = Connection(("unix://kv.sock",), base=base)
