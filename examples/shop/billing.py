@@ -57,8 +57,10 @@ def charge(request: HttpRequest, order_id: int) -> HttpResponse:
 urlpatterns = [path("charges/<int:order_id>", charge)]
 
 
-@svc.subscribe("order-events")
+# While the database is down, an order's events wait in order instead of becoming dead letters.
+@svc.subscribe("order-events", max_tries=None)
 def write_invoice(delivery: Delivery, order: Order) -> None:
+    """A redelivery only writes the same text again, so this handler needs no inbox."""
     if order.status == "shipped":
         reference = delivery.message.headers.get("request-id") or "none"
         invoice = f"{order.user} paid {order.cents / 100:.2f}, reference {reference}"

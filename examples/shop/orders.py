@@ -4,6 +4,9 @@
     kvctl serve examples.shop.orders:svc
 
 Each step is idempotent and ends with a checkpoint. If the worker dies, another one resumes there.
+
+The orders are in the store, so one txn saves an order and publishes its event. With a SQL database
+that takes an outbox: see docs/tutorials/use-a-database.md.
 """
 
 from collections.abc import Mapping
