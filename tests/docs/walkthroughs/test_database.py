@@ -1,0 +1,39 @@
+"""The tutorial on the outbox and the inbox prints what it shows, and its application is fully typed."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+from docs._ext.labelled_blocks import LABELLED
+from tests.docs.pages import ROOT
+from tests.docs.walkthroughs.walkthrough import MARKS, Walkthrough, with_free_ports
+
+pytestmark = MARKS
+
+PAGE = ROOT / "docs/tutorials/use-a-database.md"
+
+
+def test_database_tutorial(tmp_path: Path) -> None:
+    # A walkthrough raises the timeout to a minute. The first shop has to time out, so it gets the default back.
+    page = PAGE.read_text().replace("$ uvicorn", "$ env -u KVCTL_COMMAND_TIMEOUT uvicorn", 1)
+    with closing(Walkthrough(tmp_path)) as reader:
+        reader.read(with_free_ports(page))
+        reader.finish()
+
+
+def test_every_version_of_the_application_passes_strict_mypy(tmp_path: Path) -> None:
+    files: list[Path] = []
+    for block in LABELLED.finditer(PAGE.read_text()):
+        if block["language"] == "python" and "test" not in block["label"]:
+            file = tmp_path / block["label"]
+            while file in files:  # the page replaces this file, and no other imports it
+                file = file.with_stem(f"{file.stem}_next")
+            file.write_text(block["code"])
+            files.append(file)
+    # In the repository, mypy reuses what `make lint` has cached about the libraries.
+    command = [sys.executable, "-m", "mypy", "--strict", *files]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=280, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
