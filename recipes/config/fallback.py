@@ -10,13 +10,13 @@ rejected it, it is interpreted as in that release, so that an upgrade does not l
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
+from typing import TypeAlias
 
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
-from recipes.config._reading.selection import Check
 from recipes.config.binding import raw_of
 from recipes.config.document import DocumentFormat, Raw
 from recipes.config.keys import last_good_key
@@ -25,6 +25,9 @@ from recipes.config.reports import read_last_good
 from recipes.errors import ClientError
 
 logger = get_logger(__name__)
+
+Check: TypeAlias = Callable[[Raw], Awaitable[list[str] | None]]
+"""Returns None if a version of a layer is invalid, and otherwise its errors about ambiguous YAML scalars."""
 
 REVISIONS_MAX = 20
 """Maximum number of earlier revisions that a starting process tries."""

@@ -11,10 +11,10 @@ from recipes._core.file_cache import Snapshot, State
 from recipes.client.client import Client
 from recipes.client.txn import Compare, ModRevision
 from recipes.config._reading.loader import Candidate
-from recipes.config._reading.selection import Check, Choice, Rejection
+from recipes.config._reading.selection import Choice, Rejection
 from recipes.config._reading.watched_key import WatchedKey, newest_revision
 from recipes.config.binding import raw_of
-from recipes.config.fallback import newest_valid
+from recipes.config.fallback import Check, newest_valid
 from recipes.config.keys import STAGED
 from recipes.config.reader import ConfigReader
 from recipes.config.reload_problems import ReloadProblems, describe_version

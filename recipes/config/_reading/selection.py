@@ -7,7 +7,7 @@ not hold back a kill switch in the service's own document, nor the reverse.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,10 +17,8 @@ from recipes.client.event_loops.background import call_user_code
 from recipes.config._reading.loader import Candidate, Invalid, LoadedConfig, Loader
 from recipes.config.binding import Model
 from recipes.config.document import Raw
+from recipes.config.fallback import Check
 from recipes.errors import ConfigInvalidError
-
-Check: TypeAlias = Callable[[Raw], Awaitable[list[str] | None]]
-"""Returns None if a version of a layer is invalid, and otherwise its errors about ambiguous YAML scalars."""
 
 Offer: TypeAlias = Callable[[Check], AsyncGenerator[Candidate, None]]
 """Yields the versions of one layer, and at least one."""
