@@ -690,6 +690,15 @@
     - group … of topic … has running members
     - topic … has no consumer group …
     - offset … is in the future
+    - "… is in the future: add the date"
+    - the messages of topic … have no time of publication
+    - group … of topic … is not waiting for a message
+    - several waiting messages have offset
+    - the handler was stopped, because an operator skipped
+    - The group will handle … again.
+    - These are the oldest … of … dead letters.
+    - These are the newest …. For older ones
+    - These are the newest … versions.
     - "…=… is an async function and would never be awaited: …"
     - … is async, but its result is needed immediately
     - is a generator function
