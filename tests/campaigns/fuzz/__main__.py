@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import io
 import logging
+import multiprocessing
+import os
 import re
-import subprocess
 import sys
 import tempfile
+from contextlib import redirect_stderr
+from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -19,12 +23,17 @@ HANG_SECONDS = 20
 FINDINGS = Path("build/fuzz")
 
 
-def fuzz(name: str, seconds: int, seed: int, corpus: Path) -> None:
-    """Fuzz one target in this process. libFuzzer ends the process."""
+def fuzz(name: str, seconds: int, seed: int, directory: Path) -> None:
+    """Fuzz one target, with its output in ``directory``. libFuzzer ends the process."""
     import atheris
 
-    with atheris.instrument_imports(include=["kvserver"]):
-        from tests.campaigns.fuzz.targets import TARGETS
+    from tests.campaigns.fuzz.targets import TARGETS
+
+    with (directory / "output").open("w") as output:
+        os.dup2(output.fileno(), sys.stdout.fileno())
+        os.dup2(output.fileno(), sys.stderr.fileno())
+    corpus = directory / "corpus"
+    corpus.mkdir()
     for number, data in enumerate(TARGETS[name].seeds):
         (corpus / str(number)).write_bytes(data)
     logging.disable(logging.CRITICAL)
@@ -40,24 +49,19 @@ def fuzz(name: str, seconds: int, seed: int, corpus: Path) -> None:
 
 
 def run(name: str, seconds: int, seed: int) -> tuple[int, bool]:
-    """Fuzz one target in a child process; return the number of inputs, and whether all passed."""
-    with tempfile.TemporaryDirectory() as corpus:
-        arguments = [name, f"--seconds={seconds}", f"--seed={seed}", f"--corpus={corpus}"]
-        child = subprocess.run(
-            [sys.executable, "-m", __package__, *arguments],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            errors="replace",
-            check=False,
-        )
-    inputs = sum(map(int, re.findall(r"number_of_executed_units: (\d+)", child.stdout)))
-    edges = max(map(int, re.findall(r" cov: (\d+)", child.stdout)), default=0)
+    """Fuzz one target in a forked process; return the number of inputs, and whether all passed."""
+    with tempfile.TemporaryDirectory() as directory:
+        child = multiprocessing.get_context("fork").Process(target=fuzz, args=(name, seconds, seed, Path(directory)))
+        child.start()
+        child.join()
+        output = Path(directory, "output").read_text(errors="replace")
+    inputs = sum(map(int, re.findall(r"number_of_executed_units: (\d+)", output)))
+    edges = max(map(int, re.findall(r" cov: (\d+)", output)), default=0)
     print(f"{name}: {inputs:,} inputs covered {edges:,} edges", flush=True)
-    if child.returncode:
-        print(*[line for line in child.stdout.splitlines() if not line.startswith("#")][-50:], sep="\n")
-        print(f"To repeat it: python -m {__package__} {name} --replay FILE")
-    return inputs, not child.returncode
+    if child.exitcode:
+        print(*[line for line in output.splitlines() if not line.startswith("#")][-50:], sep="\n")
+        print(f"To repeat it: python -m {__package__} {name} --replay FILE", flush=True)
+    return inputs, child.exitcode == 0
 
 
 def main() -> int:
@@ -67,7 +71,6 @@ def main() -> int:
     parser.add_argument("--seconds", type=int, default=120, help="for each target")
     parser.add_argument("--seed", type=int, default=0, help="default: random")
     parser.add_argument("--replay", type=Path, metavar="FILE", help="check one saved input, without atheris")
-    parser.add_argument("--corpus", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.replay:
         if not options.target:
@@ -78,9 +81,11 @@ def main() -> int:
         return 0
     if find_spec("atheris") is None:
         parser.error("atheris is not installed; run: pip install -e '.[fuzz]'")
-    if options.corpus:
-        fuzz(options.target, options.seconds, options.seed, options.corpus)
-        return 0
+    import atheris
+
+    # This takes 20 seconds, so the targets share it. It also lists every module on stderr.
+    with redirect_stderr(io.StringIO()), atheris.instrument_imports(include=["kvserver"]):
+        import_module("tests.campaigns.fuzz.targets")
     FINDINGS.mkdir(parents=True, exist_ok=True)
     results = [run(name, options.seconds, options.seed) for name in NAMES if options.target in (None, name)]
     failures = sum(not has_passed for _, has_passed in results)
