@@ -33,6 +33,9 @@ DATABASE_NAME_QUERIES = {
 }
 """By supported kind of database: the query for its own name, which a connection pooler's alias does not change."""
 
+READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
+"""For the next transaction on MariaDB. At other levels, a read may return uncommitted rows or wait for them."""
+
 _threads = ThreadPool("recipes-database", spare_threads=0)
 """Apart from the handlers' threads, so that the relay keeps its Django connection between two polls."""
 

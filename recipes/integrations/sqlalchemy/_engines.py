@@ -15,8 +15,15 @@ from sqlalchemy.pool import SingletonThreadPool, StaticPool
 from sqlalchemy.util import greenlet_spawn
 
 from recipes._base.loggers import get_logger
+from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.integrations._outbox.outbox import check_service
-from recipes.integrations._outbox.tables import DATABASE_NAME_QUERIES, Database, MissingTableError, is_missing_table
+from recipes.integrations._outbox.tables import (
+    DATABASE_NAME_QUERIES,
+    READ_COMMITTED,
+    Database,
+    MissingTableError,
+    is_missing_table,
+)
 from recipes.service.base import BaseService
 
 logger = get_logger("recipes.outbox")
@@ -67,6 +74,15 @@ class Binding:
             )
         self.database = Database(_label(self.engine), greenlet_spawn if is_async else None)
         self._has_warned = False
+        self._has_connected = False
+        register_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Give the child a new pool if background work has used this one, whose connections the parent keeps using."""
+        if self._has_connected:
+            self._has_connected = False
+            keep(self.engine.pool)
+            self.engine.dispose(close=False)
 
     def connection_of(self, transaction: Transaction, table: Table) -> Connection:
         """Return the connection of the caller's transaction, once the ORM's pending changes have been sent on it.
@@ -77,9 +93,10 @@ class Binding:
         if isinstance(transaction, scoped_session):
             transaction = transaction()
         if isinstance(transaction, Session):
-            transaction.flush()
+            if not transaction._flushing:  # a listener for a flush cannot start another
+                transaction.flush()
             try:
-                bind = transaction.get_bind(clause=table)
+                bind = transaction.get_bind(clause=table.insert())  # a session may route reads to a replica
             except UnboundExecutionError:  # the session has an engine for each model, but none for this table
                 bind = self.engine
             transaction = transaction.connection(bind_arguments={"bind": bind})
@@ -87,8 +104,8 @@ class Binding:
             is_async = isinstance(transaction, AsyncSession | async_scoped_session | AsyncConnection)
             fix = f"use Async{self._owner}" if is_async else "pass the one that makes your other changes"
             raise TypeError(f"session: expected a Session or a Connection, not {type(transaction).__name__}; {fix}")
-        if transaction.engine is not self.engine:
-            self._warn_if_other_database(transaction.engine)
+        if not self._has_warned:
+            self._warn_if_other_table(transaction, table)
         return transaction
 
     async def run_in(self, transaction: AsyncTransaction, operation: Callable[[Transaction], T]) -> T:
@@ -104,26 +121,39 @@ class Binding:
             )
         return await transaction.run_sync(operation)
 
-    def _warn_if_other_database(self, engine: Engine) -> None:
-        if not self._has_warned and _label(engine) != self.database.label:
+    def _warn_if_other_table(self, connection: Connection, table: Table) -> None:
+        own, used = _location(self.engine, table), _location(connection, table)
+        if used != own:
             self._has_warned = True
             logger.warning(
                 "an %s for %s was used in a transaction on %s, which it does not read: unless both are one database, "
                 "create one for each",
                 self._owner,
-                self.database.label,
-                _label(engine),
+                own,
+                used,
             )
 
     @contextmanager
     def own_connection(self, table: Table) -> Iterator[Connection]:
-        """Yield a connection for background work, and commit."""
+        """Yield a connection for background work, and commit. The application's isolation level does not apply."""
+        self._has_connected = True
         with explain_missing(table), self.engine.connect() as connection:
             if self.engine.dialect.name == "postgresql":
-                # One statement per poll instead of three, and no part in the application's serialization conflicts.
-                connection.execution_options(isolation_level="AUTOCOMMIT")
+                level = "READ COMMITTED" if self._needs_transaction else "AUTOCOMMIT"  # one statement instead of three
+                connection.execution_options(isolation_level=level)
+            elif self.engine.dialect.name != "sqlite":
+                connection.exec_driver_sql(READ_COMMITTED)
             yield connection
             connection.commit()
+
+    @property
+    def _needs_transaction(self) -> bool:
+        """Whether even a single statement needs a transaction on PostgreSQL.
+
+        asyncpg prepares and executes it in two requests, which PgBouncer would send to different server connections.
+        A listener may choose the schema or the role with ``SET LOCAL``.
+        """
+        return self.engine.dialect.driver == "asyncpg" or bool(self.engine.dispatch.begin)
 
     @property
     def locks_scanned_rows(self) -> bool:
@@ -131,14 +161,25 @@ class Binding:
         return self.engine.dialect.name in ("mysql", "mariadb")
 
 
-def _label(engine: Engine) -> str:
+def _address(engine: Engine) -> str:
     """Return a name for the database that has no credentials, and is the same for a blocking and an async driver."""
     url = engine.url
     host = url.host or url.query.get("host") or url.query.get("unix_socket") or ""
     port = f":{url.port}" if url.port else ""
+    return f"{url.get_backend_name()}://{host}{port}/{url.database or ''}"
+
+
+def _label(engine: Engine) -> str:
+    """Return what distinguishes an engine from those of other databases and tenants."""
     schemas = engine.get_execution_options().get("schema_translate_map")
-    label = f"{url.get_backend_name()}://{host}{port}/{url.database or ''}"
-    return f"{label} with the schemas {schemas}" if schemas else label
+    return f"{_address(engine)} with the schemas {schemas}" if schemas else _address(engine)
+
+
+def _location(bind: Engine | Connection, table: Table) -> str:
+    """Return the database and the schema in which an engine or a connection finds a table."""
+    schemas = bind.get_execution_options().get("schema_translate_map") or {}
+    schema = schemas.get(table.schema, table.schema)
+    return f"{_address(bind.engine)} (schema {schema})" if schema else _address(bind.engine)
 
 
 def table_name(name: str) -> str:

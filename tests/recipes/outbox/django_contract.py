@@ -43,7 +43,9 @@ def database() -> dict[str, object]:
 
         pymysql.install_as_MySQLdb()
     engine = "django.db.backends.mysql" if kind == "mariadb" else "django.db.backends.postgresql"
-    return {"ENGINE": engine, "NAME": url.database, "USER": url.username, "HOST": url.host, "PORT": url.port}
+    options = {"isolation_level": "read uncommitted"} if kind == "mariadb" else {}  # the relay must not use it
+    address = {"NAME": url.database, "USER": url.username, "HOST": url.host, "PORT": url.port}
+    return {"ENGINE": engine, "OPTIONS": options, **address}
 
 
 settings.configure(
@@ -136,8 +138,10 @@ def test_row_that_commits_after_later_ones_is_not_skipped_and_delays_none(svc):
         with transaction.atomic():
             for _ in range(30):
                 outbox.publish("orders", "quick")
-        until(lambda: not rows())
         connections.close_all()
+
+    def stored() -> list[str]:
+        return [message.text for message in Topic(svc.client, "orders").messages()]
 
     svc.start()
     with transaction.atomic():
@@ -145,8 +149,9 @@ def test_row_that_commits_after_later_ones_is_not_skipped_and_delays_none(svc):
         other = threading.Thread(target=publish_others)
         other.start()
         other.join()
+        until(lambda: len(stored()) >= 30)
     until(lambda: not rows())
-    assert [message.text for message in Topic(svc.client, "orders").messages()] == ["quick"] * 30 + ["slow"]
+    assert stored() == ["quick"] * 30 + ["slow"]
 
 
 def test_backlog_is_measured_and_expired_claims_are_deleted(svc):

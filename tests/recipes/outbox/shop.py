@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from sqlalchemy import create_engine, func, select
+from sqlalchemy import Engine, create_engine, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 from recipes.client.event_loops.background import background_loop
@@ -29,9 +29,9 @@ def define_models():
 class Shop:
     """The application in one process."""
 
-    def __init__(self, url: str, *, name: str = "shop", creates_tables: bool = True, **options) -> None:
+    def __init__(self, url: str | Engine, *, name: str = "shop", creates_tables: bool = True, **options) -> None:
         self.svc = Service(name, ttl=60, **options)
-        self.engine = create_engine(url)
+        self.engine = url if isinstance(url, Engine) else create_engine(url)
         self.metadata, self.Account = define_models()
         self.outbox = Outbox(self.svc, self.engine, metadata=self.metadata)
         self.inbox = Inbox(self.svc, self.engine, metadata=self.metadata)

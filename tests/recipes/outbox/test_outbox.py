@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import subprocess
+import sys
 import threading
 from datetime import UTC, datetime, timedelta
 from uuid import uuid4
@@ -13,9 +15,10 @@ from alembic.migration import MigrationContext
 from alembic.operations import Operations
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
-from sqlalchemy import MetaData, StaticPool, Table, create_engine, event, select
+from sqlalchemy import Insert, MetaData, StaticPool, Table, create_engine, event, select
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.util import greenlet_spawn
 
 import recipes
 from recipes.errors import RecipeError
@@ -66,13 +69,15 @@ def test_each_event_arrives_although_the_table_is_empty_between_them(open_shop, 
         assert len(shop.drained()) == count
 
 
-def test_row_that_commits_after_later_ones_is_not_skipped_and_delays_none(open_shop, server_url):
-    shop = open_shop(server_url)
-    shop.svc.start()
+@pytest.mark.parametrize("level", [None, "READ UNCOMMITTED", "SERIALIZABLE"])
+def test_row_that_commits_after_later_ones_is_not_skipped_and_delays_none(open_shop, server_url, level):
+    shop = open_shop(create_engine(server_url, isolation_level=level))
+    shop.start_relay()
     with shop.begin() as slow:
         shop.outbox.publish(slow, "events", "slow", key="a")
         shop.publish(*["quick"] * 30, key="b")
-        assert shop.drained() == ["quick"] * 30
+        until(lambda: len(shop.stored()) >= 30)
+        assert shop.stored() == ["quick"] * 30
     assert shop.drained()[30:] == ["slow"]
 
 
@@ -101,6 +106,83 @@ def test_sessions_with_scopes_binds_or_an_outer_transaction_are_joined(open_shop
         outer.rollback()
     shop.svc.start()
     assert shop.drained() == ["scoped"]
+
+
+def test_session_that_reads_from_a_replica_writes_the_row_to_the_primary(open_shop, sqlite_url):
+    shop, replica = open_shop(sqlite_url), create_engine("sqlite://")
+
+    class RoutingSession(Session):
+        def get_bind(self, mapper=None, *, clause=None, bind=None, **_):
+            return bind or (shop.engine if isinstance(clause, Insert) else replica)
+
+    with RoutingSession() as session, session.begin():
+        shop.outbox.publish(session, "events", "x")
+    assert shop.rows() == 1
+
+
+def test_listener_for_a_flush_can_publish(open_shop, sqlite_url):
+    shop = open_shop(sqlite_url)
+    with shop.begin() as session:
+        event.listen(session, "after_flush", lambda *_: shop.outbox.publish(session, "events", "opened"))
+        session.add(shop.Account(id=1))
+    assert shop.rows() == 1
+
+
+@pytest.mark.slow
+def test_relay_uses_the_schema_that_a_listener_sets_for_each_transaction(open_shop, postgresql):
+    engine = create_engine(postgresql.create_database())
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE SCHEMA shop")
+    event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("SET LOCAL search_path = shop"))
+    shop = open_shop(engine)
+    shop.publish("x")
+    shop.svc.start()
+    assert shop.drained() == ["x"]
+
+
+@pytest.mark.slow
+@pytest.mark.asyncio
+async def test_asyncpg_prepares_and_executes_in_one_transaction_as_pgbouncer_requires(postgresql):
+    engine, metadata = create_async_engine(async_url(postgresql.create_database())), MetaData()
+    tables = AsyncOutbox(recipes.Service("shop"), engine, metadata=metadata)._writer._tables
+    in_transaction = []
+
+    def note(connection, *_) -> None:
+        in_transaction.append(connection.connection.driver_connection.is_in_transaction())
+
+    try:
+        async with engine.begin() as connection:
+            await connection.run_sync(metadata.create_all)
+        event.listen(engine.sync_engine, "after_cursor_execute", note)
+        await greenlet_spawn(tables.oldest)
+    finally:
+        await engine.dispose()
+    assert in_transaction == [True]
+
+
+FORKING_APPLICATION = """
+import os, sys
+from sqlalchemy import MetaData, create_engine
+from recipes.integrations.sqlalchemy import Outbox
+from recipes.sync import Service
+
+engine, metadata = create_engine(sys.argv[1]), MetaData()
+outbox = Outbox(Service("shop"), engine, metadata=metadata)
+metadata.create_all(create_engine(sys.argv[1]))
+outbox._writer._tables.oldest()
+if os.fork() == 0:
+    print("child", engine.pool.checkedin(), flush=True)
+    os._exit(0)
+os.wait()
+print("parent", engine.pool.checkedin())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_forked_child_does_not_inherit_the_connection_of_the_relay(sqlite_url):
+    output = subprocess.check_output([sys.executable, "-c", FORKING_APPLICATION, sqlite_url], text=True)
+    assert output.splitlines() == ["child 0", "parent 1"]
 
 
 def test_jobs_run_in_order_with_their_ids_and_headers(open_shop, url):
@@ -264,6 +346,16 @@ def test_transaction_on_another_database_is_warned_of_once(open_shop, sqlite_url
         shop.outbox.publish(session, "events", "1")
         shop.outbox.publish(session, "events", "2")
     assert sum("which it does not read" in message for message in caplog.messages) == 1
+
+
+@pytest.mark.parametrize(("schemas", "warnings"), [({None: "main"}, 1), ({"tenant": "main"}, 0)])
+def test_connection_that_moves_the_table_to_another_schema_is_warned_of(
+    open_shop, sqlite_url, caplog, schemas, warnings
+):
+    shop = open_shop(sqlite_url)
+    with shop.engine.begin() as connection, caplog.at_level(logging.WARNING):
+        shop.outbox.publish(connection.execution_options(schema_translate_map=schemas), "events", "x")
+    assert sum("(schema main), which it does not read" in message for message in caplog.messages) == warnings
 
 
 @pytest.mark.asyncio

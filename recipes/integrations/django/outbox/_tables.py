@@ -17,6 +17,7 @@ from django.db import DatabaseError, IntegrityError, connections, transaction
 from recipes.integrations._outbox.rows import Row, new_id
 from recipes.integrations._outbox.tables import (
     DATABASE_NAME_QUERIES,
+    READ_COMMITTED,
     Database,
     MissingTableError,
     Oldest,
@@ -61,9 +62,13 @@ def _objects(model: str, using: str) -> Iterator[Any]:
 def _own_transaction(model: str, using: str) -> Iterator[Any]:
     """Like :func:`_objects`, for background work. It leaves no transaction open, also with ``AUTOCOMMIT`` off."""
     with _objects(model, using) as objects:
+        connection = connections[using]
+        if connection.vendor == "mysql":
+            with connection.cursor() as cursor:
+                cursor.execute(READ_COMMITTED)
         yield objects
-        if not connections[using].get_autocommit():
-            connections[using].commit()
+        if not connection.get_autocommit():
+            connection.commit()
 
 
 class OutboxTables:
