@@ -14,6 +14,8 @@ subtrees:
         title: Hot reload
       - file: tutorials/build-a-shop
         title: Build a shop
+      - file: tutorials/use-a-database
+        title: Use a database
   - caption: Write an application
     entries:
       - file: how-to/background-tasks
