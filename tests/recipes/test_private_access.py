@@ -21,6 +21,7 @@ CLIENT_ATTRIBUTES = {"_core", "_problems"}
 
 READERS = {
     "_format": {"ctl"},  # of a configuration store
+    "_full_key": {"locks"},  # of a leased key, such as a contender
     "_runtime": {"ctl", "integrations", "testing"},  # of a service
     "_store": {"integrations", "service"},  # of a queue
 }
