@@ -713,6 +713,7 @@
   self_explanatory:
     - the outbox in DATABASES[…] was used inside a transaction on DATABASES[…]
     - an … for … was used in a transaction on …
+    - the table was emptied or replaced
 
 - heading: "## A job runs twice"
   introduction: |

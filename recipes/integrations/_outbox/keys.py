@@ -22,6 +22,7 @@ def outbox_base(table: str) -> str:
 class OutboxKeys(NamedTuple):
     """The keys of the outbox in one table of one database."""
 
+    identity: str
     election: str
     stored: str
     wake: str
@@ -30,4 +31,4 @@ class OutboxKeys(NamedTuple):
     def of(cls, table: str, identity: str) -> OutboxKeys:
         """Return the keys for a table's name and identity."""
         base = f"{outbox_base(table)}/{identity}"
-        return cls(f"{base}/relay", f"{base}/stored", f"{base}/wake")
+        return cls(identity, f"{base}/relay", f"{base}/stored", f"{base}/wake")

@@ -152,8 +152,8 @@ class Monitor:
             )
         return (
             f"its relay on {relay} does not store the oldest row",
-            "see that process in 'kvctl problems'. If it has no problem, it serves a copy of this database: stop "
-            f"all of this database's processes, run DELETE FROM {self._name}_id here, and start them again",
+            "see that process in 'kvctl problems'. If it has no problem, it serves a copy of this database: run "
+            f"DELETE FROM {self._name}_id here, and restart this database's processes",
         )
 
     async def _record_for_unstarted_service(self, record: ProblemRecord | None) -> ProblemRecord | None:

@@ -23,7 +23,7 @@ from recipes.errors import ClientError, LeaseNotFoundError, QueueFullError, is_t
 from recipes.integrations._outbox.held_rows import ForeignRowError, HeldRows
 from recipes.integrations._outbox.keys import OutboxKeys
 from recipes.integrations._outbox.rows import Envelope, Row
-from recipes.integrations._outbox.tables import Database, OutboxTable
+from recipes.integrations._outbox.tables import Database, DatabaseError, OutboxTable
 from recipes.jobs.queue._txn_writes import QueueWrites
 from recipes.jobs.queue.queue import Queue
 from recipes.pubsub._txn_writes import TopicWrites
@@ -97,7 +97,12 @@ class Transfer:
             if seqs and total > BATCH_BYTES_MAX:
                 break
             seqs.append(seq)
-        return self._table.rows(seqs) if seqs else []
+        if not seqs:
+            return []
+        rows = self._table.rows(seqs)
+        if self._table.identity() != self._keys.identity:  # processes that start now would elect a second relay
+            raise DatabaseError("the table was emptied or replaced, so its relay is elected again")
+        return rows
 
     async def _retry_held_rows(self) -> None:
         for hold in self.held.due():

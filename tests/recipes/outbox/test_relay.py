@@ -144,6 +144,18 @@ def test_services_that_share_a_table_elect_one_relay_and_hand_over(open_shop, sq
     assert second.drained() == ["1"]
 
 
+def test_relay_is_elected_again_after_its_database_was_flushed(open_shop, sqlite_url):
+    shop = open_shop(sqlite_url)
+    shop.start_relay()
+    before = keys_of(shop)
+    with shop.engine.begin() as connection:
+        connection.execute(text("DELETE FROM recipes_outbox_id"))
+    shop.publish("1")
+    assert shop.drained() == ["1"]
+    assert shop.svc.client.get(before.stored) is None
+    assert shop.svc.client.get(keys_of(shop).stored) is not None
+
+
 def test_each_database_has_its_own_relay_even_if_it_is_a_copy(open_shop, sqlite_url, tmp_path):
     shop = open_shop(sqlite_url)
     keys_of(shop)
