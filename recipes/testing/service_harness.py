@@ -27,7 +27,6 @@ from recipes.jobs.queue.status import find_job
 from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.schedules.store import ScheduleStore
 from recipes.locks.lock import Lock
-from recipes.pubsub.consumer_group._failure_report import LASTING_TRIES
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.offsets import ShardProgress
@@ -42,6 +41,9 @@ T = TypeVar("T")
 
 POLL_SECONDS = 0.01
 """How often the harness checks whether work is left."""
+
+ENDLESS_TRIES = 20
+"""A message with ``max_tries=None`` gets at least so many attempts in one run."""
 
 _REAL_MONOTONIC = staticmethod(time.monotonic)  # wrapped, since freezegun replaces a module's own references
 
@@ -60,7 +62,7 @@ class _GivenUp:
             message_id
             for shard in shards
             for message_id, tries in shard.tries.items()
-            if tries >= self._tries_at_start.setdefault((group, message_id), tries) + LASTING_TRIES
+            if tries >= self._tries_at_start.setdefault((group, message_id), tries) + ENDLESS_TRIES
         ]
         return {message_id[:KEY_DIGITS] for message_id in self._failing[group]}
 
@@ -112,8 +114,8 @@ class ServiceHarness:
         Delayed calls run in the order in which they are due, once nothing else is left. So do those with ``at``, and
         debounced ones, with their latest arguments.
 
-        A message with ``max_tries=None`` that keeps failing counts as a dead letter here. It stays pending with the
-        rest of its key, and the next call retries it.
+        A message with ``max_tries=None`` gets at least 20 attempts. If it keeps failing, it counts as a dead letter
+        here, but stays pending with the rest of its key, and the next call retries it.
 
         Args:
             allow_dead_letters: Whether the test expects calls or messages to fail permanently.

@@ -128,10 +128,11 @@ def resume(invocation: Invocation) -> None:
 
 def skip(invocation: Invocation) -> None:
     """Dead-letter one waiting message of a consumer group."""
-    if len(invocation.words) != 3:
-        hint = connected(invocation, partial(_skip_candidates, *invocation.words)) if len(invocation.words) == 2 else ""
+    words = invocation.words
+    if len(words) != 3:
+        hint = connected(invocation, partial(_skip_candidates, words[0], words[1])) if len(words) == 2 else ""
         raise bad_args(f"topics skip requires a topic, a consumer group, and the ID or offset of a message{hint}")
-    name, group, which = invocation.words
+    name, group, which = words
 
     async def write(client: Client) -> Skipped:
         await _warn_of_outdated_members(invocation, client, name, group)

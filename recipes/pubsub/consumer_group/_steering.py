@@ -23,7 +23,7 @@ from recipes.pubsub.consumer_group.dead_letters import DeadLetters
 from recipes.pubsub.consumer_group.layout import Layout, existing_layout, shard_finder
 from recipes.pubsub.consumer_group.lost_messages import unhandled_among
 from recipes.pubsub.keys import TopicKeys
-from recipes.pubsub.subscriber import Message, to_message
+from recipes.pubsub.subscriber import to_message
 
 SKIP_SECONDS = 10.0
 """How long a skip waits for the shard's owner."""
@@ -33,7 +33,7 @@ class SkipOutcome(Enum):
     """What has become of a message that an operator skipped. The value completes a sentence about the message."""
 
     DEAD = "is dead-lettered"
-    HANDLED = "was handled before it could be skipped"
+    HANDLED = "was handled or deleted before it could be skipped"
     PENDING = "will be dead-lettered as soon as a member reaches it"
 
 
@@ -84,24 +84,31 @@ async def skip_message(client: Client, keys: TopicKeys, group: str, which: str) 
         RecipeError: the group does not exist, or has no such waiting message, or several have that offset.
     """
     layout = await existing_layout(client, keys, group)
-    message = await _waiting_message(client, layout, plain_name("message", which))
-    request = keys.skips(group) + message.id
-    written = await client.txn(then=[Put(request, str(message.offset))])
-    shard = layout.shards[shard_finder(keys, len(layout.shards))(to_bytes(keys.messages + message.id))]
+    message_id, offset = await _waiting_message(client, layout, plain_name("message", which))
+    request = keys.skips(group) + message_id
+    written = await client.txn(then=[Put(request, str(offset))])
+    shard = layout.shards[shard_finder(keys, len(layout.shards))(to_bytes(keys.messages + message_id))]
     if layout.is_claimed and shard.obeys_controls:
         with suppress(TimeoutError):
             async with asyncio.timeout(SKIP_SECONDS), client.watch(request, start_revision=written.revision) as events:
                 while await client.get(request) is not None:
                     await events.next()
-    letter = keys.dead_letters(group)[0] + message._name
-    found = await client.txn(then=[Get(request, count_only=True), Get(letter, count_only=True)])
+    letter = keys.dead_letters(group)[0] + message_id
+    reads = [
+        Get(request, count_only=True),
+        Get(letter, count_only=True),
+        Get(f"{letter}/", prefix=True, count_only=True),
+    ]
+    found = await client.txn(then=reads)
     if found.range(0).count:
-        return Skipped(message.id, SkipOutcome.PENDING)
-    return Skipped(message.id, SkipOutcome.DEAD if found.range(1).count else SkipOutcome.HANDLED)
+        return Skipped(message_id, SkipOutcome.PENDING)
+    return Skipped(
+        message_id, SkipOutcome.DEAD if found.range(1).count or found.range(2).count else SkipOutcome.HANDLED
+    )
 
 
-async def _waiting_message(client: Client, layout: Layout, which: str) -> Message:
-    """Return the unhandled message with this id or offset, without its value. It may be a retried dead letter."""
+async def _waiting_message(client: Client, layout: Layout, which: str) -> tuple[str, int]:
+    """Return the id and the offset of an unhandled message, given one of them. It may be a retried dead letter."""
     keys = layout.keys
     revived = keys.dead_letters(layout.group)[2]
     if which.isdecimal():
@@ -113,7 +120,9 @@ async def _waiting_message(client: Client, layout: Layout, which: str) -> Messag
     found = await client.txn(then=[stored, Get(revived, prefix=True, keys_only=True)])
     messages = [to_message(keys, item) for item in unhandled_among(keys, layout.shards, list(found.range(0)))]
     messages += map(DeadLetters(client, keys, layout.group).revived, found.range(1))
-    matches = {message.id: message for message in messages if which in (message.id, str(message.offset))}
+    matches = {message.id: message.offset for message in messages if which in (message.id, str(message.offset))}
+    if not matches and any(which in shard.tries for shard in layout.shards):
+        return which, 0  # retention has deleted it, but its shard's owner still retries it from memory
     if not matches:
         raise RecipeError(
             f"group {layout.group!r} of topic {keys.name!r} is not waiting for a message {which}: it is handled, "
@@ -121,4 +130,4 @@ async def _waiting_message(client: Client, layout: Layout, which: str) -> Messag
         )
     if len(matches) > 1:
         raise RecipeError(f"several waiting messages have offset {which}; pass one of their ids: {' '.join(matches)}")
-    return matches.popitem()[1]
+    return matches.popitem()

@@ -150,6 +150,17 @@ async def test_skipped_message_is_never_delivered_by_a_group_that_was_not_moving
     assert not await kv.range(KEYS.controls("billing"), prefix=True)
 
 
+async def test_skip_reaches_a_failing_message_that_retention_has_deleted(kv):
+    topic = Topic(kv, "orders")
+    await publish(kv, range(1))
+    async with topic.consume("billing", shards=1, max_tries=None) as member:
+        delivery = await member.next(SECONDS_MAX)
+        await delivery.nack(delay=600)
+        await topic.trim(keep=0)
+        assert (await skip_message(kv, KEYS, "billing", delivery.message.id)).outcome is SkipOutcome.DEAD
+        assert [letter.message.text for letter in await member.dead_letters()] == ["0"]
+
+
 async def test_skip_refuses_what_is_handled_unknown_or_ambiguous(kv):
     topic = Topic(kv, "orders")
     [handled] = await publish(kv, range(1))

@@ -48,6 +48,8 @@ FINISH_SECONDS = 240.0
 
 CONVERGE_SECONDS = 30.0
 
+SKIP_SECONDS = 2.0
+
 LOSS_WARNING = re.compile(r"(trimmed|deleted|expired).* before .*handled")
 LOSS_PROBLEM = "messages_lost"
 
@@ -232,17 +234,26 @@ class PubSub(Simulation):
 
     async def check_outcome(self) -> None:
         await self.wait_for_fleet()
-        if self.script.release.max_tries is None:
-            for message in self._topic.published.values():
-                if message.failures == POISON:
-                    await self._skip(self._groups[0], message)
+        is_endless = self.script.release.max_tries is None
+        skipping = asyncio.create_task(self._skip_poison(self._groups[0])) if is_endless else None
         await self.wait_until(lambda: not any(group.waiting for group in self._groups), FINISH_SECONDS)
-        await self.converge(self._differences, CONVERGE_SECONDS)
+        # A member also retries the messages that are deleted by now, which the ledger does not wait for.
+        await self.converge(self._differences, FINISH_SECONDS if is_endless else CONVERGE_SECONDS)
+        if skipping is not None:
+            skipping.cancel()
         for group in self._groups:
             warnings = [text for text in self._loss_warnings if group.name in text]
             if warnings and max(group.lost_range()) == 0:
                 self.report("false alarm/log", f"{group.name} has lost nothing, but logs: {warnings[0]}")
         await self._check_limits_apply()
+
+    async def _skip_poison(self, group: GroupLedger) -> None:
+        """Skip each message that would be retried forever, once it has failed."""
+        while True:
+            for message, history in list(group.histories.items()):
+                if message.failures == POISON and history.ended("failed") and not history.is_dead:
+                    await self._skip(group, message)
+            await asyncio.sleep(SKIP_SECONDS)
 
     async def _differences(self) -> dict[str, str]:
         """Compare the ledger with what ``kvctl topics`` and ``svc.health()`` show."""
