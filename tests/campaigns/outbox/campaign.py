@@ -133,7 +133,7 @@ class Campaign:
         self._in_store = StoreObserver(self._kv, self._history)
         self._programs: dict[tuple[str, str], Program] = {}
         self._starts = itertools.count()
-        self._is_ending = False
+        self._expected_codes: set[int | None] = {None}
 
     def run(self, seconds: float) -> History:
         """Inject faults for at least so long and at least one round, let the work finish, and return the evidence."""
@@ -203,7 +203,7 @@ class Campaign:
     async def _supervise(self) -> None:
         while True:
             for program in self._programs.values():
-                if program.returncode or (program.returncode == 0 and not self._is_ending):
+                if program.returncode not in self._expected_codes:
                     self._history.findings.append(f"exit: {program.name} has ended with {program.returncode}")
             if self._history.violations():
                 raise ViolationError
@@ -335,7 +335,7 @@ class Campaign:
     async def _finish(self) -> None:
         """Stop the writers, let the others finish their work, and stop those too."""
         await self._until(self._are_ready, "the processes did not restart")
-        self._is_ending = True
+        self._expected_codes |= {0, -signal.SIGTERM}  # a process that has just restarted has no signal handler yet
         await self._stop(["writer"], signal.SIGUSR1)
         await self._until(self._is_drained, "the outbox, the queue or the topic was not drained")
         await self._stop(["relay", "consumer"], signal.SIGTERM)
@@ -350,7 +350,8 @@ class Campaign:
         for program in programs:
             program.send(how)
         await self._until(
-            lambda: all(program.returncode == 0 for program in programs), f"a {' or '.join(roles)} did not exit"
+            lambda: all(program.returncode in self._expected_codes - {None} for program in programs),
+            f"a {' or '.join(roles)} did not exit",
         )
 
     async def _is_drained(self) -> bool:
