@@ -256,6 +256,8 @@ def history(invocation: Invocation) -> None:
     if any(record["refused"] for record in records):
         columns.append("refused")
     show(invocation, records, columns)
+    if records and len(records) == limit:
+        invocation.eprint(f"These are the newest {limit} versions. For older ones, raise --limit.")
     if not records:
         invocation.eprint(f"there is no configuration at {_full_key(invocation)}{_namespace_hint(invocation)}")
 
