@@ -153,7 +153,9 @@ async def _exit(
     traceback: TracebackType | None,
 ) -> bool:
     """If the body was interrupted, for example by Ctrl-C, this does not wait for an unreachable cluster."""
-    with past_deadline(kind is not None and not issubclass(kind, Exception)):
+    if kind is None or issubclass(kind, Exception):
+        return bool(await manager.__aexit__(kind, error, traceback))
+    with past_deadline():
         return bool(await manager.__aexit__(kind, error, traceback))
 
 

@@ -55,7 +55,7 @@ class LockSpec:
 def block_spec(
     runtime: Runtime, name: str, timeout: float | timedelta | None, limit: int, values: Mapping[str, object]
 ) -> LockSpec:
-    """Validate the arguments of ``svc.lock``, and record its name for ``kvctl role grant-service``."""
+    """Return the spec of ``svc.lock``, and record its name for ``kvctl role grant-service``."""
     if not isinstance(name, str) or not name:
         raise TypeError('lock() takes a lock name: write svc.lock(f"orders/{order_id}")')
     if values:
@@ -67,7 +67,6 @@ def block_spec(
     spec = LockSpec(runtime, f"svc.lock({name!r})", name, timeout, limit)
     if has_memory_address(name):
         raise TypeError(f"{spec.label}: a memory address differs between processes; use an id in the name")
-    spec.create()
     if len(runtime.uses) < RECORDED_USES_MAX:
         runtime.uses.add(RecipeUse("lock", template))
     return spec
@@ -80,10 +79,11 @@ class LockEntry:
 
     Args:
         spec: The lock.
+        lock: Its recipe, which no other entry uses.
         entered: Lists this entry from its entering to its exit.
     """
 
-    def __init__(self, spec: LockSpec, entered: list[LockEntry]) -> None:
+    def __init__(self, spec: LockSpec, lock: Acquirable[Any], entered: list[LockEntry]) -> None:
         runtime = spec.runtime
         self.call = LockedCall(
             label=spec.label,
@@ -94,7 +94,7 @@ class LockEntry:
             skips=spec.skips,
         )
         self.outer_held: Any = self.call.reenter()
-        self._lock = spec.create()
+        self._lock = lock
         self._entered = entered
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -141,6 +141,7 @@ class BaseServiceLock:
     def __init__(self, spec: LockSpec) -> None:
         self._spec = spec
         self._entered: list[LockEntry] = []
+        self._unused = [spec.create()]  # validates the arguments now, and then serves the first block
 
     def __enter__(self) -> Any:
         entry = self._entry_for_thread()
@@ -161,9 +162,16 @@ class BaseServiceLock:
     ) -> None:
         leave(self._callers_entry(), kind, error, traceback)
 
+    def _new_entry(self) -> LockEntry:
+        try:
+            lock = self._unused.pop()  # atomic, since threads may share this object
+        except IndexError:
+            lock = self._spec.create()
+        return LockEntry(self._spec, lock, self._entered)
+
     def _entry_for_thread(self) -> LockEntry:
         """Return the entry of a ``with`` block, or raise if this thread must not block."""
-        return LockEntry(self._spec, self._entered)
+        return self._new_entry()
 
     def _expose(self, held: object) -> object:
         """Return a handle on the background loop as blocking code sees it."""
@@ -175,12 +183,15 @@ class BaseServiceLock:
         Another task or thread closes a dropped generator. For that, return the entry of its context, or else one whose
         owner has ended.
         """
+        entries = self._entered[::-1]
+        if len(entries) == 1:
+            return entries[0]
         caller = current_caller()
 
         def likelihood(entry: LockEntry) -> tuple[bool, bool, bool]:
             return entry.call.owner is caller, entry.call.is_in_context, not is_running(entry.call.owner)
 
-        return max(self._entered[::-1], key=likelihood)
+        return max(entries, key=likelihood)
 
     if not TYPE_CHECKING:  # a type checker should still reject it
 
@@ -199,7 +210,7 @@ class ServiceLock(BaseServiceLock):
         def __enter__(self) -> Held: ...
 
     async def __aenter__(self) -> Held:
-        entry = LockEntry(self._spec, self._entered)
+        entry = self._new_entry()
         held = await entry.__aenter__()
         entry.call.begin(held)
         return cast(Held, held)
