@@ -11,6 +11,7 @@ import re
 import sys
 import tempfile
 from contextlib import redirect_stderr
+from hashlib import sha256
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
@@ -44,7 +45,18 @@ def fuzz(name: str, seconds: int, seed: int, directory: Path) -> None:
         "artifact_prefix": f"{FINDINGS / name}-",
         "print_final_stats": 1,
     }
-    atheris.Setup([name, str(corpus), *(f"-{flag}={value}" for flag, value in flags.items())], TARGETS[name].check)
+
+    def check(data: bytes) -> None:
+        try:
+            TARGETS[name].check(data)
+        except Exception as error:
+            # libFuzzer saves only hangs here: its handler for failures runs at exit, which a forked process skips.
+            path = FINDINGS / f"{name}-crash-{sha256(data).hexdigest()[:16]}"
+            path.write_bytes(data)
+            print(f"{type(error).__name__} for the input in {path}", flush=True)
+            raise
+
+    atheris.Setup([name, str(corpus), *(f"-{flag}={value}" for flag, value in flags.items())], check)
     atheris.Fuzz()
 
 
