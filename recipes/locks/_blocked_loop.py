@@ -71,5 +71,5 @@ def _keys_of_other_tasks(task: asyncio.Task[Any]) -> set[bytes]:
         if contender is None or other is None or other is task:
             continue
         if other.get_loop() is task.get_loop() and not other.done():
-            keys.add(contender._full_key)
+            keys.add(contender._client.namespace + contender.key)
     return keys
