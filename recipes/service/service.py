@@ -110,7 +110,10 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
 
         It also works after the start, and calls with equal arguments then return the same view. On an event loop such
         a view is empty until its first listing, so ``await view.wait_for()`` before you pick. On any other thread this
-        method waits for that listing, for two seconds at most. Close a late view that you no longer need.
+        method waits for that listing, for two seconds at most.
+
+        Such a view stays open until the service stops. Closing it earlier stops its updates for all its callers. A
+        custom strategy or an ``is_failure`` function equals only itself, so create it once, not for each call.
         """
         return self._discover(service, strategy=strategy, tags=tags, ejection=ejection, cache=cache)
 
