@@ -27,6 +27,7 @@ from recipes._core.file_cache import FileCache, Snapshot
 from recipes._core.function_monitor import Listeners
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
+from recipes.client.event_loops.cross_thread import run_on_loop
 from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.discovery._opening import Opening
@@ -110,6 +111,7 @@ class Discovery(Openable):
         self._lock = _thread.RLock()  # for _outstanding. Native: an interrupt can leave gevent's held
         self._listeners = Listeners(client, "listener", f"the view of service {service!r}")
         self._opening: Opening | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None  # set if the view was opened for a caller on any thread
         self._mirror = Mirror(
             client,
             prefix,
@@ -135,6 +137,7 @@ class Discovery(Openable):
         """Leave the in-flight counts and round-robin positions to the parent. The view resumes automatically."""
         self._outstanding = {}
         self._opening = None
+        self._loop = None
         self._lock = _thread.RLock()
         self._known = InstanceSet(self._known.by_id, object())
         if self._grace.records:
@@ -307,6 +310,8 @@ class Discovery(Openable):
         Raises:
             TimeoutError: The condition was not met in time.
         """
+        if (loop := self._loop) is not None and loop is not asyncio.get_running_loop():
+            return await run_on_loop(self.wait_for(condition, timeout=timeout), loop)
         holds = condition if condition is not None else _has_available
         await self._condition.wait_for(
             lambda: call_inline(holds, self), timeout, lambda time: f"{self!r}: the condition was not met within {time}"
@@ -401,6 +406,7 @@ class Discovery(Openable):
 
     def _open_soon(self, loop: asyncio.AbstractEventLoop) -> None:
         """Open the view on a loop, from any thread. Until then it can be read, and is empty."""
+        self._loop = loop
         self._opening = Opening(loop, self._open_in_background)
 
     async def _open_in_background(self) -> None:
@@ -415,6 +421,7 @@ class Discovery(Openable):
         """Stop watching."""
         if self._opening is not None:
             await self._opening.cancel()
+        self._loop = None
         self._listeners.close()
         self._grace.close()
         await self._mirror.close()

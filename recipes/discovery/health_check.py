@@ -52,7 +52,7 @@ def check_of(check: Check | str | None, address: str, timeout: float) -> Check |
     target = check
     if check.startswith("/"):
         scheme, _, rest = address.rpartition("://")
-        target = f"{scheme or 'http'}://{rest.partition('/')[0]}{check}"
+        target = f"{'https' if scheme.lower() == 'https' else 'http'}://{rest.partition('/')[0]}{check}"
     try:
         return NetworkCheck(target, address, timeout * CHECK_SHARE_MAX).verify
     except ValueError as error:
@@ -61,7 +61,9 @@ def check_of(check: Check | str | None, address: str, timeout: float) -> Check |
 
 
 def _http_status(result: object) -> int | None:
-    """Return the status of a response object, or of a view's ``(body, status)``. Return None for any other result."""
+    """Return an ``HTTPStatus``, the status of a response object or of a view's ``(body, status)``, or else None."""
+    if isinstance(result, HTTPStatus):
+        return int(result)
     in_tuple = result[1:2] if isinstance(result, tuple) else ()
     statuses = (*in_tuple, *(getattr(result, name, None) for name in ("status_code", "status", "code")))
     return next((int(one) for one in statuses if isinstance(one, int) and 100 <= one <= 599), None)
@@ -201,7 +203,8 @@ class HealthCheck:
             return _Failure(f"health check failed: it returned a response with the status {status}")
         if not result:
             return _Failure("health check failed: it did not return True")
-        if status is None and not hasattr(result, "__bool__") and not self._has_warned:
+        may_be_error_status = isinstance(result, int) and 400 <= result <= 599  # or a count, so it cannot fail
+        if status is None and (may_be_error_status or not hasattr(result, "__bool__")) and not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "%s: the health check returned a %s, which passes whatever it contains: return a bool",

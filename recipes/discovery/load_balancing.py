@@ -250,6 +250,15 @@ def pick_with(
         return strategy.pick(instances, outstanding, key)
 
 
+def strategy_key(strategy: Strategy | None) -> Hashable:
+    """Return a key that is equal for built-in strategies with equal arguments. A custom one equals only itself."""
+    if type(strategy) is ZoneFirst:
+        return ZoneFirst, strategy._zone, strategy._field, strategy._least, strategy_key(strategy._strategy)
+    if type(strategy) in _THREAD_SAFE:
+        return type(strategy), id(getattr(strategy, "_rng", None))
+    return id(strategy)
+
+
 def _cumulative_weights(instances: Sequence[Instance]) -> list[float]:
     return list(accumulate(instance.weight for instance in instances))
 

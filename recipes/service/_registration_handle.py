@@ -37,7 +37,8 @@ class RegistrationHandle:
         of this process, such as after a lost lease or a failed check.
 
         The worker processes of one server share a record, which has the values of the worker that wrote it last. A new
-        worker starts with the declared values, so make the same update in every worker.
+        worker starts with the declared values, so make the same update in every worker. In a forked child, an update
+        has no effect until that child starts the service itself.
 
         Args:
             metadata: All key-value labels. They replace the previous ones.

@@ -6,11 +6,14 @@ is shown once per line of code, and does not say what to do instead.
 
 from __future__ import annotations
 
+import inspect
+import sys
 import weakref
 from collections.abc import Callable, Coroutine
-from functools import partial, update_wrapper
+from functools import wraps
 from typing import Any, TypeVar, cast
 
+from recipes._base.callables import mark_coroutine_function
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.loop_bypass import running_loop
 
@@ -44,25 +47,16 @@ def _report(coroutine: Coroutine[Any, Any, object]) -> None:
     )
 
 
-class _ThreadMethod(partial[Any]):
-    """A bound method. As a ``partial`` of an ``async def``, it still counts as a coroutine function for frameworks."""
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        return reported_if_dropped(super().__call__(*args, **kwargs))
-
-
-class _Descriptor:
-    def __init__(self, function: Callable[..., Coroutine[Any, Any, Any]]) -> None:
-        self._function = function
-        update_wrapper(self, function)  # type: ignore[arg-type]
-
-    def __get__(self, instance: object, owner: type | None = None) -> object:
-        method = self._function.__get__(instance, owner)
-        if instance is None or running_loop() is not None:
-            return method
-        return update_wrapper(_ThreadMethod(method), method)
-
-
 def must_be_awaited(method: F) -> F:
-    """Apply :func:`reported_if_dropped` to the results of an ``async def`` method."""
-    return cast(F, _Descriptor(method))
+    """Apply :func:`reported_if_dropped` to the results of an ``async def`` method.
+
+    The result is an ordinary function that counts as a coroutine function, as frameworks and ``unittest.mock`` expect.
+    """
+
+    @wraps(method)
+    def call(*args: object, **kwargs: object) -> Coroutine[Any, Any, object]:
+        return reported_if_dropped(method(*args, **kwargs))
+
+    if sys.version_info < (3, 12):  # inspect knows no marker yet. The flag does not change how the code runs.
+        call.__code__ = call.__code__.replace(co_flags=call.__code__.co_flags | inspect.CO_COROUTINE)
+    return cast(F, mark_coroutine_function(call))

@@ -18,6 +18,7 @@ from recipes.config.hot_config import HotConfig
 from recipes.config.internals import keys_read_by, service_config
 from recipes.discovery.discovery import Discovery
 from recipes.discovery.health_check import Check
+from recipes.discovery.load_balancing import strategy_key
 from recipes.discovery.own_address import LOOPBACK, PORT_MAX, is_bare_host, join_host_port
 from recipes.discovery.shared_registration import SharedRegistration
 from recipes.jobs.cron.cron import check_overlap
@@ -619,7 +620,8 @@ class BaseService(Generic[Enqueued]):
 
     def _discover(self, service: str, **options: Any) -> Discovery:
         options["tags"] = as_tuple(options["tags"])
-        arguments = (service, id(options["strategy"]), options["tags"], options["ejection"], options["cache"])
+        strategy = strategy_key(options["strategy"])
+        arguments = (service, strategy, frozenset(options["tags"]), options["ejection"], options["cache"])
         view = self._views.add(arguments, partial(Discovery, self._runtime.client, service, wait=False, **options))
         if self._runtime.loop is None:  # grant-service sees only what an import declares
             self._runtime.uses.add(RecipeUse("discovery", service))

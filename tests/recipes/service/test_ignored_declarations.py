@@ -6,6 +6,7 @@ import asyncio
 import gc
 import inspect
 import logging
+from unittest import mock
 
 import pytest
 
@@ -159,3 +160,15 @@ def test_publish_is_a_coroutine_function_on_a_plain_thread_too(create):
     assert inspect.iscoroutinefunction(recipes.Service.publish)
     assert list(inspect.signature(svc.publish).parameters)[:2] == ["topic", "value"]
     assert asyncio.run(svc.publish("events", "1")) > 0
+
+
+def test_publish_can_be_mocked_like_any_async_method(create):
+    svc = create(recipes)
+    assert svc.publish.__self__ is svc
+    for options in ({}, {"autospec": True}):
+        with mock.patch.object(recipes.Service, "publish", **options) as publish:
+            asyncio.run(svc.publish("events", "1"))
+        publish.assert_awaited_once()
+    double = mock.create_autospec(recipes.Service, instance=True)
+    asyncio.run(double.publish("events", "1"))
+    double.publish.assert_awaited_once_with("events", "1")

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from collections import Counter
+from http import HTTPStatus
 from types import SimpleNamespace
 
 import pytest
 import pytest_asyncio
 
 import recipes
-from recipes import Client, Ejection, Registry, RoundRobin, ZoneFirst
+from recipes import Client, Ejection, Registry, RoundRobin, TwoChoices, ZoneFirst
 from recipes.discovery import health_check
 from recipes.integrations.grpc import AsyncChannel
 from tests.recipes.discovery.both_apis import both_apis, entered, result
-from tests.support.waiting import eventually
+from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -125,6 +127,12 @@ async def test_path_is_checked_on_the_registered_port(api, create, shop, web_ser
         assert all("503" in problem.cause for problem in svc.health().problems)
 
 
+async def test_path_is_requested_although_the_address_has_the_scheme_tcp(web_server):
+    check = health_check.check_of("/healthz", f"tcp://{await web_server(503)}", 30)
+    with pytest.raises(health_check.ProbeFailedError, match="503"):
+        await check()
+
+
 async def test_check_fails_after_its_own_timeout(create, monkeypatch):
     monkeypatch.setattr(health_check, "STARTING_SECONDS", 0)
     svc = create(recipes)
@@ -139,7 +147,9 @@ async def test_check_fails_after_its_own_timeout(create, monkeypatch):
 
 
 @both_apis
-@pytest.mark.parametrize("response", [SimpleNamespace(status_code=503), SimpleNamespace(status=503), ("down", 503)])
+@pytest.mark.parametrize(
+    "response", [SimpleNamespace(status_code=503), SimpleNamespace(status=503), ("down", 503), HTTPStatus(503)]
+)
 async def test_check_that_returns_an_error_response_fails(api, create, shop, monkeypatch, response):
     monkeypatch.setattr(health_check, "STARTING_SECONDS", 0)
     svc = create(api)
@@ -150,7 +160,9 @@ async def test_check_that_returns_an_error_response_fails(api, create, shop, mon
         assert not shop.instances
 
 
-@pytest.mark.parametrize(("value", "warnings"), [(True, 0), (SimpleNamespace(status_code=200), 0), ({"ok": False}, 1)])
+@pytest.mark.parametrize(
+    ("value", "warnings"), [(True, 0), (1, 0), (SimpleNamespace(status_code=200), 0), ({"ok": False}, 1), (503, 1)]
+)
 async def test_check_whose_result_is_always_true_passes_with_a_warning(create, shop, caplog, value, warnings):
     svc = create(recipes)
     calls = []
@@ -190,6 +202,40 @@ async def test_view_that_async_code_creates_after_the_start_can_be_awaited_or_ca
         client = svc.httpx(services=[svc.discover("web", strategy=RoundRobin())])
         assert (await client.get("http://web/healthz")).status_code == 200
         svc.discover("unused")  # the stop may overtake its opening
+
+
+@both_apis
+async def test_late_calls_share_a_view_if_their_strategies_have_equal_arguments(api, create):
+    svc = create(api)
+
+    def discover_all() -> list:
+        strategies = [None, RoundRobin(), TwoChoices(), ZoneFirst("a"), ZoneFirst("b"), ZoneFirst("a", RoundRobin())]
+        return [svc.discover("web", strategy=strategy) for strategy in strategies]
+
+    async with entered(svc):
+        views = discover_all()
+        assert discover_all() == views
+        assert [views.count(view) for view in views] == [1] * len(views)
+        assert svc.discover("web", tags=["a", "b"]) == svc.discover("web", tags=["b", "a"])
+
+
+async def test_late_view_can_be_awaited_on_another_event_loop(create, kv):
+    svc = create(recipes)
+    is_waiting = threading.Event()
+
+    def has_instance(view) -> bool:
+        is_waiting.set()
+        return bool(view.available)
+
+    async def pick() -> str:
+        async with asyncio.timeout(SECONDS_MAX):
+            return (await svc.discover("web").wait_for(has_instance)).pick().id
+
+    async with svc:
+        picking = asyncio.create_task(asyncio.to_thread(asyncio.run, pick()))
+        await eventually(is_waiting.is_set)
+        await add(kv, "a")
+        assert await picking == "a"
 
 
 async def test_view_that_a_resource_creates_during_the_start_is_opened(create, kv):
