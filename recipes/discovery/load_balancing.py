@@ -27,7 +27,7 @@ from typing import Protocol
 from recipes._base.arguments import whole_number
 from recipes._base.instance import Instance
 from recipes.client.event_loops.forking import after_fork_in_child
-from recipes.discovery.instance_set import Candidates, candidates, failing_in, filter_key_of
+from recipes.discovery.instance_set import Candidates, candidates, failing_in, filter_key_of, without
 from recipes.discovery.memoized import Memoized
 from recipes.discovery.outlier_ejection import Ejection, Outliers  # noqa: F401 - their released import path
 
@@ -197,7 +197,7 @@ class Rendezvous:
 class ZoneFirst:
     """Zone-aware load balancing: prefers the caller's zone and falls back to all instances.
 
-    With ``ejection``, it also falls back while more of the zone's instances fail than may be ejected.
+    With ``ejection``, it avoids the zone's failing instances even if there are more of them than may be ejected.
 
     Args:
         zone: The caller's zone.
@@ -212,17 +212,19 @@ class ZoneFirst:
         self._strategy = strategy if strategy is not None else default_strategy()
         self._field = field
         self._least = whole_number("least", least)
-        self._near = Memoized(self._in_zone)
+        self._preferred = Memoized(self._prefer)
 
-    def _in_zone(self, instances: Sequence[Instance]) -> tuple[Instance, ...]:
+    def _prefer(self, instances: Sequence[Instance]) -> Sequence[Instance]:
+        """Return the zone's instances if enough of them work, and otherwise all but the zone's failing ones."""
         near = [instance for instance in instances if instance.metadata.get(self._field) == self._zone]
-        is_failing = not failing_in(instances).isdisjoint(map(_ID, near))
-        return candidates(() if is_failing else near, filter_key_of(instances))
+        failing = [instance for instance in near if instance.id in failing_in(instances)]
+        if failing:
+            return without(instances, failing) or instances
+        return candidates(near, filter_key_of(instances)) if len(near) >= self._least else instances
 
     def pick(self, instances: Sequence[Instance], outstanding: Mapping[str, int], key: str | None = None) -> Instance:
         """Return an instance in the caller's zone if it has enough, otherwise one from any zone."""
-        near = self._near.of(instances)
-        return pick_with(self._strategy, near if len(near) >= self._least else instances, outstanding, key)
+        return pick_with(self._strategy, self._preferred.of(instances), outstanding, key)
 
 
 _THREAD_SAFE = frozenset(

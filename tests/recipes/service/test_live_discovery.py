@@ -299,5 +299,5 @@ async def test_zone_first_leaves_a_zone_whose_failures_exceed_the_limit_on_eject
         view.report(first, failed=True)
         assert {view.pick().id for _ in range(10)} == {"a2"}
         view.report(second, failed=True)
-        assert [view.pick().id for _ in range(10)].count("b1") == 5
+        assert [view.pick().id for _ in range(10)].count("b1") == 10
         assert len(view.ejected) == 1
