@@ -554,12 +554,12 @@
         No other request is served while it waits, and it raises if one of them holds the lock. Use `recipes.Service`
         with `async with svc.lock(...)`, or make the endpoint a plain `def`.
     - messages:
-        - the request that entered …
+        - the request that entered
       fix: |
         A generator still holds a lock after its request, usually a cancelled download, and your code refers to it. Close
         it, or [take the lock in a dependency](service.md#locks-in-fastapi).
     - messages:
-        - this version of AnyIO does not show …
+        - this version of AnyIO does not show
       fix: |
         A request may not be able to reenter or release its own lock.
         [An async dependency](service.md#locks-in-fastapi) works with every version.
@@ -1133,6 +1133,9 @@
         Nothing was published or enqueued. Write `svc.from_thread(svc.publish(...))`, or use `recipes.sync.Service`.
   self_explanatory:
     - "service … ignores the variable …"
+    - Service(endpoints=) takes precedence
+    - only kvctl reads it
+    - service … is not registered by serve()
     - "…: the health check returned a …"
 
 - heading: "## A Service does not shut down cleanly"
