@@ -872,9 +872,14 @@ class ClientConnection(Http2Connection):
         return None
 
     @property
+    def quiet_seconds(self) -> float:
+        """The time since the server's last bytes."""
+        return self._clock() - self._last_received_at
+
+    @property
     def silent_seconds(self) -> float:
-        """The time since the server's last bytes if a ping is unanswered, and otherwise 0."""
-        return 0.0 if self._keepalive_sent_at is None else self._clock() - self._last_received_at
+        """Like :attr:`quiet_seconds` if a ping is unanswered, and otherwise 0."""
+        return 0.0 if self._keepalive_sent_at is None else self.quiet_seconds
 
     def send_keepalive(self, now: float) -> bool:
         """Ping the server, unless a ping is in flight or rate-limited; :meth:`on_tick` enforces the timeout.

@@ -146,9 +146,12 @@ class ServerHealthCheck:
         if connection is None or connection.closed:
             self._timer = None
             return
-        self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check)
         overdue = self._overdue_calls(connection)
         is_silent = connection.bytes_received == self._bytes_received
+        delay = CHECK_SECONDS
+        if not (is_silent or overdue):  # a silence may have begun since the last check, and that part counts too
+            delay = max(CHECK_SECONDS / 2, CHECK_SECONDS - connection.quiet_seconds)
+        self._timer = asyncio.get_running_loop().call_later(delay, self._check)
         if not is_silent:
             has_called = connection.last_call != self._last_call
             self._is_suspected = has_called and connection.stream_count > 0
