@@ -33,12 +33,13 @@ class Application:
         self._name = name
         self._numbers = itertools.count()
         self._reader = Service("reader", namespace=namespace)
+        self._caller = Service("caller", namespace=namespace)  # a pure reader; the other one reports its version
         self._locker = Service("locker", namespace=namespace)
         self._publisher = Service("publisher", namespace=namespace)
         self._subscriber = Service("subscriber", namespace=namespace)
         self._candidate = Service("candidate", namespace=namespace)
         self._settings = self._reader.config(SETTINGS_KEY, Settings, default=Settings())
-        self._instances = self._reader.discover(WATCHED_SERVICE)
+        self._instances = self._caller.discover(WATCHED_SERVICE)
         self._subscriber.subscribe("events")(self._receive)
         self._candidate.leader("role")(self._lead)
 
@@ -47,7 +48,7 @@ class Application:
         print(Event(self._name, kind, began or ended, ended, number, text).encode(), flush=True)
 
     async def run(self) -> None:
-        async with self._reader, self._locker, self._publisher, self._subscriber, self._candidate:
+        async with self._reader, self._caller, self._locker, self._publisher, self._subscriber, self._candidate:
             stop = asyncio.create_task(asyncio.to_thread(sys.stdin.read))
             await asyncio.gather(self._read(stop), self._repeat(self._lock, stop), self._repeat(self._publish, stop))
 
