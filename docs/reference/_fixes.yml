@@ -929,6 +929,14 @@
       fix: |
         Nothing was stored. [Name the other values too](config.md#defaults-that-set-cannot-keep).
     - messages:
+        - the readers of this base declare different values for …
+      fix: |
+        Nothing was stored. Name the value that all readers should get, or set the flag in each service's own document.
+    - messages:
+        - the document is stored already, but a process reports a rejection
+      fix: |
+        `kvctl config status KEY` names the process. Correct the file and publish it, or roll back.
+    - messages:
         - … is stored under its alias …
       fix: |
         Nothing was stored. Publish the document with the field renamed, or name the alias and pass `--unchecked`.

@@ -10,7 +10,16 @@ from typing import NamedTuple
 
 from kvserver.errors import Code
 from recipes.client.types import Json
-from recipes.config._bases import BASES_MARK, bases_in, declared_only, dependents_in, leaves, merge, sources
+from recipes.config._bases import (
+    BASES_MARK,
+    DEPENDENTS_MARK,
+    bases_in,
+    declared_only,
+    dependents_in,
+    leaves,
+    merge,
+    sources,
+)
 from recipes.config.document import DocumentFormat, Path, read_document
 from recipes.config.field_names import has_field
 from recipes.config.history import ConfigVersion
@@ -92,12 +101,20 @@ async def read_bases(store: ConfigReader, schema: Schema) -> list[StoredLayer]:
 
 
 async def _base_keys(store: ConfigReader, schema: Schema) -> list[str]:
-    schemas = [schema]
-    if schema and BASES_MARK not in schema:  # an earlier release stored it last, but services keep copies of their own
-        schemas = [
-            decode_schema(item) for item in await store._if_permitted(models_prefix(store.key), limit=MODELS_MAX)
-        ]
-    return next(([base.key for base in bases] for bases in map(bases_in, schemas) if bases), [])
+    return [base.key for base in bases_in(await with_layer_marks(store, schema))]
+
+
+async def with_layer_marks(store: ConfigReader, schema: Schema) -> Schema:
+    """Return a stored schema that names the key's bases and dependents, even if an earlier release stored it last.
+
+    Such a release drops both marks, but services keep copies of their own schemas.
+    """
+    if not schema or BASES_MARK in schema:
+        return schema
+    models = [decode_schema(item) for item in await store._if_permitted(models_prefix(store.key), limit=MODELS_MAX)]
+    dependents = {key: format for one in (*models, schema) for key, format in dependents_in(one).items()}
+    bases = next((one[BASES_MARK] for one in models if bases_in(one)), [])
+    return {**schema, BASES_MARK: bases, DEPENDENTS_MARK: dependents}
 
 
 def inherited_from(bases: Sequence[StoredLayer], schema: Schema) -> Json:

@@ -20,7 +20,7 @@ from typing import Any, cast
 import pydantic
 
 from recipes.client.types import Json
-from recipes.config._bases import merge
+from recipes.config._bases import leaves, merge
 from recipes.config.document import Path
 from recipes.config.field_names import has_field
 from recipes.config.flags import Flag
@@ -127,6 +127,23 @@ def lost_presets(schema: Schema, stored: Json, named: Collection[Path], inherite
             errors.append(
                 f"{place} is not stored yet, so the value that the program gives {names} would be lost: "
                 f"set {names} in the same command"
+            )
+    return errors
+
+
+def disputed_flags(schema: Schema, stored: Json, named: Collection[Path]) -> list[str]:
+    """Return an error for each new flag of a base whose readers declare different values for fields that are not named.
+
+    The base can hold only one value, so storing either would switch the feature for the other readers.
+    """
+    errors = []
+    for group in _created_groups(stored, named):
+        declared = [dict(leaves(one["value"], group)) for one in _descriptions(schema, stored, group) if "value" in one]
+        differing = {path for one in declared for other in declared for path in one if one[path] != other.get(path)}
+        if unnamed := [path for path in sorted(differing) if not any(path[: len(one)] == one for one in named)]:
+            names = ", ".join(map(".".join, unnamed))
+            errors.append(
+                f"the readers of this base declare different values for {names}: set that in the same command"
             )
     return errors
 

@@ -18,6 +18,7 @@ from recipes.config.field_names import field_at, has_field, path_of
 from recipes.config.keys import schema_key
 from recipes.config.merging import with_field
 from recipes.config.presets import (
+    disputed_flags,
     is_preset_by_argument,
     lost_presets,
     presets_of,
@@ -69,6 +70,8 @@ class SchemaEditor:
         self._check_aliases(stored, [path[:-1] for path in named])
         self._check_result(stored, plain, named)
         self._reject(lost_nulls(named, schema, self.format), plain)
+        if self.check and dependents_in(schema) and (errors := disputed_flags(schema, stored, named)):
+            raise ValueError("; ".join(errors))
         if self.check and (errors := lost_presets(schema, stored, named, self.inherited)):
             raise ValueError(f"{'; '.join(errors)}. Or call update() in the program, which knows its defaults")
         return plain

@@ -31,7 +31,7 @@ from recipes.client.types import Json
 from recipes.config._editing.model_editor import ModelEditor
 from recipes.config._editing.recovery import differences
 from recipes.config._editing.yaml_aliases import describe_detached
-from recipes.config._stored_bases import describe_overrides, inherited_from, read_bases
+from recipes.config._stored_bases import describe_overrides, inherited_from, read_bases, with_layer_marks
 from recipes.config.binding import Binding, raw_of
 from recipes.config.document import Path, flatten, nest, read_document, write_document
 from recipes.config.editing import assignments
@@ -169,7 +169,7 @@ class ConfigStore(ConfigReader):
         return await self._update(update, why or f"set {', '.join(changes)}", who, timeout)
 
     async def _editor(self, check: bool, timeout: float | timedelta | None) -> SchemaEditor:
-        schema = await self._usable_schema(timeout) or {}
+        schema = await with_layer_marks(self, await self._usable_schema(timeout) or {})
         bases = await read_bases(self, schema)
         unknown = "; ".join(base.problem for base in bases if base.problem)
         return SchemaEditor(

@@ -27,7 +27,11 @@ async def store_schema(client: Client, key: str, own: dict[str, Json]) -> None:
     """Merge a starting process's schema into the stored one."""
     while True:
         item = await client.get(schema_key(key))
-        writes = _replace(key, item, merged_schema(own, decode_schema(item)))
+        stored = decode_schema(item)
+        schema = merged_schema(own, stored)
+        if len(dependents_in(schema)) > 1:  # an edit of a base must keep the defaults of its other readers too
+            _add_presets(schema, stored)
+        writes = _replace(key, item, schema)
         if not writes or await client.txn(when=[is_still(schema_key(key), item)], then=writes):
             return
 

@@ -30,7 +30,7 @@ from recipes.config.rollout import describe_reach
 from recipes.config.schema import coerce_scalars, properties_at, rules_at
 from recipes.config.status import ReaderStatus, notes_on
 from recipes.config.store import DOCUMENT_BYTES_MAX, ConfigStore
-from recipes.ctl.admin._config.changes import changed_fields, is_equal
+from recipes.ctl.admin._config.changes import changed_fields, is_equal, overridden_changes
 from recipes.ctl.admin._config.waiting import NAMED_MAX, wait_until_applied
 from recipes.ctl.core.application import connected, show
 from recipes.ctl.core.arguments import pairs_of
@@ -320,14 +320,22 @@ def publish(invocation: Invocation) -> None:
 
     async def equal_version(store: ConfigStore) -> int:
         old = await store.current()
-        return old.version if old is not None and is_equal(store, old, document) else 0
+        if old is None or not is_equal(store, old, document):
+            return 0
+        # A job that failed because of a rejection must not look healthy when it is run again.
+        readers = await readers_of(store) if await usable_schema(store) else []  # a role may cover only the document
+        if rejected := [one for one in readers if one.state == "rejected"]:
+            reason = readable(rejected[0].rejection)
+            invocation.eprint(f"warning: the document is stored already, but a process reports a rejection: {reason}")
+        return old.version
 
     if invocation.flags.on("if-changed") and (active := _with_store(invocation, equal_version)):
         _done(invocation, "unchanged", active)
         return
 
-    async def change(store: ConfigStore) -> int:
+    async def change(store: CommandStore) -> int:
         old = await store.current()
+        store.caveats += await overridden_changes(store, old, document)
         replaced = expected if expected >= 0 else 0 if old is None else old.version
         version = await store.publish(document, why=why, who=who, expect_version=replaced)
         await _print_changes(invocation, store, old, document)
@@ -354,8 +362,9 @@ def stage(invocation: Invocation) -> None:
     except ValueError:
         raise bad_args(f"--percent={invocation.flags.text('percent')}: must be above 0 and at most 100") from None
 
-    async def change(store: ConfigStore) -> int:
+    async def change(store: CommandStore) -> int:
         old = await store.current()
+        store.caveats += await overridden_changes(store, old, document)
         version = await store.stage(document, percent=percent, labels=labels, why=why, who=who)
         await _print_changes(invocation, store, old, document)
         return version

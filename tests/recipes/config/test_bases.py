@@ -286,6 +286,37 @@ async def test_edit_of_a_base_warns_of_a_document_that_overrides_it(
 
 
 @pytest.mark.asyncio
+async def test_base_knows_its_dependents_after_an_earlier_release_has_stored_its_schema(
+    kv: Client, declare: Declare, caplog: pytest.LogCaptureFixture
+) -> None:
+    await kv.put("c", {"price": 2})
+    async with declare("shop", Shop(), base="common")[0]:
+        await shows(kv, "common", ("shop", 0, "current"))
+        await kv.put("common@schema", Shop.model_json_schema())
+        await ConfigStore(kv, "common").update({"price": 3})
+    assert "c overrides price" in caplog.text
+
+
+@pytest.mark.asyncio
+async def test_edit_of_a_base_keeps_the_defaults_of_every_reader(kv: Client) -> None:
+    class Reports(BaseModel):
+        db: Database = Database(host="replica")
+        beta: Flag = Flag(False)
+
+    common = ConfigStore(kv, "common")
+    async with HotConfig(kv, "reports", model=Reports, base="common", default=Reports()):
+        await eventually(common.schema)
+    async with config_of(kv):
+        await eventually(lambda: _declares(kv, "price"))
+    with pytest.raises(ConfigInvalidError, match=r"db\.host would be lost"):
+        await common.update({"db.port": 1})
+    with pytest.raises(ConfigInvalidError, match=r"different values for beta\.enabled:"):
+        await common.update({"beta.percent": 5})
+    await common.update({"beta.enabled": False})
+    assert await stored(kv, "common") == {"beta": {"enabled": False}}
+
+
+@pytest.mark.asyncio
 async def test_kvctl_shows_sources_and_redacts_the_secrets_of_every_reader(kv: Client, kvctl: Kvctl) -> None:
     base = await ConfigStore(kv, "common").publish({"price": 5, "db": {"password": "s3cret"}, "smtp_token": "s3cond"})
     own = await ConfigStore(kv, "c").publish({"price": 7})

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 
 from recipes.client.types import Json
-from recipes.config._stored_bases import inherited_from, read_bases
+from recipes.config._bases import leaves
+from recipes.config._stored_bases import describe_overrides, inherited_from, read_bases, with_layer_marks
 from recipes.config.document import flatten, nest
 from recipes.config.editing import describe_changes, is_same_data
 from recipes.config.history import Action, ConfigVersion
@@ -48,6 +50,20 @@ async def changed_fields(store: ConfigStore, old: ConfigVersion | None, document
         return [f"replaced version {old.version}, which cannot be parsed"]
     after = _as_read(store, store.show(replace(old, document=document), old))
     return describe_changes(before, after, schema, inherited) or ["changed a secret, or the quoting of a value"]
+
+
+async def overridden_changes(store: ConfigStore, old: ConfigVersion | None, document: str) -> list[str]:
+    """Return a warning for each stronger document that hides a value which the new document of a base changes.
+
+    Raises:
+        ConfigInvalidError: The document cannot be parsed.
+    """
+    before = {}
+    with suppress(ConfigInvalidError):  # every value is new if the stored version cannot be parsed
+        before = {} if old is None else dict(leaves(_as_read(store, old.document)))
+    after = leaves(_as_read(store, document))
+    changed = [path for path, value in after if path not in before or not is_same_data(before[path], value)]
+    return await describe_overrides(store, await with_layer_marks(store, await usable_schema(store)), changed)
 
 
 def _as_read(store: ConfigStore, document: str) -> Json:
