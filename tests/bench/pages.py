@@ -1,9 +1,10 @@
 """``python -m tests.bench.pages RUN.json ...``: write the figures of runs into the documentation.
 
 A run is a file written by ``python -m tests.bench --json``. The default run, those with ``--members 3`` and
-``--large``, and those of ``tests.bench.workloads``, ``tests.bench.peers`` and ``tests.bench.coordination`` complement
-each other. Each table replaces the text between ``<!-- bench NAME -->`` and ``<!-- end -->``; tables that no run covers
-are left unchanged. ``--print`` shows the tables and writes nothing.
+``--large``, and those of ``tests.bench.workloads``, ``tests.bench.peers``, ``tests.bench.coordination`` and
+``tests.bench.outbox`` complement each other. Each table replaces the text between ``<!-- bench NAME -->`` and
+``<!-- end -->``; tables that no run covers are left unchanged.
+``--print`` shows the tables and writes nothing.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from tests.bench.drawing import draw
 from tests.bench.figures import geometric_mean
 from tests.bench.fixed import PERCENTILES
 from tests.bench.markdown import Line, machine, number, table
+from tests.bench.outbox import tables as outbox
 from tests.bench.peers import tables as peers
 from tests.bench.servers import TLS, TLS_ALONE
 from tests.bench.workloads import tables as workloads
@@ -46,6 +48,7 @@ class Runs:
         self.workloads = [run for run in runs if "workloads" in run]
         self.peers = [run for run in runs if "peers" in run]
         self.coordination = [run for run in runs if "coordination" in run]
+        self.outbox = [run for run in runs if "outbox" in run]
         self.rows = {(run["environment"]["members"], row["name"]): row for run in self.runs for row in run["rows"]}
 
     def median(self, name: str, server: str, members: int = 1) -> float | None:
@@ -257,6 +260,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     places = {place[2]: place[3] for page in pages() for place in PLACE.finditer(page.read_text())}
     for run in runs.peers:
         found |= peers.tables(run, against_etcd(found.get("calls") or places["calls"]))
+    for run in runs.outbox:
+        found |= outbox.tables(run)
     recipe_headlines = places.get("headlines", "")
     other_headlines = found.get("headlines", recipe_headlines)
     for run in runs.coordination:

@@ -10,9 +10,14 @@ from importlib.util import find_spec
 from tests.support.processes import ServerProcess
 
 
+def missing_libraries(*libraries: str) -> list[str]:
+    """Return which of these libraries are not installed, each with its installation command."""
+    return [f"{name} is not installed: pip install -e '.[bench]'" for name in libraries if not find_spec(name)]
+
+
 def missing(*libraries: str) -> list[str]:
     """Return what is not installed of the server and these libraries, each with its installation command."""
-    found = [f"{name} is not installed: pip install -e '.[bench]'" for name in libraries if not find_spec(name)]
+    found = missing_libraries(*libraries)
     if not shutil.which("redis-server"):
         found.append(
             "redis-server is not installed: micromamba create -p DIR -c conda-forge redis-server, and add DIR/bin to "

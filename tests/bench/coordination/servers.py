@@ -55,11 +55,21 @@ SERVERS: dict[str, type[ServerProcess]] = {
 }
 
 
+def missing_nats() -> list[str]:
+    """Return the installation command of the NATS server, if that is not installed."""
+    if shutil.which("nats-server"):
+        return []
+    return ["nats-server is not on PATH: go install github.com/nats-io/nats-server/v2@latest"]
+
+
+def nats_version() -> str:
+    """Return the version of the NATS server."""
+    return subprocess.check_output(["nats-server", "--version"], text=True).rpartition("v")[2].strip()
+
+
 def missing() -> list[str]:
     """Return what is not installed, each with its installation command."""
-    found = redis_server.missing("nats", *LIBRARIES)
-    if not shutil.which("nats-server"):
-        found.append("nats-server is not on PATH: go install github.com/nats-io/nats-server/v2@latest")
+    found = redis_server.missing("nats", *LIBRARIES) + missing_nats()
     if not ZOOKEEPER_JAR.exists():
         found.append(f"{ZOOKEEPER_JAR} is missing: apt-get install zookeeper")
     return found
@@ -67,7 +77,6 @@ def missing() -> list[str]:
 
 def versions() -> str:
     """Return the versions of the peers and their clients."""
-    nats = subprocess.check_output(["nats-server", "--version"], text=True).rpartition("v")[2].strip()
     command = ["java", "-classpath", str(ZOOKEEPER_JAR), "org.apache.zookeeper.Version", "--short"]
     zookeeper = subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL).strip()
-    return f"ZooKeeper {zookeeper}, NATS {nats}, {redis_server.versions('nats-py', *LIBRARIES)}"
+    return f"ZooKeeper {zookeeper}, NATS {nats_version()}, {redis_server.versions('nats-py', *LIBRARIES)}"
