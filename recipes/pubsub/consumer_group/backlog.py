@@ -346,7 +346,7 @@ class Backlog:
             if room.is_full:
                 break
             key = head.id[:KEY_DIGITS]
-            if self._behind[key] and (taken := take(self._behind[key])):
+            if self._behind[key] and (taken := _take_distinct(take, self._behind[key], head)):
                 self._followers[key] = len(taken)
                 followers += taken
         self._waiting_bytes -= sum([len(message.value) for message in followers])
@@ -800,6 +800,24 @@ def _take_while(joins: Callable[[Message], bool], queue: deque[Message]) -> list
     taken = []
     while queue and joins(queue[0]):
         taken.append(queue.popleft())
+    return taken
+
+
+def _take_distinct(
+    take: Callable[[deque[Message]], list[Message]], queue: deque[Message], head: Message
+) -> list[Message]:
+    """Take the messages behind ``head``, up to the first that repeats an id.
+
+    A batch's messages are tracked by id. An id can be published again once retention has deleted its message, which
+    a member may still hold.
+    """
+    taken = take(queue)
+    ids = {head.id}
+    for place, message in enumerate(taken):
+        if message.id in ids:
+            queue.extendleft(reversed(taken[place:]))
+            return taken[:place]
+        ids.add(message.id)
     return taken
 
 

@@ -60,6 +60,32 @@ async def test_batches_keep_each_keys_order_and_never_share_a_key(kv, endpoint, 
     assert (max(sizes), overlaps) == (50, [])
 
 
+async def test_id_that_is_published_again_after_a_trim_starts_another_batch(kv, endpoint, namespace):
+    batches = []
+    proceed = asyncio.Event()
+
+    async def store(texts: list[str], deliveries: list[Delivery]) -> None:
+        batches.append((texts, deliveries[0]._shard._backlog))
+        await proceed.wait()
+
+    def prefetched() -> int:
+        return len(batches[0][1]._read)
+
+    topic = Topic(kv, "orders")
+    async with service(endpoint, namespace, store, 1, batch=10):
+        await topic.publish("first", key="a")
+        await eventually(lambda: batches)
+        await topic.publish("old", key="a", id="status")
+        await eventually(lambda: prefetched() == 1)
+        await topic.trim(keep=0)
+        await topic.publish("new", key="a", id="status")
+        await topic.publish("last", key="a")
+        await eventually(lambda: prefetched() == 3)
+        proceed.set()
+        await eventually(lambda: "last" in batches[-1][0])
+    assert [texts for texts, _ in batches] == [["first"], ["old"], ["new", "last"]]
+
+
 async def test_batch_does_not_wait_to_fill_and_keeps_the_order_of_one_txn(kv, endpoint, namespace):
     batches = []
     proceed = asyncio.Event()
