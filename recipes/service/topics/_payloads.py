@@ -48,9 +48,9 @@ def payload_parser(annotation: Any, adapter: TypeAdapter[Any]) -> Callable[[Mess
     kinds = list(alternatives(annotation))
     if not any(map(_is_text, kinds)):
         return partial(_json_or_text, adapter)
-    if all(_is_text(kind) or kind in _SCALARS for kind in kinds):
-        return partial(_text_or_json, adapter)
-    return partial(_object_or_text, adapter)
+    has_no_objects = all(_is_text(kind) or kind in _SCALARS for kind in kinds)
+    parse = partial(_text_or_json if has_no_objects else _object_or_text, adapter)
+    return partial(_parsed_or_binary, parse, adapter) if bytes in kinds else parse
 
 
 def _is_text(kind: Any) -> bool:
@@ -60,7 +60,7 @@ def _is_text(kind: Any) -> bool:
         return kind is LiteralString
     if issubclass(kind, Enum):
         return any(isinstance(member.value, str) for member in kind)
-    return issubclass(kind, str | PurePath) or is_secret(kind)
+    return issubclass(kind, str | bytes | PurePath) or is_secret(kind)
 
 
 def _as_text(adapter: TypeAdapter[Any], message: Message) -> object:
@@ -91,6 +91,17 @@ def _text_or_json(adapter: TypeAdapter[Any], message: Message) -> object:
 
 
 def _object_or_text(adapter: TypeAdapter[Any], message: Message) -> object:
+    """Only a root model and an enum member are published as a JSON scalar. A date or a ``Decimal`` is not."""
+    from pydantic import BaseModel
+
     value = _json_or_text(adapter, message)
-    is_misread = type(value) in _SCALARS and value != message.value.decode(errors="replace")
-    return _text_or_json(adapter, message) if is_misread else value
+    is_object = isinstance(value, BaseModel | Enum) or message.value.lstrip().startswith((b"{", b"["))
+    return value if is_object else _text_or_json(adapter, message)
+
+
+def _parsed_or_binary(parse: Callable[[Message], object], adapter: TypeAdapter[Any], message: Message) -> object:
+    try:
+        message.value.decode()
+    except UnicodeDecodeError:
+        return adapter.validate_python(message.value)
+    return parse(message)

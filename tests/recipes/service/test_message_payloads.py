@@ -1,6 +1,8 @@
 """What is published arrives as that."""
 
 from dataclasses import dataclass
+from datetime import datetime, timedelta
+from decimal import Decimal
 from enum import Enum, IntEnum, StrEnum
 from typing import Annotated, Any, Literal, NewType
 from uuid import UUID
@@ -69,6 +71,12 @@ def receive(annotation, published):
         (Command | UUID, ID),
         (Literal["true", "flush"], "true"),
         (str | None, "7"),
+        (Level | str, Level.HIGH),
+        (bytes | None, b"null"),
+        (bytes | None, b"\xff"),
+        (Annotated[bytes, Field(max_length=9)], b'"quoted"'),
+        (Placed | bytes, b'"quoted"'),
+        (Placed | bytes, Placed(id=7)),
         (Annotated[str, Field(max_length=9)], 'a "é"\n'),
         (Any, "hello"),
         (Any, ""),
@@ -120,6 +128,15 @@ def test_text_arrives_as_it_was_published(annotation, caplog):
     for text in ("ada", "null", "true", "7", "1.50", '"quoted"', " 7 ", "", "[1]", '{"a": 1}'):
         assert receive(annotation, text) == text
     assert not caplog.text
+
+
+@pytest.mark.parametrize("other", [datetime, timedelta, Decimal, bytes])
+def test_digits_stay_text_beside_a_type_that_json_reads_from_a_number(other):
+    assert receive(str | other, "1.50") == "1.50"
+
+
+def test_payload_that_is_not_text_arrives_as_bytes():
+    assert receive(str | bytes, b"\xff") == b"\xff"
 
 
 def test_published_objects_are_not_mistaken_for_text():
