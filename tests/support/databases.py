@@ -65,6 +65,12 @@ class DatabaseServer:
     def _serve_command(self) -> list[str]:
         raise NotImplementedError
 
+    @property
+    def pid(self) -> int:
+        """The id of the server's main process."""
+        assert self._process is not None, "not running"
+        return self._process.pid
+
     def create_database(self) -> str:
         """Create an empty database, and return its URL."""
         name = f"test_{next(_numbers)}"
