@@ -8,7 +8,7 @@ INSTALL := $(BIN)/python .ci/install.py
 
 EVERYDAY := demo test test-quick test-slow lint docs pages proxies venv
 OCCASIONAL := campaign bench coverage constraints pyright proto test-search test-minimum test-newest test-windows
-CAMPAIGNS := trust chaos network model sim fuzz embedded robustness storage-soak calls frameworks wagtail pythons guides kubernetes stateful-set compose
+CAMPAIGNS := trust chaos network model sim fuzz embedded robustness storage-soak calls frameworks outbox wagtail pythons guides kubernetes stateful-set compose
 BENCHMARKS = $(shell sed -n 's/^bench-\([a-z-]*\):.*/\1/p' Makefile)
 
 # Selects a campaign or benchmark. Only the command line counts: some systems export the host's name as NAME.
@@ -98,7 +98,7 @@ test-minimum: $(VENV)/.dev ## the main suite with the oldest allowed packages, a
 	$(BIN)/python -m tests.platforms protobuf5
 	$(BIN)/python -m tests.platforms protobuf-newest
 
-test-trust: $(VENV)/.dev ## the campaigns of docs/trust.md, and its table; needs Linux, Go and PostgreSQL (ONLY=chaos)
+test-trust: $(VENV)/.dev ## the campaigns of docs/trust.md, and its table; needs Linux, Go, PostgreSQL and MariaDB (ONLY=chaos)
 	$(INSTALL) -e '.[servers]' wagtail
 	$(BIN)/python -m tests.campaigns.trust$(if $(ONLY), --only $(ONLY))
 
@@ -142,7 +142,11 @@ test-frameworks: $(VENV)/.dev ## Celery beat and application servers under SIGTE
 	$(INSTALL) -e '.[servers]'
 	$(BIN)/python -m tests.campaigns.frameworks
 
-test-wagtail: $(VENV)/.dev ## a new Wagtail site publishes pages on the Django task backend; needs PostgreSQL
+test-outbox: $(VENV)/.dev ## the outbox and the inbox under kills and pauses; needs PostgreSQL and MariaDB; takes 15 minutes (SEED=7)
+	$(BIN)/python -m tests.campaigns.outbox $(if $(SEED),--seed $(SEED))
+	$(BIN)/python -m tests.campaigns.outbox --planted $(if $(SEED),--seed $(SEED))
+
+test-wagtail: $(VENV)/.dev ## a new Wagtail site publishes pages on the Django task backend, also while the store is down; needs PostgreSQL
 	$(INSTALL) wagtail
 	$(BIN)/python -m tests.campaigns.wagtail_site
 
@@ -206,6 +210,9 @@ bench-peers: $(VENV)/.bench ## tasks and locks beside Dramatiq, Celery, Huey and
 bench-coordination: $(VENV)/.bench ## the five recipes beside ZooKeeper, NATS JetStream and Redis Streams; takes 5 minutes (ONLY=replay)
 	$(BIN)/python -m tests.bench.coordination$(if $(ONLY), --only "$(ONLY)")
 
+bench-outbox: $(VENV)/.bench ## the outbox's relay beside faststream-outbox, its latency and costs; needs PostgreSQL; takes 10 minutes (ONLY=drain)
+	$(BIN)/python -m tests.bench.outbox$(if $(ONLY), --only $(ONLY))
+
 bench-recipes: $(VENV)/.dev ## locks and queues on kvserver and etcd, with one and three members; some rows (ONLY=queue)
 	$(BIN)/python -m tests.bench.workloads --json bench-recipes.json$(if $(ONLY), --only "$(ONLY)")
 
@@ -247,7 +254,7 @@ bench:
 	@$(call choose,$(BENCHMARKS),bench-)
 else
 
-bench: bench-coordination bench-peers bench-transport bench-tasks bench-reads bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## all benchmarks, for over an hour (ROUNDS=3); one of them: make bench NAME=peers; NAME=list shows all
+bench: bench-coordination bench-peers bench-outbox bench-transport bench-tasks bench-reads bench-flags bench-limits bench-recipes bench-fleet bench-schedules bench-dns ## all benchmarks, for over an hour (ROUNDS=3); one of them: make bench NAME=peers; NAME=list shows all
 	$(BIN)/python -m tests.bench --rounds $(ROUNDS) --json bench-1.json
 	$(BIN)/python -m tests.bench --rounds $(ROUNDS) --members 3 --json bench-3.json
 
@@ -273,4 +280,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-storage-soak test-embedded test-calls test-frameworks test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-storage-soak test-embedded test-calls test-frameworks test-outbox test-wagtail test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-outbox bench-recipes bench-server-cpu bench-fleet bench-embedded bench-schedules bench-tasks bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces

@@ -156,8 +156,20 @@ CAMPAIGNS = [
         Lane.WAITING,
     ),
     Campaign(
+        "outbox",
+        "[Every committed event takes effect once, in its key's order](#outbox-campaign)",
+        "python -m tests.campaigns.outbox --seconds 60 --seed 7",
+        Lane.WAITING,
+    ),
+    Campaign(
+        "outbox-planted",
+        "The outbox campaign detects bugs",
+        "python -m tests.campaigns.outbox --planted --seed 7",
+        Lane.WAITING,
+    ),
+    Campaign(
         "wagtail",
-        "Wagtail runs on the Django backend, on PostgreSQL with `ATOMIC_REQUESTS`",
+        "Wagtail runs on the Django backend, on PostgreSQL with `ATOMIC_REQUESTS`; with the outbox, it loses no job",
         "python -m tests.campaigns.wagtail_site",
         Lane.WAITING,
     ),
