@@ -80,13 +80,14 @@ class Layer:
         self._store = store
         self.keeps = keeps
         self._has_default = has_default
+        self._on_change = on_change
         is_tree = store._format is None
         self.problems = ReloadProblems(client, logger, self.key, is_tree=is_tree)
         self.watched = WatchedKey(
             client,
             self.key,
             is_tree=is_tree,
-            on_change=on_change,
+            on_change=self._on_stored_change,
             on_watching=self.problems.offline.clear,
             on_emptied=self._on_emptied,
         )
@@ -202,7 +203,7 @@ class Layer:
         return Progress(*self._seen, used.version, used.is_staged, bool(self.rejections), failure)
 
     def announce(self, failure: str) -> None:
-        """Call ``on_progress`` if the progress has changed. A change of another layer therefore costs no write."""
+        """Call ``on_progress`` if the progress or the key has changed. A change of another layer costs no write."""
         progress = self.progress(failure)
         has_changed = progress != self._announced
         self._announced = progress
@@ -249,6 +250,11 @@ class Layer:
         if self._store._format is None:
             return ModRevision(f"{self.key}/", prefix=True) < version + 1
         return ModRevision(self.key) == version
+
+    def _on_stored_change(self) -> None:
+        # A change deletes old reader records, so even one that was undone before the reload needs a new record.
+        self._announced = None
+        self._on_change()
 
     def _on_emptied(self) -> None:
         self.reports.store_schema_again()

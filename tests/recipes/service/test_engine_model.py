@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.campaigns.engine_model.config import Abort, Stage
+from tests.campaigns.engine_model.config import Release as ConfigRelease
 from tests.campaigns.engine_model.pubsub.script import Downtime, Limits, Publish, Release
 from tests.campaigns.engine_model.script import ClockStep, Kill, Outage, Script, shrink
 from tests.campaigns.engine_model.tasks.script import Lane, Send, TaskScript, generate
@@ -99,6 +101,14 @@ PUBSUB_REGRESSIONS = {
 @pytest.mark.parametrize("name", PUBSUB_REGRESSIONS)
 def test_pubsub_script_that_once_failed_breaks_no_rule(name: str) -> None:
     assert "begins" in run_model("pubsub", f"--script={PUBSUB_REGRESSIONS[name]}")
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.processes
+def test_config_reader_is_listed_after_a_rollout_began_and_ended_during_its_outage() -> None:
+    script = Script(303, ConfigRelease(), (Outage(1.0), Stage(1.01), Abort(1.56), Outage(1.66, resets=True)))
+    assert "Abort" in run_model("config", f"--script={script}")
 
 
 def test_shrinking_keeps_only_what_the_failure_needs() -> None:
