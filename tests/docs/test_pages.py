@@ -70,7 +70,7 @@ def test_relative_links_in_the_docs_point_to_existing_files_and_headings(page: P
 @PAGES
 def test_doc_pages_contain_no_sphinx_only_directives_except_autodoc(page: Path) -> None:
     """A git host prints the directives of Sphinx as text."""
-    assert not re.findall(r"^```\{(?!eval-rst).*|(?<![`$])\{[a-z:]+\}`.*", page.read_text(), re.MULTILINE)
+    assert not re.findall(r"^```\{(?!eval-rst).*|(?<![`$/])\{[a-z:]+\}`.*", page.read_text(), re.MULTILINE)
 
 
 @PAGES
