@@ -697,7 +697,9 @@ class Raft:
         # A restored log may be long enough but end in entries that were later overwritten. (0.3.0 sends no term.)
         if commit > log.last or (commit > log.offset and message.log_term not in (0, log.term(commit))):
             raise RolledBackError(f"this member's log lacks entry {commit}, which it acknowledged to member {leader:x}")
-        self._follow(leader)
+        # A heartbeat that may overtake appends does not show that they arrive, so it must not postpone an election.
+        if not message.force:
+            self._follow(leader)
         self._witness(leader, Acknowledged(message.term, True, message.index))
         self.leader_commit_index = max(self.leader_commit_index, message.index)
         self.is_unheard = message.reject
@@ -884,6 +886,7 @@ class Raft:
         context = self._reads.context
         log = self.log
         durable = min(log.commit, log.stable)
+        unheard = self._unheard_members()
         for member in self._peers:
             progress = self._progress[member]
             known = min(progress.match, log.commit)
@@ -898,12 +901,19 @@ class Raft:
                     index=durable,
                     log_term=log.term(known),
                     commit=known,
-                    reject=progress.silent_ticks > self.config.election_ticks,
+                    reject=member in unheard,
                     force=may_overtake,
                     context=context,
                 )
             )
             progress.sent_commit = max(progress.sent_commit, known)
+
+    def _unheard_members(self) -> list[int]:
+        """Return the members that have long been silent. If no quorum is heard, the fault is this leader's instead."""
+        silent = [member for member in self._peers if self._progress[member].silent_ticks > self.config.election_ticks]
+        if silent and self._tally({member: member not in silent for member in self._progress}) is not VoteResult.WON:
+            return []
+        return silent
 
     def _on_heartbeat_response(self, message: Message) -> None:
         progress = self._sender_progress(message)

@@ -155,7 +155,7 @@ class MessageType(IntEnum):
     APPEND_RESPONSE         index = last matching index; or reject, index = rejected index, reject_hint and log_term
     HEARTBEAT               commit (never beyond the follower's match index) and log_term = its entry's term,
                             index = the last committed entry on the leader's disk, context = read round,
-                            reject = the follower has not responded for an election timeout,
+                            reject = the follower has not responded for an election timeout, but a quorum has,
                             force = it starts a read round, and the transport may let it overtake appends
     HEARTBEAT_RESPONSE      context and force as received
     VOTE, PRE_VOTE          index and log_term of the last entry, force = leadership transfer

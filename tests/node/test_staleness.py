@@ -142,3 +142,37 @@ def test_leadership_changes_make_no_member_stale() -> None:
         cluster.crash(leader.member_id)
         leader = cluster.elect()
     assert endings == [[], [], []]
+
+
+@pytest.mark.parametrize("phase", range(ELECTION_TICKS))
+def test_leader_that_hears_nobody_makes_no_follower_stale(phase: int) -> None:
+    cluster, leader = running()
+    followers = cluster.followers()
+    endings = [count_stream_endings(member) for member in followers]
+    cluster.tick(phase)
+    cluster.cut = {(member.member_id, leader.member_id) for member in followers}
+    cluster.until(lambda: any(member.raft.is_leader for member in followers))
+    assert [member.engine.staleness.reason for member in followers] == ["", ""]
+    assert endings == [[], []]
+
+
+def test_leader_whose_main_connections_stall_is_replaced_although_it_confirms_reads(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster, leader = running()
+    followers = cluster.followers()
+
+    def stall_main_connection(member: Shell) -> None:
+        step = member.engine.step
+
+        def receive(messages: list[Message]) -> None:
+            step([message for message in messages if message.from_id != leader.member_id or message.force])
+
+        monkeypatch.setattr(member.engine, "step", receive)
+
+    for member in followers:
+        stall_main_connection(member)
+    for _ in range(6 * ELECTION_TICKS):
+        leader.service.confirm_read(Ticket(leader))
+        cluster.tick()
+    assert any(member.raft.is_leader for member in followers)
