@@ -126,8 +126,8 @@ class IgnoresOutgoing(RawNode):
 
 @mutant("tells followers a commit index they do not have")
 class CommitsBeyondMatch(RawNode):
-    def _broadcast_heartbeat(self) -> None:
-        super()._broadcast_heartbeat()
+    def _broadcast_heartbeat(self, *, may_overtake: bool = False) -> None:
+        super()._broadcast_heartbeat(may_overtake=may_overtake)
         self._messages = [
             replace(message, commit=self.log.commit) if message.type is MessageType.HEARTBEAT else message
             for message in self._messages
