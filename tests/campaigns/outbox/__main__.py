@@ -77,12 +77,14 @@ def check_planted(options: argparse.Namespace) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.outbox", description=__doc__)
-    parser.add_argument("--seconds", type=float, default=120, help="of faults in each run (default: %(default)s)")
+    parser.add_argument("--seconds", type=float, help="of faults in each run (default: 120; --planted: up to 600)")
     parser.add_argument("--seed", type=int, default=int(time.time()) % 100_000, help="of the faults (default: random)")
     parser.add_argument("--database", nargs="+", choices=DATABASES, help="default: all; with --planted, postgresql")
     parser.add_argument("--server", nargs="+", choices=SERVERS, help="default: both; with --planted, kvserver")
     parser.add_argument("--planted", nargs="*", choices=BUGS, help="one run for each of these bugs (default: all)")
     options = parser.parse_args()
+    if options.seconds is None:  # not every pause exposes a missing guard, and a run ends at its first violation
+        options.seconds = 120 if options.planted is None else 600
     needed = options.database or (DATABASES if options.planted is None else ["postgresql"])
     for name, server in (("postgresql", PostgreSQL), ("mariadb", MariaDB)):
         if name in needed and server.program() is None:

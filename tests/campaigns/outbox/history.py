@@ -49,7 +49,9 @@ class History:
         return found
 
     def __str__(self) -> str:
-        totals = {"committed events": len(self.committed), "stored": len(self.stored), "applied": len(self.effects)}
+        totals = {"stored events": len(self.stored)}
+        if self.is_complete:
+            totals |= {"committed events": len(self.committed), "applied events": len(self.effects)}
         lines = [*totals.items(), *sorted(self.counts.items()), *sorted(self.faults.items())]
         return "\n".join(f"{count:9,}  {name}" for name, count in lines)
 
