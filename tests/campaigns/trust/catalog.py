@@ -90,6 +90,12 @@ CAMPAIGNS = [
         Lane.BUSY,
     ),
     Campaign(
+        "network",
+        "[The recipes recover from network faults within seconds](#network-faults)",
+        "python -m tests.campaigns.network --page docs/trust.md",
+        Lane.BUSY,
+    ),
+    Campaign(
         "model-tasks",
         "[Tasks make progress under faults](#model-test)",
         "python -m tests.campaigns.engine_model tasks --seeds 300",
