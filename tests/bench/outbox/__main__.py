@@ -10,6 +10,7 @@ import sys
 import tempfile
 from collections.abc import Sequence
 from importlib.metadata import version
+from pathlib import Path
 from typing import Any
 
 from tests.bench import pages, redis_server, report
@@ -74,7 +75,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print("The outbox is left out.", *missing, sep="\n  ", file=sys.stderr)
         return int(options.write)
     tempfile.tempdir = str(options.dir.resolve())  # for the data of all servers
-    facts = report.machine_facts(options.dir) | {"others": _versions()}
+    with tempfile.TemporaryDirectory() as scratch:
+        facts = report.machine_facts(Path(scratch)) | {"others": _versions()}
     run = {"environment": facts, "rounds": options.rounds, "outbox": {}}
     print(tables(run)["outbox-machine"], end="\n\n")
     with PostgreSQL(durable=True) as database:
