@@ -257,7 +257,7 @@ def strategy_key(strategy: Strategy | None) -> Hashable:
     if type(strategy) is ZoneFirst:
         return ZoneFirst, strategy._zone, strategy._field, strategy._least, strategy_key(strategy._strategy)
     if type(strategy) in _THREAD_SAFE:
-        return type(strategy), id(getattr(strategy, "_rng", None))
+        return id(type(strategy)), id(getattr(strategy, "_rng", None))
     return id(strategy)
 
 

@@ -11,6 +11,7 @@ import sys
 import weakref
 from collections.abc import Callable, Coroutine
 from functools import wraps
+from types import FunctionType
 from typing import Any, TypeVar, cast
 
 from recipes._base.callables import mark_coroutine_function
@@ -58,5 +59,6 @@ def must_be_awaited(method: F) -> F:
         return reported_if_dropped(method(*args, **kwargs))
 
     if sys.version_info < (3, 12):  # inspect knows no marker yet. The flag does not change how the code runs.
-        call.__code__ = call.__code__.replace(co_flags=call.__code__.co_flags | inspect.CO_COROUTINE)
+        function = cast(FunctionType, call)
+        function.__code__ = function.__code__.replace(co_flags=function.__code__.co_flags | inspect.CO_COROUTINE)
     return cast(F, mark_coroutine_function(call))
