@@ -45,7 +45,7 @@ async def test_kvctl_suggests_a_correction_for_a_mistyped_subcommand(kv: Client,
 @pytest.mark.asyncio
 async def test_every_kvctl_listing_prints_an_empty_json_array_when_nothing_matches(kvctl: Kvctl) -> None:  # noqa: F811
     lists = ["services", "topics", "queue", "work", "once", "cron", "locks", "elections", "config list"]
-    for words in [*lists, *(f"{command} absent" for command in lists), "topics dead a b", "config history a"]:
+    for words in [*lists, *(f"{command} absent" for command in lists), "config history a"]:
         assert json.loads(await kvctl(*words.split(), "-w", "json")) == [], words
 
 

@@ -16,6 +16,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from recipes import DeadlineExceededError, OutcomeUnknownError, Put, Tls
+from recipes._core import blocking_call
 from recipes.client.event_loops import background
 from recipes.client.transport import direct_connection
 from recipes.sync import Client, Lock, Queue, Service, Topic, bridge
@@ -71,7 +72,7 @@ def without_loop(action: Callable[[], object]) -> None:
     """Repeat an action until it has run entirely on this thread."""
 
     def stayed() -> bool:
-        with patch.object(bridge, "run", wraps=bridge.run) as run:
+        with patch.object(blocking_call, "run", wraps=blocking_call.run) as run:
             action()
         return not run.called
 
