@@ -69,9 +69,10 @@ def read_until(process: subprocess.Popen[str], pattern: str) -> str:
 
 def test_every_module_can_be_imported() -> None:
     left_out = ("__main__", "_build", "gevent", "posix" if WINDOWS else "windows")
+    needs_django_project = "recipes.integrations.django.outbox.models"
     for package in (kvserver, recipes):
         for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
-            if not module.name.rpartition(".")[2].startswith(left_out):
+            if module.name != needs_django_project and not module.name.rpartition(".")[2].startswith(left_out):
                 importlib.import_module(module.name)
 
 
