@@ -74,7 +74,8 @@ def oldest_versions() -> dict[str, str]:
     """Return the declared minimum of each package that users install."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = [group for name, group in project["optional-dependencies"].items() if name not in _DEVELOPERS_EXTRAS]
-    return dict(re.match(r"([\w-]+)>=([\w.]+)", line).groups() for line in chain(project["dependencies"], *extras))
+    minimum = re.compile(r"([\w-]+)(?:\[\w+\])?>=([\w.]+)")
+    return dict(minimum.match(line).groups() for line in chain(project["dependencies"], *extras))
 
 
 def _pinned(name: str, versions: Mapping[str, str]) -> Interpreter:
