@@ -27,14 +27,16 @@ logger = get_logger("recipes.config.follower")
 
 
 class _DocumentMirror(Mirror):
-    """A mirror that also reports when it has listed a store that was wiped or restored."""
+    """A mirror that also reports a listing after its watch failed, and a store that was wiped or restored."""
 
     def __init__(self, client: Client, key: bytes, on_replaced: Callable[[], None], **options: Any) -> None:
         super().__init__(client, key, **options)
         self._on_replaced = on_replaced
         self._is_replaced = False
+        self._has_failed = False
 
     def on_failed(self, error: ClientError) -> None:
+        self._has_failed = True
         self._is_replaced |= isinstance(error, StoreReplacedError)
         super().on_failed(error)
 
@@ -44,6 +46,9 @@ class _DocumentMirror(Mirror):
         super().apply_listing(state, revision, first=first)
         if is_replaced:
             self._on_replaced()
+        if self._has_failed:  # a listing does not show changes that were undone in the meantime
+            self._has_failed = False
+            self._on_change([])
 
 
 class WatchedKey:

@@ -11,6 +11,7 @@ import pytest
 
 from tests.campaigns.engine_model.config import Abort, Stage
 from tests.campaigns.engine_model.config import Release as ConfigRelease
+from tests.campaigns.engine_model.permissions import Revoke
 from tests.campaigns.engine_model.pubsub.script import Downtime, Limits, Publish, Release
 from tests.campaigns.engine_model.script import ClockStep, Kill, Outage, Script, shrink
 from tests.campaigns.engine_model.tasks.script import Lane, Send, TaskScript, generate
@@ -106,8 +107,15 @@ def test_pubsub_script_that_once_failed_breaks_no_rule(name: str) -> None:
 @needs_fork
 @pytest.mark.slow
 @pytest.mark.processes
-def test_config_reader_is_listed_after_a_rollout_began_and_ended_during_its_outage() -> None:
-    script = Script(303, ConfigRelease(), (Outage(1.0), Stage(1.01), Abort(1.56), Outage(1.66, resets=True)))
+@pytest.mark.parametrize(
+    "script",
+    [
+        Script(303, ConfigRelease(), (Outage(1.0), Stage(1.01), Abort(1.56), Outage(1.66, resets=True))),
+        Script(857, ConfigRelease(), (Revoke(1.0), Stage(1.55), Abort(3.55))),
+    ],
+    ids=["outage", "denied"],
+)
+def test_config_reader_is_listed_after_it_missed_a_whole_rollout(script: Script) -> None:
     assert "Abort" in run_model("config", f"--script={script}")
 
 
