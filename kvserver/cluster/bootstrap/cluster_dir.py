@@ -201,7 +201,10 @@ class ClusterDir:
 
     def has_run_with_join(self) -> bool:
         """Return whether the member last ran with ``--join``."""
-        return bool(self.read(_OTHERS).get(_OTHERS, "").partition("\n")[0])
+        stored = self.read(_OTHERS).get(_OTHERS)
+        if stored is None:  # the file is first written some time after the bootstrap
+            return self.has_keys()
+        return bool(stored.partition("\n")[0])
 
     def others(self) -> list[str]:
         """Return the other members' peer URLs as last stored."""
