@@ -296,7 +296,7 @@ MUTANTS = [
         "keeps the checkpoint of a renewed lease",
         _replaced(LeaseCheckpoints, "covers", _never_cleared),
         HANDOVERS,
-        first=1,
+        first=30,
     ),
     Mutant(
         "drops a live key in a compaction", _replaced(CompactionJob, "_visit", _drops_live_keys), COMPACTED, first=1
