@@ -933,7 +933,7 @@
       fix: |
         Nothing was stored. Name the value that all readers should get, or set the flag in each service's own document.
     - messages:
-        - the document is stored already, but a process reports a rejection
+        - "warning: the document is stored already, but a process reports a rejection"
       fix: |
         `kvctl config status KEY` names the process. Correct the file and publish it, or roll back.
     - messages:

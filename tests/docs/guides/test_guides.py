@@ -25,9 +25,11 @@ long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make test-gu
 NOT_RUN = {
     "use-with-django",  # tests/docs/test_django_guide.py follows it without containers
     "push-to-browsers",  # tests/docs/walkthroughs does the same
+    "publish-settings-from-git",  # as does its walkthrough
     "run-on-kubernetes",  # it pushes the image to a registry
     # These need the reader's application. The tests of kvctl run the same commands on their own.
     "secure-a-cluster#give-a-service-its-own-role",
+    "publish-settings-from-git#detect-drift-in-one-document",
     "background-tasks#workers-pools-and-concurrency",
 }
 
