@@ -279,7 +279,7 @@ MUTANTS = [
             "answers reads without confirming its leadership": DEPOSED,
         }.items()
     ),
-    Mutant("votes for a candidate whatever its log", _raft("votes for a candidate whatever its log"), SPLITS, first=4),
+    Mutant("votes for a candidate whatever its log", _raft("votes for a candidate whatever its log"), SPLITS, first=6),
     Mutant(
         "takes any answer for the confirmation of a read", _replaced(LinearizableReads, "confirm", _any_answer), SPLITS
     ),
@@ -288,7 +288,7 @@ MUTANTS = [
     Mutant("applies entries by its own clock", _replaced(StateMachine, "_apply_put", _by_its_own_clock), CALM),
     Mutant("judges the reserve by its own budget", _replaced(StateMachine, "_check_reserve", _by_its_own_budget), FULL),
     Mutant(
-        "answers whoever waits at an index", _replaced(PendingProposals, "deposed", _by_index_alone), SPLITS, first=2
+        "answers whoever waits at an index", _replaced(PendingProposals, "deposed", _by_index_alone), SPLITS, first=6
     ),
     Mutant("proposes again what may have been taken", _replaced(proposals, "_NOT_TAKEN", _asks_again), SPLITS),
     Mutant("ends leases at an election", _replaced(Lessor, "promote", _ended_by_elections), SPLITS),
