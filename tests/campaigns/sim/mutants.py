@@ -336,6 +336,11 @@ MUTANTS = [
     Mutant(
         "takes a restart for a clone", _replaced(Incumbent, "judge", _of_any_other_process(Verdict.DUPLICATE)), COPIED
     ),
-    Mutant("keeps its watches open while it is stale", _replaced(StalenessDetector, "tick", _never_judged), CUT_OFF),
+    Mutant(
+        "keeps its watches open while it is stale",
+        _replaced(StalenessDetector, "tick", _never_judged),
+        CUT_OFF,
+        first=39,
+    ),
     Mutant("releases log that is still needed", contextlib.nullcontext, SAVING, make_driver=_ReleasesTooMuch),
 ]
