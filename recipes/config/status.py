@@ -109,11 +109,13 @@ def reader_statuses(
     return sorted(found, key=lambda one: (one.service, one.host, one.pid))
 
 
-def notes_on(readers: Sequence[ReaderStatus]) -> list[str]:
-    """Return what an operator must know to read the list correctly."""
+def notes_on(readers: Sequence[ReaderStatus], *, brief: bool = False) -> list[str]:
+    """Return what an operator must know to read the list correctly. ``brief`` omits what is true of every list."""
+    if not readers:
+        return [UNLISTED_NOTE]
     if any(one.state == "pending" for one in readers):
         return [PENDING_NOTE]
-    return [KILLED_NOTE, UNLISTED_NOTE] if readers else [UNLISTED_NOTE]
+    return [] if brief else [KILLED_NOTE, UNLISTED_NOTE]
 
 
 def commonly_kept(readers: Sequence[ReaderStatus], names: Sequence[str]) -> int | None:

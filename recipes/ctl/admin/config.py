@@ -217,9 +217,8 @@ def status(invocation: Invocation) -> None:
     if invocation.printer().name != "json":
         records = [{**one, "version": "default"} if one["version"] == 0 else one for one in records]
     show(invocation, records, ("service", "host", "pid", "version", "state", "rejection"))
-    if not readers or any(one.state == "pending" for one in readers):  # otherwise the list needs no explanation
-        for note in notes_on(readers):
-            invocation.eprint(f"note: {note}")
+    for note in notes_on(readers, brief=True):
+        invocation.eprint(f"note: {note}")
     if error:
         may_succeed_later = not any(one.state in ("rejected", "failed") for one in readers)
         raise CommandError(EXIT_NOT_FREE if may_succeed_later else EXIT_ERROR, readable(error, keep="\n"))
