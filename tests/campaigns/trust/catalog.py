@@ -147,7 +147,7 @@ CAMPAIGNS = [
         "calls",
         "Idempotent calls survive restarts and kills, and no POST arrives twice",
         "python -m tests.campaigns.calls --callers 50",
-        Lane.WAITING,
+        Lane.BUSY,
     ),
     Campaign(
         "storage-soak",
@@ -177,13 +177,13 @@ CAMPAIGNS = [
         "outbox-planted",
         "The outbox campaign detects bugs",
         "python -m tests.campaigns.outbox --planted --seed 7",
-        Lane.WAITING,
+        Lane.BUSY,
     ),
     Campaign(
         "wagtail",
         "Wagtail runs on the Django backend, on PostgreSQL with `ATOMIC_REQUESTS`; with the outbox, it loses no job",
         "python -m tests.campaigns.wagtail_site",
-        Lane.WAITING,
+        Lane.BUSY,
     ),
     Campaign(
         "embedded-kills",
