@@ -98,6 +98,29 @@ def test_proposal_delayed_past_its_term_is_not_applied_twice() -> None:
     assert version(leader, b"k") == 1
 
 
+@pytest.mark.parametrize("is_successor", [False, True])
+def test_proposal_that_a_former_leader_rejects_is_retried_without_waiting_for_other_input(is_successor: bool) -> None:
+    cluster = Cluster()
+    former = cluster.elect()
+    follower, other = cluster.followers()
+    successor = follower if is_successor else other
+    ticket = follower.put(b"k")
+    follower.turns()
+    late, cluster.network = cluster.network, []
+    former.engine.transfer_leadership(successor.member_id, Ticket(former))
+    while follower.engine.leader.id != successor.member_id:
+        cluster.deliver(1)
+        for shell in cluster.members.values():
+            shell.settle()
+    election, cluster.network = cluster.network, late
+    last_index = successor.raft.last_index()
+    cluster.settle()
+    assert successor.raft.last_index() == last_index + 1
+    cluster.network += election
+    cluster.see_through(ticket)
+    assert version(follower, b"k") == 1
+
+
 def test_writes_of_a_partitioned_leader_are_retried_with_the_next_leader() -> None:
     cluster = Cluster()
     old = cluster.elect()

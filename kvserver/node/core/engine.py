@@ -134,7 +134,7 @@ class Engine:
         incarnation = raft.config.rng.randrange(1, 1 << 64)
         self._proposals = PendingProposals(incarnation)
         self._own = self._proposals.own
-        self._forwarding = ProposalForwarding(raft, self._proposals)
+        self._forwarding = ProposalForwarding(raft, self._proposals, self.wake)
         self._applier = EntryApplier(machine, self._proposals)
         self._log_bounds = LogBounds.of(settings.quota_bytes, settings.memory_bytes)
         self._snapshot_transfer = SnapshotTransfer(raft, machine, self.wake, self._log_bounds.catchup_bytes)

@@ -25,6 +25,7 @@ from __future__ import annotations
 
 import struct
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -287,9 +288,10 @@ class _Batch(NamedTuple):
 class ProposalForwarding:
     """Forwards proposals to the leader, or appends them to the log if this member is the leader."""
 
-    def __init__(self, raft: RawNode, proposals: PendingProposals) -> None:
+    def __init__(self, raft: RawNode, proposals: PendingProposals, wake: Callable[[], None] = lambda: None) -> None:
         self._raft = raft
         self._proposals = proposals
+        self._wake = wake
         self._backoff_until = 0
         self._unconfirmed: list[_Batch] = []
         self._resend_at = 0
@@ -350,7 +352,10 @@ class ProposalForwarding:
         """Handle the leader's response to a batch sent at tick ``now``."""
         if isinstance(result, _NOT_TAKEN):
             self._proposals.refused(batch.identities)
-            self._backoff_until = now + 1  # an earlier retry would be rejected again
+            if batch.term == self._raft.term:
+                self._backoff_until = now + 1  # an earlier retry would be rejected again
+            else:
+                self._wake()  # the next leader may accept them
         elif isinstance(result, errors.TimeoutConnectionLostError):
             self._unconfirmed.append(batch)
         elif isinstance(result, KvError):
