@@ -102,7 +102,7 @@ test-minimum: $(VENV)/.dev ## the main suite with the oldest allowed packages, a
 	$(BIN)/python -m tests.platforms protobuf5
 	$(BIN)/python -m tests.platforms protobuf-newest
 
-test-trust: $(VENV)/.dev ## the campaigns of docs/trust.md, and its table; needs Linux, Go, PostgreSQL and MariaDB (ONLY=chaos)
+test-trust: $(VENV)/.dev ## the campaigns of docs/trust.md, and its table; needs root, Linux, Go, PostgreSQL and MariaDB (ONLY=chaos)
 	$(INSTALL) -e '.[servers,fuzz]' wagtail
 	$(BIN)/python -m tests.campaigns.trust$(if $(ONLY), --only $(ONLY))
 

@@ -339,7 +339,7 @@
         - "etcdserver: mvcc: database space exceeded"
         - the store is full
       fix: |
-        Live data has reached 90 % of its limit, which the details name.
+        Live data has reached [the alarm's threshold](server.md#storage-quota). The details name the limit.
         [Make space](../troubleshooting.md#quota-full), or
         [raise the quota](../troubleshooting.md#raise-the-quota).
     - messages:

@@ -19,6 +19,8 @@ PACKAGES = (
     "recipes.testing",
     "recipes.formats",
     "recipes.errors",
+    "recipes.integrations.django.outbox",
+    "recipes.integrations.sqlalchemy",
     "kvserver.config",
     "kvserver.server",
     "kvserver.development",
