@@ -33,7 +33,9 @@ TTL_SECONDS = 10
 """The TTL of an instance's lease: the default."""
 
 RESUMED_SHARE = 0.99
-"""The share of the earlier watches that counts as all. Their number depends a little on the order of the wait lists."""
+"""The share of the new fleet's watches that counts as all. Their number depends a little on the wait lists' order.
+
+The number just before a failure would be too high after an earlier one, which leaves temporary watches behind."""
 
 EVICTED_MAX = 10
 """How many consumers a wait list may lack after a recovery. A first consumer that resumes late is evicted. It keeps
@@ -116,6 +118,7 @@ class Scenario:
         self._costs = Costs()
         self._renewal_bytes = 0.0
         self._polls = 0
+        self._watchers_at_start = 0.0
         self._probes = (f"probe{number}" for number in count())
 
     def close(self) -> None:
@@ -151,14 +154,13 @@ class Scenario:
 
     def _recover(self, failure: Failure) -> Recovery:
         probe = next(self._probes)
-        watchers = self._watchers()
         cpu_before = cluster_cpu_seconds(self._cluster)
         began = time.monotonic()
         with failure(self._cluster):
             works = self._fleet.wait_for(self._enqueue(probe) + self._publish(probe))
             sync.Topic(self._client, BROADCASTS).publish(probe)
             self._fleet.wait_for([f"broadcast {probe}"] * self._size)
-            resumed = watchers * RESUMED_SHARE
+            resumed = self._watchers_at_start * RESUMED_SHARE
             wait_for_each(["the fleet"], lambda _: self._watchers() >= resumed, "lacks watches", POLL_SECONDS)
             return Recovery(works - began, time.monotonic() - began, cluster_cpu_seconds(self._cluster) - cpu_before)
 
@@ -204,6 +206,7 @@ class Scenario:
         seconds = first_tenth + self._settle() - began
         server_cpu, received = ((end - begin) / self._size for begin, end in zip(before, self._usage(), strict=True))
         instance_cpu = sum(cpu_seconds(process.pid) for process in fleet.processes) / self._size
+        self._watchers_at_start = self._watchers()
         return Start(seconds, 1000 * instance_cpu, 1000 * server_cpu, received - JOIN_ROUND_TRIPS)
 
     def _usage(self) -> tuple[float, float]:
