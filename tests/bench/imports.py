@@ -14,7 +14,7 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 from tests.bench.markdown import number, table
-from tests.released.checkout import RELEASES, ROOT, checkout
+from tests.released.checkout import LATEST, ROOT, checkout
 from tests.support.processes import NodeProcess
 
 PAIRS = 15
@@ -43,7 +43,7 @@ def main() -> None:
     """Measure both releases and print a table."""
     new: list[list[float]] = []
     old: list[list[float]] = []
-    sides = [(ROOT, new), (checkout(RELEASES[-1]), old)]
+    sides = [(ROOT, new), (checkout(LATEST), old)]
     with TemporaryDirectory(prefix="bench-") as folder, NodeProcess(data_dir=Path(folder)) as node:
         for code, _ in sides:
             run_script(code, node.endpoint)  # compiles the modules

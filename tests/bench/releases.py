@@ -16,7 +16,7 @@ from statistics import median
 from tests.bench.markdown import Line, number, table
 from tests.bench.peers.entrants import ENTRANTS, KVSERVER, Entrant, Product, client
 from tests.bench.peers.race import Result, Track
-from tests.released.checkout import RELEASES, ROOT, checkout
+from tests.released.checkout import LATEST, RELEASES, ROOT, checkout
 
 BACKLOG = 80_000
 GROUP_SECONDS = 2.5
@@ -66,7 +66,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.releases", description=__doc__)
     parser.add_argument("--rounds", type=int, default=5, help="runs of each row on each version")
     parser.add_argument("--only", nargs="+", metavar="WORDS", default=[""], help="rows whose name has one of these")
-    parser.add_argument("--against", nargs="+", metavar="COMMIT", default=RELEASES[:-3:-1], help="the other versions")
+    last_two = (LATEST, RELEASES[RELEASES.index(LATEST) - 1])
+    parser.add_argument("--against", nargs="+", metavar="COMMIT", default=last_two, help="the other versions")
     parser.add_argument("--dir", type=Path, default="/var/tmp", help="the data directory; a disk, not a tmpfs")
     options = parser.parse_args()
     rows = [row for row in ROWS if any(words in row for words in options.only)]

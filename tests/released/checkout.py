@@ -42,9 +42,9 @@ SEVENTH = "427f012"
 
 RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH)
 
-LATEST = RELEASES[-1]
+LATEST = SEVENTH
 LATEST_VERSION = "0.7.0"
-"""The release that the benchmarks compare this checkout with."""
+"""The release that the benchmarks compare this checkout with: the last one before this checkout's version."""
 
 
 @cache

@@ -19,7 +19,7 @@ from tests.bench.load import LoadError
 from tests.bench.peers.entrants import Entrant, Product
 from tests.bench.redis_server import RedisProcess
 from tests.bench.versions import cpu_seconds
-from tests.released.checkout import RELEASES, ROOT, checkout
+from tests.released.checkout import LATEST, ROOT, checkout
 from tests.support.processes import NodeProcess
 
 APPS = Path(__file__).with_name("apps")
@@ -147,7 +147,7 @@ def _store(kind: str, data: Path, code: Path) -> Iterator[tuple[str, Callable[[]
 @contextmanager
 def _start(entrant: Entrant, address: str, home: Path, code: Path) -> Iterator[subprocess.Popen[bytes]]:
     program, *arguments = shlex.split(entrant.command)
-    library = checkout(RELEASES[-1]) if entrant.is_released else code
+    library = checkout(LATEST) if entrant.is_released else code
     environment = {
         **os.environ,
         **entrant.environment,

@@ -22,7 +22,7 @@ from tests.bench.markdown import number, table
 from tests.bench.servers import PROGRAMS, BenchCluster
 from tests.bench.versions import cpu_seconds
 from tests.bench.workloads import programs, rates
-from tests.released.checkout import RELEASES, ROOT, checkout
+from tests.released.checkout import LATEST, ROOT, checkout
 
 ROWS = {rate.name: rate for rate in (rates.LOCKS, rates.ASYNC_LOCK, rates.QUEUE_PREFETCH)}
 MODULE = "tests.bench.workloads.server_cpu"
@@ -70,7 +70,7 @@ def compare(new: Version, old: Version, row: str, options: argparse.Namespace) -
 def main() -> None:
     """Compare and print the table."""
     parser = argparse.ArgumentParser(prog=f"python -m {MODULE}", description="the server's CPU time beside a commit's")
-    parser.add_argument("old", nargs="?", default=RELEASES[-1], help="the other commit; the last release by default")
+    parser.add_argument("old", nargs="?", default=LATEST, help="the other commit; the last release by default")
     parser.add_argument("--same-library", action="store_true", help="load both servers with this checkout's library")
     parser.add_argument("--pairs", type=int, default=5, help="runs of each row on each server")
     parser.add_argument("--seconds", type=float, default=1.5, help="length of a run")
