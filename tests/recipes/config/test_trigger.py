@@ -1,0 +1,180 @@
+"""When a configuration reloads: once at a time, after every change, and once for a burst."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import weakref
+
+import pytest
+
+from recipes.config._reading.trigger import ReloadTrigger
+from tests.recipes.config.event_loop import Clock, no_task_left, run_ready_tasks
+
+pytestmark = pytest.mark.asyncio
+
+
+class Reloads:
+    """Counts the reloads of a trigger. They end only while ``may_end`` is set."""
+
+    def __init__(self, debounce: float = 0.0, debounce_max: float = 1.25) -> None:
+        self.begun = 0
+        self.ended = 0
+        self.is_ready = True
+        self.may_end = asyncio.Event()
+        self.may_end.set()
+        self.trigger = ReloadTrigger(self._reload, lambda: self.is_ready, debounce, debounce_max)
+
+    async def _reload(self) -> None:
+        self.begun += 1
+        await self.may_end.wait()
+        self.ended += 1
+
+    async def change(self) -> None:
+        self.trigger.changed()
+        await run_ready_tasks()
+
+
+def started(debounce: float = 0.0) -> Reloads:
+    reloads = Reloads(debounce)
+    reloads.trigger.start()
+    return reloads
+
+
+async def test_each_change_starts_one_reload_without_a_timer() -> None:
+    reloads = started()
+    await run_ready_tasks()
+    assert reloads.begun == 0
+    for count in (1, 2):
+        reloads.trigger.changed()
+        await asyncio.sleep(0)
+        assert reloads.begun == count
+        await run_ready_tasks()
+        assert reloads.begun == count
+
+
+async def test_changes_during_a_reload_cause_one_more_after_it() -> None:
+    reloads = started()
+    reloads.may_end.clear()
+    for _ in range(3):
+        await reloads.change()
+    assert reloads.begun == 1
+    reloads.may_end.set()
+    await run_ready_tasks()
+    assert (reloads.begun, reloads.ended) == (2, 2)
+
+
+@pytest.mark.parametrize(("is_covered", "expected"), [(True, 0), (False, 1)])
+async def test_start_reloads_only_for_a_change_since_the_first_reload(is_covered: bool, expected: int) -> None:
+    reloads = Reloads()
+    await reloads.change()
+    await reloads.trigger.reload_now()
+    if not is_covered:
+        await reloads.change()
+    assert reloads.begun == 1
+    reloads.trigger.start()
+    await run_ready_tasks()
+    assert reloads.begun == 1 + expected
+
+
+async def test_no_reload_begins_while_the_state_is_not_ready() -> None:
+    reloads = started()
+    reloads.may_end.clear()
+    await reloads.change()
+    await reloads.change()
+    reloads.is_ready = False
+    reloads.may_end.set()
+    await reloads.change()
+    assert (reloads.begun, reloads.ended) == (1, 1)
+    reloads.is_ready = True
+    await reloads.change()
+    assert reloads.begun == 2
+
+
+async def test_each_change_restarts_the_debounce(clock: Clock) -> None:
+    reloads = started(debounce=0.5)
+    for _ in range(2):
+        await reloads.change()
+        await clock.advance(0.375)
+    assert reloads.begun == 0
+    await clock.advance(0.125)
+    assert reloads.begun == 1
+    await clock.advance(10)
+    assert reloads.begun == 1
+
+
+async def test_continuous_changes_reload_once_per_debounce_max(clock: Clock) -> None:
+    reloads = started(debounce=0.5)
+    counts = []
+    for _ in range(10):
+        await reloads.change()
+        await clock.advance(0.25)
+        counts.append(reloads.begun)
+    assert counts == [0, 0, 0, 0, 1, 1, 1, 1, 1, 2]
+
+
+async def test_stop_drops_a_debounced_change_and_ignores_later_ones(clock: Clock) -> None:
+    reloads = started(debounce=0.5)
+    await reloads.change()
+    reloads.trigger.stop()
+    await clock.advance(10)
+    await reloads.change()
+    await clock.advance(10)
+    assert reloads.begun == 0
+
+
+@pytest.mark.parametrize("end", [ReloadTrigger.stop, ReloadTrigger.forget])
+async def test_restart_begins_a_new_burst(clock: Clock, monkeypatch: pytest.MonkeyPatch, end: object) -> None:
+    reloads = started(debounce=0.5)
+    with monkeypatch.context() as patch:  # the timers of a parent never fire in its child
+        patch.setattr("recipes.config._reading.trigger.start_later", lambda delay, fire: None)
+        await reloads.change()
+    end(reloads.trigger)
+    await reloads.change()
+    await clock.advance(10)
+    reloads.trigger.start()
+    await clock.advance(0.375)
+    assert reloads.begun == 0
+    await clock.advance(0.125)
+    assert reloads.begun == 1
+
+
+async def test_close_cancels_a_reload_and_waits_for_its_end() -> None:
+    with no_task_left():
+        reloads = started()
+        reloads.may_end.clear()
+        await reloads.change()
+        async with asyncio.timeout(5):
+            await reloads.trigger.close()
+    assert (reloads.begun, reloads.ended) == (1, 0)
+
+
+async def test_forked_child_does_not_wait_for_the_reload_of_its_parent() -> None:
+    tasks: list[weakref.ref[asyncio.Task[None]]] = []
+
+    async def reload() -> None:
+        tasks.append(weakref.ref(asyncio.current_task()))
+        await asyncio.Future()
+
+    trigger = ReloadTrigger(reload, lambda: True, 0, 1)
+    trigger.start()
+    trigger.changed()
+    await run_ready_tasks()
+    trigger.forget()
+    trigger.start()
+    trigger.changed()
+    await run_ready_tasks()
+    assert len(tasks) == 2
+    await trigger.close()
+    gc.collect()
+    # Cancelling or finalizing the parent's task would touch the parent's loop.
+    assert tasks[0]().cancel()
+
+
+async def test_forked_child_does_not_cancel_the_timer_of_its_parent(clock: Clock) -> None:
+    reloads = started(debounce=0.5)
+    await reloads.change()
+    reloads.trigger.forget()
+    await reloads.trigger.close()
+    await clock.advance(0.5)  # this process is still the parent, so its timer fires
+    assert reloads.begun == 1
