@@ -129,9 +129,10 @@ class Layer:
             yield canary
         in_use = self.in_use
         active = stored.active
+        is_settled = in_use is not None and not in_use.is_staged
         fallback = None
         if self.keeps and not active.raw:
-            if in_use is None:
+            if not is_settled:
                 fallback = await self._last_good(stored, active, check)
             if fallback is not None or (self._was_stored and in_use is not None and in_use.raw):
                 defect = ConfigInvalidError(f"{self.key} was deleted: publish it again", reason="it was deleted")
@@ -139,7 +140,6 @@ class Layer:
         yield active
 
         # A canary version must not outlast its rollout, so it is the last resort.
-        is_settled = in_use is not None and not in_use.is_staged
         if not is_settled or self._is_provisional:
             fallback = fallback or await self._last_good(stored, active, check)
             kept_version = in_use.version if in_use is not None and is_settled else 0
@@ -177,7 +177,8 @@ class Layer:
         before, self.in_use = self.in_use, choice.candidate
         self._log_change(before, choice.candidate)
         self._seen = (stored.active.version, newest_revision(stored.rollout))
-        self._was_stored |= bool(stored.active.raw) or (before is None and bool(choice.candidate.raw))
+        uses_document = bool(choice.candidate.raw) and not choice.candidate.is_staged
+        self._was_stored |= bool(stored.active.raw) or uses_document
         if stored.is_reachable and not choice.candidate.is_staged:
             self._is_provisional = False
             self._cached = {}
