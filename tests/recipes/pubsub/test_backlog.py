@@ -1,0 +1,443 @@
+"""The limits of a shard's ``Backlog``, and its rules for retries, skips and the record. No store is involved."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+import pytest
+
+from recipes.pubsub.consumer_group.backlog import Backlog, PendingLetter
+from recipes.pubsub.consumer_group.offsets import Failure, ShardProgress
+from tests.recipes.pubsub.backlogs import (
+    MIB,
+    OWNER,
+    admit_all,
+    admit_none,
+    commit,
+    dead_letter_all,
+    message,
+    messages,
+    take,
+    take_all,
+    take_over,
+)
+
+OVERHEAD_BYTES = 300
+"""What a prefetched message counts besides its value and its headers."""
+
+
+def handle(backlog: Backlog, count: int) -> None:
+    """Deliver and acknowledge so many new messages, without a commit."""
+    backlog.read(messages(count, first=backlog.admitted + 1))
+    for _ in range(count):
+        backlog.done(backlog.take(admit_all))
+
+
+def with_window_of_32() -> Backlog:
+    backlog = take_over()
+    handle(backlog, 16)
+    assert commit(backlog).ahead == 32
+    return backlog
+
+
+# reading
+
+
+def test_new_backlog_has_nothing_to_do() -> None:
+    backlog = Backlog(ShardProgress(0), tries_max=5)
+    assert not backlog.is_full
+    assert not backlog.may_deliver
+    assert not backlog.must_be_stored
+    assert not backlog.has_unread
+    assert backlog.release_due(0) == math.inf
+    assert not backlog.longest_key_queue()
+
+
+@pytest.mark.parametrize(("shards", "shares"), [(0, 1), (1, 1), (4, 4), (32, 32), (33, 32)])
+def test_shards_share_the_byte_limits_equally(shards: int, shares: int) -> None:
+    first = message(1, key=0)
+    almost = message(2, key=0, size=32 * MIB // shares - 1)
+    backlog = take_over([first, almost, message(3, key=0, size=1), message(4)], ShardProgress(0, shards=shards))
+    assert backlog.prefetch_bytes == 8 * MIB // shares
+    assert take_all(backlog) == [first]
+    assert (backlog.admitted, backlog.is_stopped) == (3, True)
+
+
+@pytest.mark.parametrize(("missing", "is_full"), [(1, False), (0, True)])
+def test_prefetch_buffer_counts_values_headers_and_overhead(missing: int, is_full: bool) -> None:
+    backlog = take_over([message(1)], ShardProgress(0, shards=32))
+    size = backlog.prefetch_bytes - 2 * OVERHEAD_BYTES - len("headers") - missing
+    backlog.read([replace(message(2, size=size), _metadata="headers")])
+    assert backlog.is_full is is_full
+
+
+@pytest.mark.parametrize(("surplus", "is_full"), [(1, True), (0, False)])
+def test_full_prefetch_buffer_reopens_when_it_is_half_empty(surplus: int, is_full: bool) -> None:
+    backlog = take_over(record=ShardProgress(0, shards=32))
+    half = backlog.prefetch_bytes // 2
+    backlog.read([message(1, size=half), message(2, size=half - OVERHEAD_BYTES + surplus)])
+    assert backlog.is_full
+    take(backlog)
+    assert backlog.is_full is is_full
+
+
+def test_offset_moves_past_revisions_without_messages_only_if_nothing_is_pending() -> None:
+    backlog = take_over()
+    assert commit(backlog).offset == 0
+    backlog.read([], 4)
+    assert commit(backlog).offset == 4
+    backlog.read([message(7)], 9)
+    assert commit(backlog).reached == 4
+    found = take(backlog)
+    record = commit(backlog)
+    assert (record.offset, record.left, record.through) == (6, (7,), 7)
+    backlog.done(found)
+    assert commit(backlog).offset == 9
+
+
+def test_pending_revision_that_was_trimmed_is_dropped_once_reading_has_reached_it() -> None:
+    backlog = take_over(record=ShardProgress(4, [5, 8], 9))
+    for position, left in [(4, (5, 8)), (5, (8,)), (7, (8,)), (8, ())]:
+        assert backlog.has_unread
+        backlog.read([], position)
+        assert commit(backlog).left == left
+    assert not backlog.has_unread
+    assert commit(backlog).offset == 9
+
+
+def test_pending_revision_whose_pending_messages_went_to_another_shard_is_dropped() -> None:
+    handled = message(5)
+    backlog = take_over([handled, message(6), message(7)], ShardProgress(4, [5], 6, done={5: {handled.id}}))
+    assert take_all(backlog) == [message(7)]
+    assert commit(backlog).left == (7,)
+
+
+@pytest.mark.parametrize(
+    ("position", "knows_revived", "is_kept"), [(19, True, True), (20, False, True), (20, True, False)]
+)
+def test_attempts_of_a_deleted_message_are_kept_until_it_cannot_turn_up(
+    position: int, knows_revived: bool, is_kept: bool
+) -> None:
+    gone = message(5)
+    backlog = take_over(record=ShardProgress(4, [5], 5, {gone.id: 2}, due={gone.id: 50}), revision=20)
+    backlog.revive((), are_all=knows_revived)
+    backlog.read([], position)
+    for _ in range(2):
+        record = commit(backlog)
+        assert (record.tries, record.due) == (({gone.id: 2}, {gone.id: 50}) if is_kept else ({}, {}))
+
+
+def test_attempts_are_kept_until_the_revived_messages_have_been_read() -> None:
+    backlog = Backlog(ShardProgress(4, tries={"revived": 2}), tries_max=5)
+    backlog.progress(OWNER)
+    backlog.taken_over(20)
+    backlog.read([], 20)
+    assert commit(backlog).tries == {"revived": 2}
+
+
+def test_id_that_is_published_again_does_not_inherit_the_backoff_of_a_deleted_message() -> None:
+    gone = message(5)
+    backlog = take_over(record=ShardProgress(4, [5], 5, {gone.id: 2}, due={gone.id: 50}), revision=20)
+    backlog.read([], 20)
+    commit(backlog)
+    again = replace(gone, offset=21)
+    backlog.read([again], 21)
+    assert take(backlog) == again
+
+
+# the window of messages that are delivered ahead of the record
+
+
+@pytest.mark.parametrize(
+    ("batch", "windows"),
+    [
+        (1, [16, 32, 64, 128, 256, 512, 512]),
+        (300, [300, 600, 600]),
+        (5000, [1000, 2000, 2000]),
+    ],
+)
+def test_window_doubles_for_a_fast_handler_and_halves_for_an_idle_one(batch: int, windows: list[int]) -> None:
+    backlog = take_over(batch=batch)
+    seen = [commit(backlog).ahead]
+    while len(seen) < len(windows):
+        handle(backlog, seen[-1] // 2)
+        seen.append(commit(backlog).ahead)
+    assert seen == windows
+    assert [commit(backlog).ahead for _ in windows[1:]] == [*windows[-3::-1], windows[0]]
+    assert commit(backlog, owner=0).ahead == 0
+
+
+@pytest.mark.parametrize(("used", "window"), [(3, 16), (4, 32), (15, 32), (16, 64)])
+def test_window_changes_below_an_eighth_and_from_a_half(used: int, window: int) -> None:
+    backlog = with_window_of_32()
+    handle(backlog, used)
+    assert backlog.must_be_stored == (used >= 16)
+    assert commit(backlog).ahead == window
+
+
+def test_delivery_stops_at_the_end_of_the_window_until_a_commit_has_succeeded() -> None:
+    backlog = take_over(messages(100))
+    assert len(list(iter(lambda: backlog.take(admit_all), None))) == 16
+    backlog.progress(OWNER)
+    assert backlog.take(admit_all) is None
+    backlog.stored()
+    assert backlog.may_deliver
+    assert len(list(iter(lambda: backlog.take(admit_all), None))) == 32
+
+
+def test_takeover_counts_as_a_commit() -> None:
+    backlog = Backlog(ShardProgress(0), tries_max=5)
+    handle(backlog, 8)
+    backlog.progress(OWNER)
+    assert backlog.must_be_stored
+    backlog.taken_over(20)
+    assert not backlog.must_be_stored
+
+
+def test_only_a_fast_handler_without_failures_gets_messages_admitted_in_bulk() -> None:
+    slow = take_over(messages(9))
+    take(slow)
+    assert slow.admitted == 1
+
+    fast = with_window_of_32()
+    fast.read(messages(9, first=17))
+    first = take(fast)
+    assert fast.admitted == 16 + 2
+    fast.failed(first, "an error", due=5)
+    take(fast)
+    take(fast)
+    assert fast.admitted == 16 + 3
+
+
+def test_bulk_admission_does_not_exceed_the_window() -> None:
+    backlog = with_window_of_32()
+    handle(backlog, 1)
+    backlog.read(messages(100, first=18))
+    assert len(list(iter(lambda: backlog.take(admit_all), None))) == 31
+
+
+@pytest.mark.parametrize("obstacle", [None, "slow", "in flight", "skip", "failed", "split", "revived"])
+def test_only_a_quick_and_idle_shard_without_failures_may_prefetch(obstacle: str | None) -> None:
+    backlog = take_over() if obstacle == "slow" else with_window_of_32()
+    backlog.read([message(17)])
+    found = take(backlog)
+    if obstacle == "failed":
+        backlog.failed(found, "an error", due=5, final=True)
+    elif obstacle == "split":
+        backlog.requeue(found, batch_max=1)
+    elif obstacle != "in flight":
+        backlog.done(found)
+    if obstacle == "skip":
+        backlog.skip({message(99).id: 99})
+    elif obstacle == "revived":
+        backlog.revive([message(3)], are_all=True)
+    assert backlog.may_prefetch is (obstacle is None)
+
+
+@pytest.mark.parametrize("setback", ["failed", "split"])
+def test_shard_may_prefetch_again_once_the_troubled_message_is_settled(setback: str) -> None:
+    backlog = with_window_of_32()
+    backlog.read([message(17)])
+    if setback == "failed":
+        backlog.failed(take(backlog), "an error", due=0)
+        backlog.release_due(0)
+    else:
+        backlog.requeue(take(backlog), batch_max=1)
+    backlog.done(take(backlog))
+    assert backlog.may_prefetch
+
+
+# retries
+
+
+def test_delivery_pauses_at_100_failing_messages_and_at_1000_pending_ones() -> None:
+    failing = take_over(messages(101))
+    while (found := take(failing)) is not None:
+        failing.failed(found, "an error", due=5)
+    assert (failing.failing, failing.is_stopped) == (100, True)
+
+    pending = take_over(messages(1001))
+    assert (len(take_all(pending)), pending.is_stopped) == (1000, True)
+
+
+def test_shard_at_a_limit_is_not_stopped_while_it_holds_nothing_back() -> None:
+    backlog = take_over(messages(2, key=0, size=MIB), ShardProgress(0, shards=32))
+    take_all(backlog)
+    assert not backlog.is_stopped
+
+
+def test_due_retry_and_requeued_message_go_before_other_free_messages() -> None:
+    backlog = take_over([message(1, key, place=key) for key in range(3)])
+    first = take(backlog)
+    backlog.failed(first, "an error", due=5)
+    assert backlog.release_due(4.9) == 5
+    assert backlog.release_due(5) == math.inf
+    assert take(backlog) == first
+    backlog.requeue(first)
+    assert take(backlog) == first
+
+
+def test_message_is_dead_lettered_with_its_last_error_after_exactly_max_tries() -> None:
+    only = message(1)
+    backlog = take_over([only], tries_max=3)
+    for attempt in (1, 2, 3):
+        assert not backlog.has_more
+        backlog.release_due(0)
+        backlog.failed(take(backlog), f"error {attempt}", due=0, traceback=f"traceback {attempt}")
+        assert (backlog.tried(attempt), backlog.tried(attempt + 1)) == (only.id, None)
+    assert list(backlog.dead) == [PendingLetter(only, 3, "error 3", "traceback 3")]
+    assert (backlog.has_more, backlog.must_be_stored, backlog.failing) == (True, True, 0)
+
+
+def test_record_has_the_latest_failure_in_short_while_its_message_is_pending() -> None:
+    backlog = take_over([message(1)])
+    backlog.failed(take(backlog), "x" * 2000, due=0, traceback="where")
+    record = commit(backlog)
+    assert record.failure == Failure(message(1).id, "x" * 1000, "where")
+
+    successor = take_over([message(1)], replace(record, owner=0, due={}))
+    assert commit(successor).failure == record.failure
+    successor.done(take(successor))
+    assert commit(successor).failure is None
+
+    backlog.forget_failure()
+    assert commit(backlog).failure is None
+
+
+def test_longest_key_queue_has_the_waiting_messages_of_the_busiest_key() -> None:
+    busy = messages(3, key=1, first=3)
+    backlog = take_over([*messages(2, key=0), *busy])
+    take_all(backlog)
+    assert list(backlog.longest_key_queue()) == busy[1:]
+
+
+# dead letters on a full store
+
+
+def test_postponed_letters_stay_pending_in_order_and_resume_oldest_first() -> None:
+    stored = messages(4)
+    backlog = take_over(stored)
+    for one in take_all(backlog)[:3]:
+        backlog.failed(one, "an error", due=0, final=True)
+    letters = list(backlog.dead)
+    dead_letter_all(backlog)
+    assert backlog.settled == [1, 2, 3]
+    for letter in letters:
+        backlog.postpone(letter)
+    record = commit(backlog)
+    assert (record.offset, record.left, backlog.settled) == (0, (1, 2, 3, 4), [])
+    assert not backlog.has_more
+    backlog.resume(2)
+    assert dead_letter_all(backlog) == stored[:2]
+    backlog.resume(2)
+    assert dead_letter_all(backlog) == [stored[2]]
+    assert commit(backlog).left == (4,)
+
+
+# skipping
+
+
+def test_skipped_letter_has_the_last_error_only_of_its_own_message() -> None:
+    stored = messages(2)
+    backlog = take_over(stored)
+    for one in take_all(backlog):
+        backlog.failed(one, f"error {one.offset}", due=5, traceback="where")
+    backlog.skip({one.id: one.offset for one in stored})
+    assert list(backlog.dead) == [
+        PendingLetter(stored[0], 1, "an operator skipped it"),
+        PendingLetter(stored[1], 1, "an operator skipped it; last error: error 2", "where"),
+    ]
+
+
+def test_remaining_retries_stay_in_order_after_the_earliest_is_skipped() -> None:
+    backlog = take_over(messages(3))
+    for one, due in zip(take_all(backlog), [1, 9, 5], strict=True):
+        backlog.failed(one, "an error", due=due)
+    backlog.skip({message(1).id: 1})
+    assert backlog.release_due(0) == 5
+
+
+def test_prefetched_messages_are_searched_only_while_a_skip_is_requested() -> None:
+    backlog = take_over(messages(3))
+    backlog.look_for_skipped()
+    assert backlog.admitted == 0
+    backlog.skip({message(3).id: 3})
+    backlog.look_for_skipped()
+    assert dead_letter_all(backlog) == [message(3)]
+
+
+def test_skipped_suspect_does_not_wait_for_its_turn_in_isolation() -> None:
+    backlog = take_over([message(1)], ShardProgress(0, [1], 1, owner=3))
+    assert backlog.take(admit_none) is None
+    backlog.skip({message(1).id: 1})
+    assert dead_letter_all(backlog) == [message(1)]
+    assert take(backlog) is None
+
+
+def test_skip_request_is_finished_only_when_its_message_is_settled() -> None:
+    only = message(5)
+    backlog = take_over(record=ShardProgress(4, [5], 5, owner=3))
+    requests = {only.id: 5, message(6).id: 6}
+    backlog.skip(requests)
+    assert backlog.finished_skips() == [], "it is not read yet"
+    backlog.skip({})
+    backlog.read([only])
+    assert backlog.take(admit_all) is None
+    backlog.skip(requests)
+    assert backlog.finished_skips() == [], "its attempt is being counted"
+    assert take(backlog) == only
+    assert backlog.finished_skips() == [], "it is in flight"
+    backlog.requeue(only)
+    [letter] = backlog.dead
+    assert backlog.finished_skips() == [], "its letter is not written"
+    dead_letter_all(backlog)
+    backlog.postpone(letter)
+    assert backlog.finished_skips() == [], "its letter is postponed"
+    backlog.resume(1)
+    dead_letter_all(backlog)
+    assert backlog.finished_skips() == [only.id]
+    backlog.forget_skips([only.id, "unknown"])
+    assert backlog.finished_skips() == []
+
+
+def test_skip_request_is_not_finished_while_its_message_may_be_among_unread_revived_ones() -> None:
+    revived = message(2)
+    backlog = take_over(record=ShardProgress(4))
+    backlog.revive((), are_all=False)
+    backlog.skip({revived.id: 2})
+    assert backlog.finished_skips() == []
+    backlog.revive([revived], are_all=True)
+    assert dead_letter_all(backlog) == [revived]
+    assert backlog.finished_skips() == [revived.id]
+
+
+# revived messages
+
+
+def test_revived_message_is_delivered_again_only_after_its_key_was_deleted() -> None:
+    revived = message(2)
+    other = message(3)
+    backlog = take_over(record=ShardProgress(4))
+    backlog.revive([revived], are_all=True)
+    backlog.done(take(backlog))
+    assert (list(backlog.ended), backlog.has_more, backlog.settled) == ([revived], True, [])
+    backlog.ended.clear()
+    backlog.revive([revived, other], are_all=True)
+    assert take_all(backlog) == [other]
+    backlog.forget(revived)
+    backlog.revive([revived, other], are_all=True)
+    assert take_all(backlog) == [revived]
+
+
+def test_revived_message_and_the_topics_own_copy_are_settled_separately() -> None:
+    original = message(2)
+    revived = replace(original)
+    backlog = take_over([original])
+    assert take(backlog) is original
+    backlog.revive([revived], are_all=True)
+    backlog.done(original)
+    assert (list(backlog.ended), backlog.settled) == ([], [2])
+    assert take(backlog) is revived
+    backlog.done(revived)
+    assert (list(backlog.ended), backlog.settled) == ([revived], [2])
