@@ -1,0 +1,124 @@
+"""How a shard reads and watches its revived dead letters."""
+
+from __future__ import annotations
+
+import pytest
+
+from recipes import CompactedError, UnavailableError
+from recipes.pubsub.consumer_group import shard as shard_module
+from tests.recipes.pubsub.backlogs import message, messages
+from tests.recipes.pubsub.shards import (
+    REVIVED,
+    SKIPS,
+    count_keys,
+    denied,
+    logged_levels,
+    put_messages,
+    put_revived,
+    run_ready_callbacks,
+    soon,
+)
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+
+async def test_message_that_is_revived_right_after_the_read_is_delivered(kv, owner):
+    takeover = owner.network.hold("commit")
+    page = owner.network.hold("range", is_applied=True)
+    await owner.begin()
+    await page.arrival()
+    await put_revived(kv, message(1))
+    takeover.proceed.set()
+    page.proceed.set()
+    assert await owner.next() == message(1)
+    await owner.idle()
+    assert len(owner.network.requests("range")) == 2
+
+
+async def test_page_that_was_read_before_a_message_was_settled_does_not_revive_it_again(kv, owner):
+    first, second = messages(2)
+    await put_revived(kv, first)
+    shard = await owner.start()
+    delivered = await owner.next()
+    page = owner.network.hold("range", is_applied=True)
+    await put_revived(kv, second)
+    await page.arrival()
+    shard.done(delivered)
+    await owner.idle()
+    page.proceed.set()
+    assert await owner.next() == second
+
+
+async def test_next_page_is_read_after_a_commit(kv, owner, monkeypatch):
+    monkeypatch.setattr(shard_module, "REVIVED_MAX", 1)
+    revived = messages(3)
+    for one in revived:
+        await put_revived(kv, one)
+    shard = await owner.start()
+    for one in revived:
+        delivered = await owner.next()
+        assert delivered == one
+        shard.done(delivered)
+    await owner.idle()
+    assert await count_keys(kv, REVIVED) == 0
+    assert len(owner.network.requests("range")) <= len(owner.network.requests("commit")) + 1
+
+
+async def test_request_to_skip_a_message_on_a_later_page_is_kept(kv, owner, monkeypatch):
+    monkeypatch.setattr(shard_module, "REVIVED_MAX", 1)
+    await put_messages(kv, 0)
+    shard = await owner.start_and_read()
+    shard.done(await owner.next())
+    page = owner.network.hold("range")
+    first, second = messages(2)
+    for one in (first, second):
+        await put_revived(kv, one)
+    page.proceed.set()
+    delivered = await owner.next()
+    await owner.skip(second)
+    await owner.idle()
+    assert await count_keys(kv, SKIPS) == 1
+    shard.done(delivered)
+    await eventually(owner.letters)
+
+
+@pytest.mark.parametrize("error", [UnavailableError("no server"), CompactedError()], ids=["outage", "compaction"])
+async def test_failed_read_is_repeated_and_is_not_a_problem(kv, owner, error, caplog):
+    await put_revived(kv, message(1))
+    owner.network.fail("range", error)
+    await owner.start()
+    assert await owner.next() == message(1)
+    assert not logged_levels(caplog)
+
+
+@pytest.mark.parametrize("end", ["granted", "closed"])
+async def test_denied_read_is_a_problem_that_does_not_stop_the_shard(kv, owner, end):
+    await put_messages(kv, 0)
+    await put_revived(kv, message(1))
+    owner.network.fail("range", denied())
+    retry = owner.network.hold("range")
+    shard = await owner.start()
+    await retry.arrival()
+    assert owner.problems() == ["dead_letters_denied"]
+    handled = await owner.next()
+    shard.done(handled)
+    await owner.skip(handled)
+    await owner.idle()
+    assert await count_keys(kv, SKIPS) == 0
+
+    if end == "granted":
+        retry.proceed.set()
+        assert await owner.next() == message(1)
+    else:
+        await soon(shard.close())
+    assert owner.problems() == []
+
+
+@pytest.mark.parametrize("error", [UnavailableError("no server"), denied()], ids=["outage", "denied"])
+async def test_failed_read_is_not_repeated_without_a_backoff(owner, monkeypatch, error):
+    monkeypatch.setattr("recipes.client.retry.backoff_seconds", lambda *_, **__: 3600)
+    owner.network.fail("range", error)
+    await owner.start()
+    await run_ready_callbacks()
+    assert len(owner.network.requests("range")) == 1
