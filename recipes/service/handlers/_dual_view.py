@@ -9,7 +9,8 @@ In 0.6.0 its methods returned coroutines, as in ``svc.from_thread(job.ack())``. 
   counting. Other threads than the function's own only ever got ``wait`` as a callback, so there it blocks.
 
 Two forms cannot be served. A call that is stored to be run later runs immediately, and a result is never identical to
-``None``, ``True`` or ``False``, although it equals them.
+``None``, ``True`` or ``False``, although it equals them. ``json`` tests for that identity, so it writes a boolean
+result as 1 or 0. A real ``bool`` cannot be a coroutine, and would break the callers that await it.
 """
 
 from __future__ import annotations

@@ -69,6 +69,25 @@ async def test_blocking_annotation_gives_plain_results_without_a_warning(make, s
 
 
 @pytest.mark.asyncio
+async def test_boolean_result_is_json_with_the_annotation_that_the_warning_advises(make, caplog):
+    svc = make()
+    results = {}
+
+    @svc.leader("warned")
+    def warned(leadership: Leadership):
+        results.setdefault("warned", json.dumps(bool(leadership.resign())))
+
+    @svc.leader("advised")
+    def advised(leadership: sync.Leadership):
+        results.setdefault("advised", json.dumps(leadership.resign()))
+
+    async with svc:
+        await eventually(lambda: len(results) == 2)
+    assert results == {"warned": "true", "advised": "true"}
+    assert caplog.text.count(WARNING) == 1
+
+
+@pytest.mark.asyncio
 async def test_job_with_a_blocking_annotation_is_a_context_manager(make):
     svc = make()
     entered = []
