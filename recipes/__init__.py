@@ -16,7 +16,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from kvserver._moved_modules import MovedModuleFinder
-from recipes._base.moved_modules import MOVED
+from recipes._base.moved_modules import MOVED, forward_released
 
 if TYPE_CHECKING:
     from recipes._base.instance import Instance, Status
@@ -420,11 +420,9 @@ MovedModuleFinder(MOVED).install()
 
 
 def __getattr__(name: str) -> object:
-    if f"{__name__}.{name}" in MOVED:
-        return import_module(f"{__name__}.{name}")
     module = _MODULES.get(name)
     if module is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return forward_released(__name__)(name)
     value: object = getattr(import_module(module), name)
     globals()[name] = value
     return value

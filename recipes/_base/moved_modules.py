@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from importlib import import_module
+from importlib.util import find_spec
 
 MOVED: dict[str, str] = {
     "recipes._base.functions": "recipes._base.callables",
@@ -275,13 +276,20 @@ MOVED: dict[str, str] = {
 """Released import path to current module; to the exporting package where a module was split."""
 
 
-def forward_moved(package: str) -> Callable[[str], object]:
-    """Return a module ``__getattr__`` for a package whose name used to be that of a module."""
+def forward_released(package: str) -> Callable[[str], object]:
+    """Return a module ``__getattr__`` for the attributes that a package had in earlier releases.
+
+    Those are its public submodules, which importing ``Service`` used to load, and the classes of a module that used to
+    have the package's name.
+    """
 
     def forward(name: str) -> object:
-        if name.startswith("_") or not name[0].isupper():  # `from package import submodule` probes here first
-            raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        return getattr(import_module(MOVED[package]), name)
+        if name[:1].isupper() and package in MOVED:
+            return getattr(import_module(MOVED[package]), name)
+        is_public = name.isidentifier() and not name.startswith("_")
+        if is_public and find_spec(f"{package}.{name}") is not None:
+            return import_module(f"{package}.{name}")
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
 
     return forward
 

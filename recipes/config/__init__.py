@@ -36,3 +36,7 @@ A base has the same keys. Each process reports to its bases as it does to its ow
 A *version* is the revision at which a document was written. Versions only grow: a rollback stores an old document as a
 new version. A document written with a plain put has no entry; it is saved in the entry of the change that replaces it.
 """
+
+from recipes._base.moved_modules import forward_released
+
+__getattr__ = forward_released(__name__)

@@ -1,5 +1,5 @@
 """Background jobs: queues, worker pools, cron jobs and run-once tasks."""
 
-from recipes._base.moved_modules import forward_moved
+from recipes._base.moved_modules import forward_released
 
-__getattr__ = forward_moved(__name__)
+__getattr__ = forward_released(__name__)

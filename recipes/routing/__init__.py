@@ -4,3 +4,7 @@
 implements it: retries, the retry budget and ejection. ``http_call`` has what the HTTP adapters share.
 ``grpc_call`` routes a gRPC call over the channels in ``grpc_pool``; ``grpc_blocking`` and ``grpc_aio`` do its I/O.
 """
+
+from recipes._base.moved_modules import forward_released
+
+__getattr__ = forward_released(__name__)

@@ -4,3 +4,7 @@ It is a thin layer: each declaration maps to one recipe. ``base`` has the signat
 behind them, ``service`` and :mod:`recipes.sync.service` are the async and the blocking class, and ``runtime`` starts
 and stops what was declared.
 """
+
+from recipes._base.moved_modules import forward_released
+
+__getattr__ = forward_released(__name__)

@@ -67,7 +67,11 @@ def write_package(package: str) -> str:
     """Return the ``__init__.py`` of a proxy package."""
     lines = [f'"""Blocking proxies of :mod:`{package}`. {GENERATED}"""']
     if twin_module(package) in MOVED:
-        lines += ["", "from recipes._base.moved_modules import forward_moved", "__getattr__ = forward_moved(__name__)"]
+        lines += [
+            "",
+            "from recipes._base.moved_modules import forward_released",
+            "__getattr__ = forward_released(__name__)",
+        ]
     return "\n".join(lines)
 
 

@@ -1,1 +1,5 @@
 """Distributed cron: each scheduled time runs in one process."""
+
+from recipes._base.moved_modules import forward_released
+
+__getattr__ = forward_released(__name__)

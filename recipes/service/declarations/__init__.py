@@ -1,1 +1,5 @@
 """The functions behind the decorators of ``BaseService``. Each adds a handler's record and its loop to the runtime."""
+
+from recipes._base.moved_modules import forward_released
+
+__getattr__ = forward_released(__name__)
