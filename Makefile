@@ -8,7 +8,7 @@ INSTALL := $(BIN)/python .ci/install.py
 
 EVERYDAY := demo test test-quick test-slow lint docs pages proxies venv
 OCCASIONAL := campaign bench coverage constraints pyright proto test-search test-minimum test-newest test-windows
-CAMPAIGNS := trust chaos network model sim fuzz embedded robustness storage-soak calls frameworks outbox wagtail pythons guides kubernetes stateful-set compose
+CAMPAIGNS := trust chaos network model mutation sim fuzz embedded robustness storage-soak calls frameworks outbox wagtail pythons guides kubernetes stateful-set compose
 BENCHMARKS = $(shell sed -n 's/^bench-\([a-z-]*\):.*/\1/p' Makefile)
 
 # Selects a campaign or benchmark. Only the command line counts: some systems export the host's name as NAME.
@@ -278,6 +278,11 @@ SEEDS ?= 200
 test-model: $(VENV)/.dev ## the recipes through random scripts in virtual time (SCENARIO=pubsub SEEDS=10000 SEED=0)
 	$(BIN)/python -m tests.campaigns.engine_model $(SCENARIO) --seeds $(SEEDS) --jobs $(JOBS) $(if $(SEED),--seed $(SEED))
 
+MUTANTS ?= 120
+
+test-mutation: $(VENV)/.dev ## which small bugs in the core modules the tests miss; needs Linux (MUTANTS=30 SEED=7 ONLY=locks)
+	$(BIN)/python -m tests.campaigns.mutation $(ONLY) --mutants $(MUTANTS) $(if $(SEED),--seed $(SEED))
+
 sim: test-sim  # its released name
 
 test-sim: $(VENV)/.dev ## whole clusters through simulated storms (SEEDS=1000)
@@ -293,4 +298,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-storage-soak test-embedded test-calls test-frameworks test-outbox test-wagtail test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-outbox bench-recipes bench-server-cpu bench-round-trips bench-fleet bench-embedded bench-imports bench-schedules bench-tasks bench-releases bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-mutation test-storage-soak test-embedded test-calls test-frameworks test-outbox test-wagtail test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-outbox bench-recipes bench-server-cpu bench-round-trips bench-fleet bench-embedded bench-imports bench-schedules bench-tasks bench-releases bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces

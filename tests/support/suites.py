@@ -24,15 +24,15 @@ _ETCD_VARIANT = re.compile(r"(^|-)(old etcd|etcd|GenuineEtcd)(-|$)")
 _FOREIGN_PROGRAMS = frozenset({"go", "chromedriver", "etcd", "etcdctl", "etcdutl"})
 
 
-def is_slow(item: pytest.Item) -> bool:
-    """Return whether a test is marked ``slow``, is listed in ``slow_tests.txt``, or is a variant that runs on etcd."""
+def needs_etcd(item: pytest.Item) -> bool:
+    """Return whether a test uses the fixture ``etcd``, or is the variant of a parametrized test that runs on etcd."""
     is_etcd_variant = hasattr(item, "callspec") and _ETCD_VARIANT.search(item.callspec.id) is not None
-    return (
-        is_etcd_variant
-        or "etcd" in getattr(item, "fixturenames", ())
-        or item.get_closest_marker("slow") is not None
-        or item.nodeid.startswith(SLOW_PREFIXES)
-    )
+    return is_etcd_variant or "etcd" in getattr(item, "fixturenames", ())
+
+
+def is_slow(item: pytest.Item) -> bool:
+    """Return whether a test is marked ``slow``, is listed in ``slow_tests.txt``, or runs on etcd."""
+    return needs_etcd(item) or item.get_closest_marker("slow") is not None or item.nodeid.startswith(SLOW_PREFIXES)
 
 
 class ForeignProgramGuard:

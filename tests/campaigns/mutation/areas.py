@@ -1,0 +1,54 @@
+"""The modules that carry the guarantees, and the tests that were written for them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+@dataclass(frozen=True)
+class Area:
+    """A part of the library.
+
+    Attributes:
+        patterns: Its modules, relative to ``recipes`` and without the suffix.
+        tests: The node id prefixes of its own tests. They run first, and count even if they are in the slow suite.
+    """
+
+    patterns: tuple[str, ...]
+    tests: tuple[str, ...]
+
+    @property
+    def modules(self) -> list[str]:
+        """The paths of its modules, relative to the checkout."""
+        paths = [path for pattern in self.patterns for path in (ROOT / "recipes").glob(f"{pattern}.py")]
+        return sorted(path.relative_to(ROOT).as_posix() for path in paths)
+
+
+def _in(package: str, names: str) -> tuple[str, ...]:
+    return tuple(f"{package}/{name}" for name in names.split())
+
+
+AREAS = {
+    "locks": Area(("locks/*",), ("tests/recipes/locks/",)),
+    "discovery": Area(
+        (
+            *_in("discovery", "registration shared_registration discovery instance_set removal_grace outlier_ejection"),
+            *_in("_core", "prefix_mirror leased_key"),
+        ),
+        ("tests/recipes/discovery/", "tests/recipes/core/"),
+    ),
+    "groups": Area(
+        _in("pubsub/consumer_group", "backlog committer offsets shard _batch _delivery"),
+        ("tests/recipes/pubsub/",),
+    ),
+    "settings": Area(_in("config", "_reading/* reloader callbacks fallback _bases"), ("tests/recipes/config/",)),
+    "outbox": Area(("integrations/_outbox/*",), ("tests/recipes/outbox/",)),
+}
+
+MODULES = {module: area for area in AREAS.values() for module in area.modules}
+"""The area of each module."""
+
+OWN_TESTS = tuple(prefix for area in AREAS.values() for prefix in area.tests)

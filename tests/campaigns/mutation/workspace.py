@@ -1,0 +1,73 @@
+"""A copy of the checkout, in which pytest can run on a mutant while the checkout is being edited."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from tempfile import TemporaryDirectory
+
+from tests import CACHE
+from tests.campaigns.mutation.areas import ROOT
+
+HOME = CACHE / "mutation" / hashlib.sha256(bytes(ROOT)).hexdigest()[:8]
+"""Holds this checkout's workspaces between runs, so that their compiled modules stay valid."""
+
+_COPIED = ("kvserver", "recipes", "examples", "tests", "docs")
+
+
+@contextmanager
+def exclusive() -> Iterator[None]:
+    """Keep a second campaign in this checkout from using the same workspaces."""
+    HOME.mkdir(parents=True, exist_ok=True)
+    with (HOME / "lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise SystemExit("Another mutation campaign is running in this checkout. Wait for it to end.") from None
+        yield
+
+
+class Workspace:
+    """The copy with a number. Each parallel job has its own."""
+
+    def __init__(self, number: int) -> None:
+        self.root = HOME / f"workspace-{number}"
+        self.log = HOME / f"workspace-{number}.log"
+        for name in _COPIED:
+            if (self.root / name).exists():
+                shutil.rmtree(self.root / name)
+            shutil.copytree(ROOT / name, self.root / name, ignore=shutil.ignore_patterns("__pycache__", "_build"))
+        shutil.copy2(ROOT / "pyproject.toml", self.root)
+
+    @contextmanager
+    def replaced(self, module: str, source: str) -> Iterator[None]:
+        """Give a module another source for the duration of the block."""
+        path = self.root / module
+        original = path.rename(path.with_suffix(".original"))
+        path.write_text(source, encoding="utf-8")
+        try:
+            yield
+        finally:
+            original.replace(path)
+
+    def pytest(self, *arguments: str, timeout: float | None = None) -> int:
+        """Run pytest, kill all that it has left running, and return its exit code.
+
+        Raises:
+            subprocess.TimeoutExpired: It had to be killed.
+        """
+        supervisor = [sys.executable, "-m", "tests.campaigns.trust.supervisor"]
+        command = [*supervisor, sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
+        with TemporaryDirectory() as scratch, self.log.open("wb") as log:
+            environment = os.environ | {"PYTHONPATH": str(self.root), "TMPDIR": scratch, "TESTS_ETCD": "3.5.1"}
+            # Leaving this block closes the supervisor's input, which is its order to kill everything.
+            with subprocess.Popen(
+                command, cwd=self.root, env=environment, stdin=subprocess.PIPE, stdout=log, stderr=log, process_group=0
+            ) as process:
+                return process.wait(timeout)
