@@ -354,11 +354,10 @@ class Registration(Openable):
 
     def _key_changed(self, last: kv_pb2.Event) -> None:
         session = self._session
-        stored = self._stored
-        if last.kv.mod_revision <= self._put_revision or session is None or stored is None:
+        if last.kv.mod_revision <= self._put_revision or session is None:
             return
         if last.type == kv_pb2.Event.DELETE:
-            if self._format.encode(stored, self._ttl) is None:
+            if self._format.encode(self.instance, self._ttl) is None:
                 return
             logger.info("registration of %s: the record was deleted externally; restoring it", self._instance)
             self._mark_dirty()
