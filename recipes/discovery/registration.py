@@ -483,6 +483,7 @@ class Registration(Openable):
         await self._stop_maintaining()
         session = self._session
         self._session = None
+        self._condition.notify_all()  # Callers of registered() would otherwise wait forever.
         if session is not None:
             # Revoking the lease deletes the key only if it is still ours. Another process may have taken over the ID.
             await session.close()
