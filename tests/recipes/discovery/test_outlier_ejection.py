@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import timedelta
 
 import pytest
 
 from recipes import Ejection, Instance
+from recipes.discovery.instance_set import candidates, failing_in, filter_key_of
 from recipes.discovery.outlier_ejection import Outliers
 
 SMALL = Instance("s", "1", "a:1", {"zone": "a"}, weight=1)
@@ -86,3 +88,64 @@ def test_outlier_ejections_take_effect_and_expire_even_if_the_instance_list_neve
 def test_ejection_rejects_an_async_is_failure_function() -> None:
     with pytest.raises(TypeError, match="is_failure=sleep is an async function"):
         Ejection(is_failure=asyncio.sleep)
+
+
+def test_default_policy_ejects_after_five_failures_for_thirty_seconds_and_at_most_five_minutes() -> None:
+    clock = Clock()
+    outliers = Outliers(Ejection(), clock)
+    assert [outliers.report("1", failed=True) for _ in range(4)] == [False] * 4
+    for seconds in (30, 60, 120, 240, *[300] * 1100):  # Unbounded doubling would overflow a float.
+        assert outliers.report("1", failed=True)
+        clock.seconds += seconds - 0.5
+        assert outliers.keep([SMALL, LARGE]) == [LARGE]
+        clock.seconds += 0.5
+        assert outliers.keep([SMALL, LARGE]) == [SMALL, LARGE]
+
+
+@pytest.mark.parametrize("reset", ["success", "removal"])
+def test_success_or_removal_resets_the_failures_and_the_duration(reset: str) -> None:
+    clock = Clock()
+    outliers = Outliers(Ejection(failures=2, seconds=timedelta(seconds=10)), clock)
+    for _ in range(2):
+        assert [outliers.report("1", failed=True) for _ in range(2)] == [False, True]
+        clock.seconds += 10
+        assert outliers.keep([SMALL, LARGE]) == [SMALL, LARGE]
+        if reset == "success":
+            outliers.report("1", failed=False)
+        else:
+            outliers.forget("1")
+
+
+def test_ejection_of_an_instance_outside_the_filter_does_not_count_toward_the_limit() -> None:
+    clock = Clock()
+    outliers = Outliers(Ejection(failures=1), clock)
+    for name in "13":
+        outliers.report(name, failed=True)
+        clock.seconds += 1
+    assert outliers.keep([SMALL, LARGE]) == [LARGE]
+
+
+def test_instances_over_the_ejection_limit_are_marked_as_failing() -> None:
+    outliers = Outliers(Ejection(failures=1), Clock())
+    for name in "12":
+        outliers.report(name, failed=True)
+    kept = outliers.keep(candidates([SMALL, LARGE, THIRD], "filter"))
+    assert (kept, failing_in(kept), filter_key_of(kept)) == ((SMALL, THIRD), {"1"}, "filter")
+
+
+def test_unchanged_ejections_return_the_same_object_so_that_strategies_can_memoize() -> None:
+    clock = Clock()
+    instances = (SMALL, LARGE)
+    outliers = Outliers(Ejection(failures=1, seconds=10), clock)
+    assert outliers.keep(instances) is instances
+    outliers.report("1", failed=True)
+    assert outliers.keep(instances) is outliers.keep(instances)
+    clock.seconds = 10
+    assert outliers.keep(instances) is instances
+
+
+def test_ejection_stores_durations_as_seconds_and_accepts_a_share_of_zero() -> None:
+    ejection = Ejection(seconds=timedelta(minutes=1), seconds_max=timedelta(minutes=2), share_max=0)
+    assert (ejection.seconds, ejection.seconds_max) == (60, 120)
+    with pytest.raises(AttributeError):
+        ejection.failures = 1  # type: ignore[misc]

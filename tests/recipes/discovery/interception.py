@@ -1,0 +1,242 @@
+"""Lets a test decide when one client's requests, watch events and timers take effect."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import pytest
+
+from kvserver.proto import kv_pb2
+from recipes import Client, ClientError
+from recipes.client import retry
+from recipes.client.core import Core
+from recipes.client.event_loops import forking
+from recipes.client.lease_clock import now
+from recipes.client.transport import watch
+from recipes.client.transport.channel import Channel
+from recipes.client.transport.watch import Subscription, WatchSink
+from tests.support.manual_timer import ManualTimer
+from tests.support.waiting import eventually
+
+NEVER = 1e9
+"""A delay in seconds that no test outlasts, even after it is multiplied by a random fraction."""
+
+Send = Callable[[], Awaitable[bytes]]
+Action = Callable[[], Awaitable[object]]
+
+
+class Requests:
+    """Records a client's unary requests. Each call of a method below applies to the next request of that name.
+
+    Attributes:
+        sent: The names of the requests, such as ``"Txn"``, including those that were made to fail.
+        in_flight: How many of them have not returned.
+        backoffs: The number of consecutive failures at each backoff in this process. Backoffs take no time.
+    """
+
+    def __init__(self, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.sent: list[str] = []
+        self.in_flight = 0
+        self.backoffs: list[int] = []
+        self._plans: defaultdict[str, deque[Callable[[Send], Awaitable[bytes]]]] = defaultdict(deque)
+        original = Channel.unary
+
+        async def unary(channel: Channel, path: bytes, *args: Any, **options: Any) -> bytes:
+            send = partial(original, channel, path, *args, **options)
+            if channel is not client._core.channel:
+                return await send()
+            return await self._handle(path.decode().rpartition("/")[2], send)
+
+        monkeypatch.setattr(Channel, "unary", unary)
+        monkeypatch.setattr(retry, "backoff_seconds", self._back_off)
+        monkeypatch.setattr(watch, "LEARN_SECONDS", NEVER)  # Otherwise a slow test would count that read too.
+
+    def _back_off(self, failures: int, *args: Any, **options: Any) -> float:
+        self.backoffs.append(failures)
+        return 0.001
+
+    async def _handle(self, name: str, send: Send) -> bytes:
+        self.sent.append(name)
+        self.in_flight += 1
+        try:
+            plans = self._plans[name]
+            return await (plans.popleft()(send) if plans else send())
+        finally:
+            self.in_flight -= 1
+
+    def allow(self, name: str) -> None:
+        """Send the request unchanged."""
+        self._plans[name].append(lambda send: send())
+
+    def before(self, name: str, action: Action) -> None:
+        """Run an action before the request is sent."""
+
+        async def plan(send: Send) -> bytes:
+            await action()
+            return await send()
+
+        self._plans[name].append(plan)
+
+    def after(self, name: str, action: Action) -> None:
+        """Run an action after the server has executed the request, and before its caller gets the response."""
+
+        async def plan(send: Send) -> bytes:
+            response = await send()
+            await action()
+            return response
+
+        self._plans[name].append(plan)
+
+    def fail(self, name: str, error: Exception) -> asyncio.Event:
+        """Raise an error instead of sending the request. Return an event that is set at that moment."""
+        failed = asyncio.Event()
+
+        async def action() -> None:
+            failed.set()
+            raise error
+
+        self.before(name, action)
+        return failed
+
+    def hang(self, name: str) -> None:
+        """Never send the request."""
+        self.before(name, asyncio.Event().wait)
+
+
+class Timer:
+    """A callback of :class:`Timers`."""
+
+    def __init__(self, callback: Callable[[], object]) -> None:
+        self._callback = callback
+        self.is_pending = True
+
+    def cancel(self) -> None:
+        self.is_pending = False
+
+    def run(self) -> None:
+        if self.is_pending:
+            self.is_pending = False
+            self._callback()
+
+
+class Timers:
+    """Like a loop's ``call_later``, but time passes only in :meth:`advance`."""
+
+    def __init__(self) -> None:
+        self._clock = ManualTimer()
+        self._timers: list[Timer] = []
+
+    @property
+    def pending(self) -> int:
+        """How many callbacks have neither run nor been cancelled."""
+        return sum(timer.is_pending for timer in self._timers)
+
+    def call_later(self, seconds: float, callback: Callable[..., object], *args: object, **_: object) -> Timer:
+        timer = Timer(partial(callback, *args))
+        self._timers.append(timer)
+        self._clock.call_later(seconds, timer.run)
+        return timer
+
+    def advance(self, seconds: float) -> None:
+        self._clock.advance(seconds)
+
+
+def watches(client: Client) -> list[Subscription]:
+    """Return the client's open watches."""
+    return list(client._core.watches._subscriptions)
+
+
+async def watching(client: Client) -> None:
+    """Wait until the client has a watch, and the server has confirmed all of them."""
+    await eventually(lambda: watches(client) and all(one.created for one in watches(client)))
+
+
+def has_seen(client: Client, revision: int) -> bool:
+    """Return whether the client's watches have no event up to this revision left to deliver."""
+    return all(one.next_revision > revision for one in watches(client))
+
+
+def fail_watches(client: Client, error: ClientError) -> None:
+    """End the client's watches, as the server does when it rejects them."""
+    client._core.watches._fail_all(error)
+
+
+@contextmanager
+def paused_watches(client: Client) -> Iterator[None]:
+    """Cancel the client's watches on the server, and resume them afterwards from where they were."""
+    paused = watches(client)
+    for one in paused:
+        one.pause()
+    yield
+    for one in paused:
+        one.resume()
+
+
+class _Collector(WatchSink):
+    def __init__(self, sink: WatchSink) -> None:
+        self.sink = sink
+        self.deliveries: list[Callable[[], None]] = []
+
+    def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
+        self.deliveries.append(partial(self.sink.on_events, events))
+
+
+@contextmanager
+def withheld_events(client: Client) -> Iterator[list[Callable[[], None]]]:
+    """Keep the events of the client's only watch from their recipient. Yield a function for each that delivers it."""
+    (subscription,) = watches(client)
+    collector = _Collector(subscription.sink)
+    subscription.sink = collector
+    yield collector.deliveries
+    subscription.sink = collector.sink
+
+
+def simulate_fork(client: Client, monkeypatch: pytest.MonkeyPatch, *kinds: type) -> None:
+    """End the client's watches, and run the fork hooks of its recipes of these types.
+
+    As in a child of an asyncio program, views resume when one of them is first read.
+    """
+    pending: list[Callable[[], None]] = []
+
+    def wake(_: Core) -> None:
+        while pending:
+            pending.pop(0)()
+
+    monkeypatch.setattr(Core, "resume_in_child", lambda _, resume: pending.append(resume))
+    monkeypatch.setattr(Core, "wake", wake)
+    for one in watches(client):
+        one.close()
+    client._problems.after_fork()
+    for reference in list(forking._registered):
+        recipe: Any = reference()
+        if isinstance(recipe, kinds) and vars(recipe).get("_client") is client:
+            recipe.after_fork()
+
+
+async def round_trips(client: Client) -> None:
+    """Give background tasks the time to send a request that is already due."""
+    for _ in range(3):
+        await client.get("unrelated")
+
+
+def problems(client: Client) -> list[str]:
+    """Return the kinds of the client's current problems."""
+    return [report.problem.kind for report in client._problems.current(now())]
+
+
+def warning_levels(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the level of each of the library's log records from WARNING up."""
+    ours = [record for record in caplog.records if record.name.startswith("recipes")]
+    return [record.levelname for record in ours if record.levelno >= logging.WARNING]
+
+
+def tasks_in(module: str) -> list[asyncio.Task[Any]]:
+    """Return the running tasks whose coroutine is defined in a module or package."""
+    frames = {task: getattr(task.get_coro(), "cr_frame", None) for task in asyncio.all_tasks()}
+    return [task for task, frame in frames.items() if frame and frame.f_globals["__name__"].startswith(module)]
