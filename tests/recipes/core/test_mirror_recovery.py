@@ -16,7 +16,7 @@ from kvserver.proto import kv_pb2
 from recipes import Client, ClientError, Session
 from recipes._core import prefix_mirror
 from recipes._core.file_cache import Snapshot
-from recipes._core.prefix_mirror import Change, Mirror
+from recipes._core.prefix_mirror import PROMPT_SECONDS, Change, Mirror
 from recipes.client.transport.keepalive import KeepaliveHub
 from recipes.client.txn import Delete, Put
 from recipes.errors import CompactedError, StoreReplacedError, UnavailableError
@@ -117,6 +117,7 @@ class Scene:
 async def scene(kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     for name in ("RECHECK_SECONDS_MAX", "RELIST_SECONDS_MAX", "DENIED_RETRY_SECONDS", "CACHED_START_SECONDS"):
         monkeypatch.setattr(prefix_mirror, name, NEVER)
+    monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", NEVER)  # A slow machine must not look like an outage.
     client = await connect()
     scene = Scene(kv, client, Requests(client, monkeypatch))
     monkeypatch.setattr(prefix_mirror, "start_later", scene.timers.call_later)
@@ -176,6 +177,7 @@ async def test_mirror_of_a_single_key_ignores_longer_keys(scene: Scene) -> None:
 
 async def test_start_without_an_outage_takes_one_request(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
+    monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", PROMPT_SECONDS)
     monkeypatch.setattr(prefix_mirror, "now", lambda: 1000.0)
     await scene.mirror.start()
     await watching(scene.client)
@@ -360,6 +362,7 @@ async def test_lost_event_is_found_if_the_watch_starts_long_after_the_listing(
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
     await scene.write(a="1")
+    monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", PROMPT_SECONDS)
     monkeypatch.setattr(prefix_mirror, "now", lambda: 1000.0)
     await scene.mirror.start()
     scene.mirror.state.clear()

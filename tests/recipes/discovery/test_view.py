@@ -79,6 +79,12 @@ def denied() -> ClientError:
     return ClientError(Code.PERMISSION_DENIED, "permission denied")
 
 
+@pytest.fixture(autouse=True)
+def _no_recheck(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A slow machine must not look like an outage, after which a view sends further requests."""
+    monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", NEVER)
+
+
 @pytest_asyncio.fixture
 async def view(kv: Client, client: Client) -> AsyncIterator[Discovery]:
     """A view of the instances a and b."""
@@ -238,9 +244,9 @@ async def test_only_a_successful_call_resets_the_count_of_failures(
     ],
 )
 async def test_verdict_of_an_adapter_counts_unless_the_application_defines_failures(
-    ejection: Ejection | None, error: Exception, by_default: bool | None, expected: bool | None
+    client: Client, ejection: Ejection | None, error: Exception, by_default: bool | None, expected: bool | None
 ) -> None:
-    view = Discovery(Client(), "web", ejection=ejection)
+    view = Discovery(client, "web", ejection=ejection)
     assert internals.counts_as_failure(view, error, by_default=by_default) is expected
 
 
