@@ -80,11 +80,10 @@ class Relay:
         """Whether this process is the table's relay. Safe on any thread."""
         return self._wake is not None
 
-    def wake(self) -> bool:
-        """Have the relay read the table now, and return whether it runs in this process. Safe on any thread."""
+    def wake(self) -> None:
+        """Have the relay read the table now, if it runs in this process. Safe on any thread."""
         if (wake := self._wake) is not None:
             wake()
-        return wake is not None
 
     async def run(self) -> None:
         """Campaign and relay until cancelled. A process that cannot use the table leaves the work to the others."""
