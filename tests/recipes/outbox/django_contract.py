@@ -129,6 +129,38 @@ def test_committed_events_and_jobs_take_effect_once_without_model_signals(svc):
     assert (claims, sent) == ([("1", True), ("1", True), ("ship 1", True, False)], [])
 
 
+def test_handler_that_fails_before_and_after_its_commit_takes_effect_once(svc):
+    outbox, inbox = Outbox(svc), Inbox(svc)
+    claims = []
+    with connections["default"].cursor() as cursor:
+        cursor.execute("CREATE TABLE accounts (id INTEGER)")
+
+    @svc.subscribe("orders", retry_delay=0)
+    def open_account(order: str, delivery: Delivery) -> None:
+        attempt = len(claims) + 1
+        with transaction.atomic(), connections["default"].cursor() as cursor:
+            if is_first := inbox.claim(delivery):
+                cursor.execute("INSERT INTO accounts VALUES (%s)", [attempt])
+                for step in ("opened", "verified", "funded"):
+                    outbox.publish("accounts", f"{step} {attempt}", key=1)
+            if attempt == 1:
+                claims.append(is_first)
+                raise ConnectionError("before the commit")
+        claims.append(is_first)
+        if attempt == 2:
+            raise ConnectionError("after the commit")
+
+    outbox.publish("orders", "x")
+    svc.start()
+    until(lambda: len(claims) == 3 and not rows())
+    assert claims == [True, True, False]
+    stored = [message.text for message in Topic(svc.client, "accounts").messages()]
+    assert stored == ["opened 2", "verified 2", "funded 2"]
+    with connections["default"].cursor() as cursor:
+        cursor.execute("SELECT id FROM accounts")
+        assert list(cursor.fetchall()) == [(2,)]
+
+
 def test_row_that_commits_after_later_ones_is_not_skipped_and_delays_none(svc):
     if connections["default"].vendor == "sqlite":
         pytest.skip("SQLite has one writer")

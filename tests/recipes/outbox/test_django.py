@@ -12,10 +12,14 @@ import pytest
 HERE = Path(__file__).resolve().parent
 
 
-@pytest.mark.slow
+PLUGINS = ["-ppytest_asyncio.plugin", "-ppytest_timeout", "-pno:cacheprovider"]
+"""Only those that the configuration names. Importing the others would take longer than the tests."""
+
+
 @pytest.mark.processes
 def test_django_outbox_meets_the_contract(node, url):
-    command = [sys.executable, "-m", "pytest", "-q", "--noconftest", "-pno:cacheprovider", HERE / "django_contract.py"]
+    command = [sys.executable, "-m", "pytest", "-q", "--noconftest", *PLUGINS, HERE / "django_contract.py"]
     environment = {**os.environ, "KVCTL_ENDPOINTS": node.endpoint, "DATABASE_URL": url}
+    environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     ended = subprocess.run(command, cwd=HERE.parents[2], env=environment, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
