@@ -62,6 +62,12 @@ def frequent_checks(monkeypatch) -> None:
 
 
 @pytest.fixture
+def no_checks(monkeypatch) -> None:
+    """The monitor sends no query, however long a test takes."""
+    monkeypatch.setattr(monitor, "CHECK_SECONDS", 3600)
+
+
+@pytest.fixture
 def no_polls(monkeypatch) -> None:
     """Once a relay has backed off, only a wake-up makes it read the table."""
     monkeypatch.setattr(relay, "POLL_SECONDS_MAX", 3600)
@@ -78,3 +84,9 @@ def open_shop(node, namespace) -> Iterator[Callable[..., Shop]]:
             return shop
 
         yield create
+
+
+@pytest.fixture
+def shop(open_shop, sqlite_url) -> Shop:
+    """The application on SQLite, not yet started."""
+    return open_shop(sqlite_url)

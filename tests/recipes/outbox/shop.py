@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
-from sqlalchemy import Engine, create_engine, func, select
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+
+import pytest
+from sqlalchemy import Engine, create_engine, event, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
+from recipes.client.client import Client as AsyncClient
 from recipes.client.event_loops.background import background_loop
 from recipes.client.event_loops.cross_thread import run_blocking
+from recipes.client.txn import Put
+from recipes.errors import ClientError
+from recipes.integrations._outbox.keys import OutboxKeys
+from recipes.integrations._outbox.transfer import Transfer
 from recipes.integrations.sqlalchemy import Inbox, Outbox
 from recipes.sync import Service, Topic
 from tests.support.waiting import until
@@ -24,6 +34,23 @@ def define_models():
         balance: Mapped[int] = mapped_column(default=0)
 
     return Base.metadata, Account
+
+
+@contextmanager
+def rejecting_batches(error: ClientError) -> Iterator[list]:
+    """Fail the txns that store rows. The list receives a function for each, which sends it after all."""
+    send = AsyncClient.txn
+    rejected = []
+
+    async def txn(client, when=(), then=(), *args, **options):
+        if not any(isinstance(operation, Put) and str(operation.key).endswith("/stored") for operation in then):
+            return await send(client, when, then, *args, **options)
+        rejected.append(partial(send, client, when, then))
+        raise error
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(AsyncClient, "txn", txn)
+        yield rejected
 
 
 class Shop:
@@ -47,6 +74,47 @@ class Shop:
             for value in values:
                 self.outbox.publish(session, topic, value, **options)
 
+    def publish_without_wakeup(self, *values, topic: str = "events", **options) -> None:
+        """Like :meth:`publish` in a process that exits right after its commit, so that the wake-up is lost."""
+        with self.engine.connect() as connection:
+            for value in values:
+                self.outbox.publish(connection, topic, value, **options)
+            connection.connection.commit()  # SQLAlchemy does not see the driver's commit.
+
+    def execute(self, statement: str) -> None:
+        with self.engine.begin() as connection:
+            connection.exec_driver_sql(statement)
+
+    def record_statements(self) -> list[str]:
+        """Return a list that receives each later SQL statement."""
+        statements = []
+        event.listen(self.engine, "before_cursor_execute", lambda *call: statements.append(call[2]))
+        return statements
+
+    @contextmanager
+    def failing(self, prefix: str = "") -> Iterator[None]:
+        """Fail the SQL statements that start with a prefix."""
+        is_failing = True
+
+        def fail(_connection, _cursor, statement: str, *_) -> None:
+            if is_failing and statement.startswith(prefix):
+                raise ConnectionError("the database is gone")
+
+        event.listen(self.engine, "before_cursor_execute", fail)
+        try:
+            yield
+        finally:
+            is_failing = False  # Removing a listener is not thread-safe.
+
+    def keys(self) -> OutboxKeys:
+        """Return the outbox's keys. Like a relay, this gives the table its identity."""
+        return OutboxKeys.of("recipes_outbox", self.outbox._writer._tables.identity())
+
+    def transfer(self, *guard) -> Transfer:
+        """Return what a newly elected relay moves the rows with."""
+        writer = self.outbox._writer
+        return Transfer(self.svc, writer._binding.database, writer._tables, self.keys(), guard)
+
     def rows(self) -> int:
         with self.engine.connect() as connection:
             return connection.scalar(select(func.count()).select_from(self.table))
@@ -62,6 +130,10 @@ class Shop:
     def start_relay(self) -> None:
         self.svc.start()
         until(lambda: self.relay.is_leading)
+
+    def problems(self) -> list[str]:
+        """Return the kinds of the current problems."""
+        return [problem.kind for problem in self.svc.health().problems]
 
     def problem(self, kind: str):
         """Wait for a problem of this kind, and return it."""

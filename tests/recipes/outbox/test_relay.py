@@ -15,8 +15,7 @@ from sqlalchemy.exc import OperationalError
 from recipes.client.client import Client as AsyncClient
 from recipes.errors import OutcomeUnknownError
 from recipes.integrations._outbox import relay, transfer
-from recipes.integrations._outbox.keys import OutboxKeys
-from recipes.integrations._outbox.transfer import SupersededError, Transfer
+from recipes.integrations._outbox.transfer import SupersededError
 from recipes.integrations.sqlalchemy import Outbox
 from recipes.sync import Delivery, Election, Topic
 from recipes.sync.bridge import run
@@ -27,15 +26,6 @@ from tests.support.etcd import OLD, newest
 from tests.support.processes import NodeProcess
 from tests.support.telemetry import reset_providers
 from tests.support.waiting import until
-
-
-def keys_of(shop) -> OutboxKeys:
-    return OutboxKeys.of("recipes_outbox", shop.outbox._writer._tables.identity())
-
-
-def transfer_of(shop, *guard) -> Transfer:
-    writer = shop.outbox._writer
-    return Transfer(shop.svc, writer._binding.database, writer._tables, keys_of(shop), guard)
 
 
 def drop_as_advised(shop, problem) -> None:
@@ -52,7 +42,7 @@ def test_messages_and_jobs_of_many_destinations_share_a_batch(open_shop, sqlite_
             shop.outbox.publish(session, f"room-{number % 70}", str(number), key=number)
         shop.outbox.enqueue(session, task)
         shop.outbox.enqueue(session, task)
-    assert run(transfer_of(shop).step()) == 100
+    assert run(shop.transfer().step()) == 100
     first, second = (Topic(shop.svc.client, f"room-{number}").messages() for number in (0, 69))
     assert [message.text for message in first] == ["0", "70"]
     assert {message.offset for message in first + second} == {first[0].offset}
@@ -63,7 +53,7 @@ def test_messages_and_jobs_of_many_destinations_share_a_batch(open_shop, sqlite_
 def test_batch_is_bounded_in_bytes(open_shop, sqlite_url):
     shop = open_shop(sqlite_url)
     shop.publish(*["x" * (transfer.BATCH_BYTES_MAX // 3)] * 3, "x" * transfer.BATCH_BYTES_MAX)
-    step = transfer_of(shop).step
+    step = shop.transfer().step
     assert [run(step()) for _ in range(4)] == [2, 1, 1, 0]
 
 
@@ -81,7 +71,7 @@ def test_next_relay_does_not_repeat_a_batch_that_was_stored_but_not_deleted(open
     with monkeypatch.context() as patch:
         patch.setattr(shop.outbox._writer._tables, "delete", lambda rows: 1 / 0)
         with pytest.raises(Exception, match="ZeroDivisionError"):
-            run(transfer_of(shop).step())
+            run(shop.transfer().step())
     assert (shop.stored(), shop.rows()) == (["1", "2"], 2)
     Topic(shop.svc.client, "events").trim(keep=0)  # the messages no longer prove that they were published
     shop.publish("3")
@@ -104,7 +94,7 @@ def test_batch_with_a_lost_response_is_stored_once(open_shop, sqlite_url, monkey
             await send(*args)
         raise OutcomeUnknownError(14, "the connection was lost")
 
-    moving = transfer_of(shop)
+    moving = shop.transfer()
     with monkeypatch.context() as patch:
         patch.setattr(AsyncClient, "txn", lose_response)
         with pytest.raises(OutcomeUnknownError):
@@ -118,8 +108,8 @@ def test_batch_with_a_lost_response_is_stored_once(open_shop, sqlite_url, monkey
 
 def test_deposed_relay_stores_and_deletes_nothing(open_shop, sqlite_url):
     shop = open_shop(sqlite_url)
-    with Election(shop.svc.client, keys_of(shop).election).lead() as leadership:
-        deposed = transfer_of(shop, leadership.guard())
+    with Election(shop.svc.client, shop.keys().election).lead() as leadership:
+        deposed = shop.transfer(leadership.guard())
     shop.publish("1")
     with pytest.raises(SupersededError):
         run(deposed.step())
@@ -137,7 +127,7 @@ def test_services_that_share_a_table_elect_one_relay_and_hand_over(open_shop, sq
     first, second = open_shop(sqlite_url), open_shop(f"{sqlite_url}&cached_statements=10", name="other")
     first.start_relay()
     second.svc.start()
-    until(lambda: len(first.svc.client.range(keys_of(first).election, prefix=True)) == 2)
+    until(lambda: len(first.svc.client.range(first.keys().election, prefix=True)) == 2)
     assert not second.relay.is_leading
     first.svc.stop()
     first.publish("1")
@@ -147,18 +137,18 @@ def test_services_that_share_a_table_elect_one_relay_and_hand_over(open_shop, sq
 def test_relay_is_elected_again_after_its_database_was_flushed(open_shop, sqlite_url):
     shop = open_shop(sqlite_url)
     shop.start_relay()
-    before = keys_of(shop)
+    before = shop.keys()
     with shop.engine.begin() as connection:
         connection.execute(text("DELETE FROM recipes_outbox_id"))
     shop.publish("1")
     assert shop.drained() == ["1"]
     assert shop.svc.client.get(before.stored) is None
-    assert shop.svc.client.get(keys_of(shop).stored) is not None
+    assert shop.svc.client.get(shop.keys().stored) is not None
 
 
 def test_each_database_has_its_own_relay_even_if_it_is_a_copy(open_shop, sqlite_url, tmp_path):
     shop = open_shop(sqlite_url)
-    keys_of(shop)
+    shop.keys()
     engine = create_engine(f"sqlite:///{shutil.copy(tmp_path / 'shop.db', tmp_path / 'copy.db')}")
     outbox = Outbox(shop.svc, engine, metadata=shop.metadata)
     with pytest.raises(ValueError, match="one Outbox for each table"):

@@ -1,0 +1,85 @@
+"""When an inbox deletes its expired claims. Its time passes only when a test says so."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from sqlalchemy import MetaData, select
+
+from recipes.client.shared_lease import KEEP_SECONDS_MAX
+from recipes.integrations._outbox import inbox
+from recipes.integrations._outbox.inbox import EXPIRY_INTERVAL_SECONDS, EXPIRY_PAUSE_SECONDS
+from recipes.integrations.sqlalchemy import Inbox
+from tests.recipes.outbox.manual_clock import ManualClock
+from tests.recipes.outbox.test_outbox import delivered
+
+pytestmark = pytest.mark.usefixtures("no_checks")
+
+INTERVAL = EXPIRY_INTERVAL_SECONDS / 2
+
+
+@pytest.fixture
+def clock(monkeypatch) -> ManualClock:
+    """The inbox's clock. Its random interval is always the mean."""
+
+    class Mean:
+        @staticmethod
+        def uniform(low: float, high: float) -> float:
+            return (low + high) / 2
+
+    monkeypatch.setattr(inbox, "random", Mean)
+    return ManualClock(monkeypatch, inbox)
+
+
+def claim(shop) -> None:
+    (delivery,) = delivered(shop, "billing")
+    with shop.begin() as session:
+        assert shop.inbox.claim(session, delivery)
+
+
+def expiry_times(shop) -> list[int]:
+    with shop.engine.connect() as connection:
+        return connection.scalars(select(shop.metadata.tables["recipes_inbox"].c.expires_ms)).all()
+
+
+def test_only_a_process_that_has_claimed_deletes_expired_claims_in_batches(open_shop, sqlite_url, clock, monkeypatch):
+    monkeypatch.setattr(inbox, "EXPIRED_ROWS_MAX", 2)
+    shop = open_shop(sqlite_url, workers=False)
+    shop.svc.start()
+    shop.execute("INSERT INTO recipes_inbox VALUES ('a', 1), ('b', 2), ('c', 3), ('d', 4), ('e', 5)")
+    assert shop.svc.client.get("any key") is None  # Meanwhile the service's loop has started the inbox's work.
+    assert not clock.has_new_timer
+    claim(shop)
+    assert clock.next_timer().seconds == INTERVAL
+    progress = [(clock.tick().seconds, len(expiry_times(shop))) for _ in range(4)]
+    assert progress == [(EXPIRY_PAUSE_SECONDS, 4), (EXPIRY_PAUSE_SECONDS, 2), (INTERVAL, 1), (INTERVAL, 1)]
+
+
+def test_failed_deletion_is_a_problem_until_one_succeeds_or_the_service_stops(open_shop, sqlite_url, clock):
+    shop = open_shop(sqlite_url, workers=False)
+    shop.svc.start()
+    claim(shop)
+    clock.next_timer()
+    for recover in (clock.tick, shop.svc.stop):
+        shop.execute("INSERT INTO recipes_inbox VALUES ('expired', 1)")
+        with shop.failing("DELETE"):
+            clock.tick()
+        assert shop.problems() == ["inbox_not_expiring"]
+        recover()
+        assert shop.problems() == []
+
+
+@pytest.mark.parametrize(("options", "keep_ms"), [({}, 30 * 86_400_000), ({"keep": timedelta(seconds=1.5)}, 1500)])
+def test_claim_expires_after_keep(shop, monkeypatch, clock, options, keep_ms):
+    monkeypatch.setattr(inbox, "now_ms", lambda: 7)
+    (delivery,) = delivered(shop, "billing")
+    with shop.svc, shop.begin() as session:
+        Inbox(shop.svc, shop.engine, metadata=shop.metadata, **options).claim(session, delivery)
+    assert expiry_times(shop) == [7 + keep_ms]
+
+
+@pytest.mark.parametrize("keep", [0, KEEP_SECONDS_MAX + 1])
+def test_keep_out_of_range_is_rejected(shop, keep):
+    with pytest.raises(ValueError, match="keep"):
+        Inbox(shop.svc, shop.engine, metadata=MetaData(), keep=keep)

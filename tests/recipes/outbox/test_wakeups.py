@@ -1,0 +1,111 @@
+"""How a commit wakes the relay in another process."""
+
+from __future__ import annotations
+
+import asyncio
+import warnings
+
+import pytest
+
+from recipes.client.client import Client as AsyncClient
+from recipes.errors import UnavailableError
+from recipes.integrations._outbox import monitor, outbox, relay
+from recipes.sync.bridge import run
+from tests.recipes.client.test_forking import in_child
+from tests.recipes.outbox.manual_clock import ManualClock
+from tests.support.platforms import needs_fork
+
+pytestmark = pytest.mark.usefixtures("no_checks")
+
+
+@pytest.fixture
+def clock(monkeypatch) -> ManualClock:
+    """The clock of the interval between two wake-ups."""
+    return ManualClock(monkeypatch, outbox)
+
+
+@pytest.fixture
+def wakeups(monkeypatch) -> list[str]:
+    """The keys of the wake-ups that were attempted. The first attempt fails."""
+    put = AsyncClient.put
+    keys = []
+
+    async def put_after_one_failure(client, key, *args, **options):
+        if str(key).endswith("/wake"):
+            keys.append(key)
+            if len(keys) == 1:
+                raise UnavailableError("no leader")
+        return await put(client, key, *args, **options)
+
+    monkeypatch.setattr(AsyncClient, "put", put_after_one_failure)
+    return keys
+
+
+def run_ready_callbacks() -> None:
+    """Let the background loop do what needs no I/O."""
+
+    async def iterate() -> None:
+        for _ in range(20):
+            await asyncio.sleep(0)
+
+    run(iterate())
+
+
+def test_commits_within_the_interval_share_one_wakeup_even_after_a_failure(shop, clock, wakeups):
+    key = shop.keys().wake
+    shop.publish("1")
+    assert clock.next_timer().seconds == outbox.WAKE_INTERVAL_SECONDS
+    shop.publish("2")
+    shop.publish("3")
+    run_ready_callbacks()
+    assert wakeups == [key]
+    clock.tick().expire()
+    run_ready_callbacks()
+    assert wakeups == [key, key]
+    assert shop.svc.client.get(key).version == 1
+
+
+def test_rollback_sends_no_wakeup(shop, wakeups):
+    shop.keys()
+    with shop.engine.connect() as connection:
+        shop.outbox.publish(connection, "events", "x")
+    run_ready_callbacks()
+    assert wakeups == []
+
+
+def test_writer_sends_wakeups_only_once_a_relay_has_run(shop, clock, wakeups, monkeypatch):
+    checks = ManualClock(monkeypatch, monitor)
+    shop.publish("1")
+    checks.next_timer()
+    run_ready_callbacks()
+    assert wakeups == []
+    checks.tick()  # The monitor gives the table its identity, as a relay would.
+    shop.publish("2")
+    clock.next_timer()
+    assert wakeups == [shop.keys().wake]
+
+
+def test_process_of_the_relay_wakes_it_without_a_request(shop, wakeups):
+    shop.start_relay()
+    shop.publish("x")
+    assert shop.drained() == ["x"]
+    assert wakeups == []
+
+
+@needs_fork
+def test_forked_child_wakes_the_relay_of_its_parent(shop, clock, monkeypatch):
+    polls = ManualClock(monkeypatch, relay)
+    shop.svc.start()
+    polls.next_timer()
+    polls.next_timer()  # The start of its watch causes a second read.
+
+    def commit() -> None:
+        assert not shop.relay.is_leading
+        shop.publish_without_wakeup("x")
+        shop.outbox._writer._core.on_commit()  # Without polls, the wake-up must not be faster than the commit.
+        clock.next_timer()
+
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # This process has threads.
+        in_child(commit)
+    polls.next_timer()
+    assert shop.stored() == ["x"]
