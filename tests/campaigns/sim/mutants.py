@@ -83,7 +83,8 @@ class Mutant:
         options: the runs that have to find it.
         seeds: within how many of them.
         make_driver: the driver, if the bug is there.
-        first: the seed to begin with, for a bug that few seeds show.
+        first: the seed to begin with, for a bug that few seeds show. A change to the server can move that seed, which
+            makes the test slow; ``python -m tests.campaigns.sim --mutants`` prints the current ones.
     """
 
     name: str
@@ -305,7 +306,7 @@ MUTANTS = [
         "passes over what a watcher missed and was compacted",
         _replaced(WatchStream, "watch", _later),
         COMPACTED,
-        first=1,
+        first=7,
     ),
     Mutant(
         "installs a snapshot without a word in the log",
@@ -320,9 +321,9 @@ MUTANTS = [
         _replaced(Authorizer, "_recheck", _told_as_it_is),
         GUARDED,
         seeds=300,
-        first=115,
+        first=191,
     ),
-    Mutant("refuses by rights of the past", _replaced(Authorizer, "admit", _refused_at_once), GUARDED, first=11),
+    Mutant("refuses by rights of the past", _replaced(Authorizer, "admit", _refused_at_once), GUARDED, first=17),
     Mutant("forgets that it was fenced", _replaced(Wal, "set_fenced", _never_judged), COPIED),
     Mutant("overlooks that it lost entries", _replaced(RawNode, "check_acknowledged", _ignoring(log_index=0)), COPIED),
     Mutant(
@@ -331,7 +332,9 @@ MUTANTS = [
         ELECTIONS,
     ),
     Mutant("takes a lagging member for rolled back", _replaced(RawNode, "acknowledged_by", _with_own_commit), COPIED),
-    Mutant("commits all of a restored log", _replaced(RawNode, "_on_heartbeat", _as_far_as_it_goes), OVERWRITTEN),
+    Mutant(
+        "commits all of a restored log", _replaced(RawNode, "_on_heartbeat", _as_far_as_it_goes), OVERWRITTEN, first=17
+    ),
     Mutant("admits a clone", _replaced(Incumbent, "judge", _of_any_other_process(Verdict.ADMIT)), CLONED),
     Mutant(
         "takes a restart for a clone", _replaced(Incumbent, "judge", _of_any_other_process(Verdict.DUPLICATE)), COPIED
