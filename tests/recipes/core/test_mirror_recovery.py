@@ -42,7 +42,7 @@ from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
-VIEW: dict[str, Any] = {"subject": "the view", "reported_as": ("cache", "app")}
+VIEW: dict[str, Any] = {"subject": "the price list", "reported_as": ("cache", "app")}
 """The options of a long-lived view, which reports its problems."""
 
 
@@ -180,12 +180,20 @@ async def test_start_without_an_outage_takes_one_request(scene: Scene, monkeypat
     monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", PROMPT_SECONDS)
     monkeypatch.setattr(prefix_mirror, "now", lambda: 1000.0)
     await scene.mirror.start()
+    monkeypatch.setattr(prefix_mirror, "now", lambda: 1000.0 + PROMPT_SECONDS)
     await watching(scene.client)
     await round_trips(scene.kv)
     assert scene.requests.sent == ["Range"]
 
 
-async def test_compaction_is_followed_by_the_difference_in_one_report(scene: Scene) -> None:
+async def test_watch_asks_for_progress_so_that_an_idle_mirror_outlasts_compactions(scene: Scene) -> None:
+    await scene.start()
+    assert [watch.spec.progress for watch in watches(scene.client)] == [True]
+
+
+async def test_compaction_is_followed_by_the_difference_in_one_report(
+    scene: Scene, caplog: pytest.LogCaptureFixture
+) -> None:
     await scene.write(a="1", b="1", c="1")
     mirror = await scene.start()
     with paused_watches(scene.client):
@@ -197,17 +205,19 @@ async def test_compaction_is_followed_by_the_difference_in_one_report(scene: Sce
     assert (mirror.relists, mirror.stale_seconds) == (1, 0)
     await scene.reaches(await scene.write(e="1"))
     assert scene.missed == "abd"
+    assert warning_levels(caplog) == []
 
 
 async def test_resync_without_a_difference_reports_nothing(scene: Scene, caplog: pytest.LogCaptureFixture) -> None:
     await scene.write(a="1")
     mirror = await scene.start()
-    for step in (scene.write(a="2"), scene.write(b="1")):
-        await scene.reaches(await step)
-        scene.calls.clear()
-        await mirror.resync()
-        await mirror.resync()
-        assert scene.calls == []
+    await mirror.resync()
+    revision = await scene.write(a="2")
+    await scene.reaches(revision)
+    mirror.on_interrupted()
+    await mirror.resync()
+    assert scene.calls == [[("a", "1", "2", revision)]]
+    assert mirror.stale_seconds == 0
     assert len(watches(scene.client)) == 1
     assert warning_levels(caplog) == []
 
@@ -243,14 +253,28 @@ async def test_listing_that_ends_after_the_close_starts_no_watch(scene: Scene) -
     assert not watches(scene.client)
 
 
-async def test_failed_listing_is_retried_with_backoff_while_the_mirror_is_stale(scene: Scene) -> None:
+async def test_failed_listing_is_retried_with_backoff(scene: Scene) -> None:
     mirror = await scene.start()
     for _ in range(2):
         scene.requests.fail("Range", UnavailableError("no leader"))
     fail_watches(scene.client, CompactedError())
-    await eventually(lambda: mirror.stale_seconds or mirror.relists)
     await scene.reaches(await scene.write(a="1"))
     assert scene.requests.backoffs == [1, 2]
+    assert mirror.stale_seconds == 0
+
+
+async def test_overtaken_listing_after_a_compaction_is_retried_with_backoff(scene: Scene) -> None:
+    mirror = await scene.start()
+
+    async def overtake() -> None:
+        await scene.write(a="1")
+        await mirror.resync()
+
+    scene.requests.after("Range", overtake)
+    fail_watches(scene.client, CompactedError())
+    await eventually(lambda: not tasks_in(prefix_mirror.__name__))
+    assert scene.names() == "a"
+    assert scene.requests.backoffs == [1]
 
 
 async def test_reset_mirror_starts_from_nothing(scene: Scene) -> None:
@@ -529,6 +553,8 @@ async def test_mirror_starts_from_its_cache_during_an_outage_and_catches_up(
     await mirror.start(scene.cached(age_seconds=100), log_level=logging.ERROR, **options)
     mirror.check_started()
     assert warning_levels(caplog) == ([] if outage == "known" else ["ERROR"])
+    if outage == "error":
+        assert all(fact in caplog.text for fact in ("the price list", "100 s", "no leader"))
     assert (scene.names(), mirror.revision) == ("a", 0)
     assert 100 <= mirror.stale_seconds < 1000
     scene.timers.advance(10)
@@ -538,7 +564,22 @@ async def test_mirror_starts_from_its_cache_during_an_outage_and_catches_up(
     assert (problems(scene.client), mirror.stale_seconds) == ([], 0)
 
 
+async def test_start_during_a_known_outage_does_not_wait_for_a_response(scene: Scene) -> None:
+    for _ in range(2):
+        scene.requests.hang("Range")
+    starting = asyncio.create_task(scene.mirror.start(scene.cached(), wait=False))
+    await round_trips(scene.kv)
+    assert starting.done()
+
+
 # Forks
+
+
+async def test_read_notices_a_fork_that_ran_no_hooks(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    mirror = await scene.start()
+    monkeypatch.setattr(prefix_mirror, "notice_fork", lambda: simulate_fork(scene.client, monkeypatch, Mirror))
+    mirror.check_started()
+    assert tasks_in(prefix_mirror.__name__)
 
 
 @pytest.mark.parametrize("read", ["stale_seconds", "published_revision", "check_started"])
@@ -590,7 +631,8 @@ async def test_forked_child_replaces_the_tasks_and_the_timer_of_its_parent(
     mirror.on_resumed()
     fail_watches(scene.client, StoreReplacedError())
     of_parent = tasks_in(prefix_mirror.__name__)
-    simulate_fork(scene.client, monkeypatch, Mirror)
+    kept = simulate_fork(scene.client, monkeypatch, Mirror)
+    assert all(task in kept for task in of_parent)
     scene.client._core.wake()
     assert scene.timers.pending == 2
     await scene.reaches(await scene.write(a="1"))

@@ -197,11 +197,15 @@ def withheld_events(client: Client) -> Iterator[list[Callable[[], None]]]:
     subscription.sink = collector.sink
 
 
-def simulate_fork(client: Client, monkeypatch: pytest.MonkeyPatch, *kinds: type) -> None:
+def simulate_fork(client: Client, monkeypatch: pytest.MonkeyPatch, *kinds: type) -> list[Any]:
     """End the client's watches, and run the fork hooks of its recipes of these types.
 
     As in a child of an asyncio program, views resume when one of them is first read.
+
+    Returns:
+        The parent's objects that the hooks protect from the garbage collector.
     """
+    kept: list[Any] = []
     pending: list[Callable[[], None]] = []
 
     def wake(_: Core) -> None:
@@ -210,6 +214,7 @@ def simulate_fork(client: Client, monkeypatch: pytest.MonkeyPatch, *kinds: type)
 
     monkeypatch.setattr(Core, "resume_in_child", lambda _, resume: pending.append(resume))
     monkeypatch.setattr(Core, "wake", wake)
+    monkeypatch.setattr(forking, "_kept", kept)
     for one in watches(client):
         one.close()
     client._problems.after_fork()
@@ -217,6 +222,7 @@ def simulate_fork(client: Client, monkeypatch: pytest.MonkeyPatch, *kinds: type)
         recipe: Any = reference()
         if isinstance(recipe, kinds) and vars(recipe).get("_client") is client:
             recipe.after_fork()
+    return [thing for things in kept for thing in things]
 
 
 async def round_trips(client: Client) -> None:

@@ -239,12 +239,20 @@ async def test_lost_session_is_replaced_without_a_watch_event_and_despite_a_fail
     assert (await scene.record()).lease_id == registration.session.lease_id
 
 
-async def test_registration_is_pending_as_soon_as_its_lease_deadline_passes(
-    registration: Registration, monkeypatch: pytest.MonkeyPatch
+async def test_session_past_its_deadline_counts_as_lost_and_its_lease_is_revoked(
+    scene: Scene, registration: Registration, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    expired = (await scene.record()).lease_id
+
+    async def is_revoked() -> bool:
+        return expired not in await scene.kv.leases()
+
     with monkeypatch.context() as patch:
         patch.setattr("recipes.client.session.now", lambda: now() + TTL)
         assert registration.state is RegistrationState.PENDING
+    await registration.update(weight=2, timeout=SECONDS_MAX)
+    await eventually(is_revoked)
+    assert (await scene.record()).lease_id != expired
 
 
 async def test_suspended_session_causes_no_write(scene: Scene, registration: Registration) -> None:

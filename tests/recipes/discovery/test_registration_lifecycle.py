@@ -135,6 +135,43 @@ async def test_unhealthy_instance_sends_nothing_and_its_problem_ends_at_the_clos
     assert problems(client) == []
 
 
+async def test_instance_that_becomes_unhealthy_only_revokes_its_lease(client: Client, requests: Requests) -> None:
+    is_healthy = True
+
+    async def check() -> bool:
+        return is_healthy
+
+    async with register(client, check=check, check_interval=0.005, check_timeout=SECONDS_MAX) as registration:
+        is_healthy = False
+        await eventually(lambda: registration.session is None and not requests.in_flight)
+        await round_trips(client)
+        assert [name for name in requests.sent if name != "Range"] == ["LeaseGrant", "Txn", "LeaseRevoke"]
+        assert not watches(client)
+
+
+async def test_close_revokes_the_lease_only_after_its_cancelled_write_has_ended(
+    kv: Client, client: Client, requests: Requests
+) -> None:
+    async def end_slowly() -> None:
+        try:
+            await asyncio.Future()
+        finally:
+            await round_trips(kv)
+            requests.sent.append("ended")
+
+    requests.before("Txn", end_slowly)
+    async with register(client, wait=False):
+        await eventually(lambda: "Txn" in requests.sent)
+    assert requests.sent == ["LeaseGrant", "Txn", "ended", "LeaseRevoke"]
+
+
+async def test_warning_about_an_unopened_registration_points_to_the_application(client: Client) -> None:
+    registration = register(client)
+    with pytest.warns(RuntimeWarning) as caught:
+        del registration
+    assert caught[0].filename == __file__
+
+
 async def test_close_fails_a_caller_that_waits_for_the_record(client: Client) -> None:
     async with register(client, check=fails) as registration:
         waiting = asyncio.create_task(registration.registered())
@@ -203,7 +240,8 @@ async def test_forked_child_cannot_use_or_close_an_open_registration(
         in_parent = vars(registration).copy()
         with monkeypatch.context() as patch:
             patch.setattr(forking, "_forks", forking._forks + 1)
-            simulate_fork(client, patch, Registration)
+            session = registration.session
+            assert session in simulate_fork(client, patch, Registration)
             assert registration.state is RegistrationState.CLOSED
             assert registration.session is None
             for use in (registration.open(), registration.registered(), registration.update(weight=2)):
