@@ -1,8 +1,8 @@
 """A pytest plugin that divides the tests between ``make test`` and ``make test-slow``.
 
 ``--suite=main`` and ``--suite=slow`` select by one predicate, :func:`is_slow`, so each test is in exactly one of them.
-The main suite has five minutes on two cores, and needs only Python. A test there fails if it starts Go, a browser or
-a program of genuine etcd.
+The main suite has five minutes on two cores, which go first to the tests whose failure would cost users most. It needs
+only Python: a test there fails if it starts Go, a browser or a program of genuine etcd.
 """
 
 from __future__ import annotations
@@ -17,11 +17,23 @@ import pytest
 
 SLOW_LIST = Path(__file__).with_name("slow_tests.txt")
 
-SLOW_PREFIXES = tuple(line for line in SLOW_LIST.read_text().splitlines() if line and not line.startswith("#"))
+
+def _prefixes(listing: Path) -> tuple[str, ...]:
+    return tuple(line for line in listing.read_text().splitlines() if line and not line.startswith("#"))
+
+
+SLOW_PREFIXES = _prefixes(SLOW_LIST)
+
+GUARANTEE_PREFIXES = _prefixes(SLOW_LIST.with_name("guarantee_tests.txt"))
 
 _ETCD_VARIANT = re.compile(r"(^|-)(old etcd|etcd|GenuineEtcd)(-|$)")
 
 _FOREIGN_PROGRAMS = frozenset({"go", "chromedriver", "etcd", "etcdctl", "etcdutl"})
+
+
+def prefixes_for(path: str, prefixes: tuple[str, ...]) -> list[str]:
+    """Return the prefixes that can select a test in a file or directory."""
+    return [prefix for prefix in prefixes if prefix.startswith(path) or path.startswith(prefix)]
 
 
 def needs_etcd(item: pytest.Item) -> bool:
@@ -31,8 +43,12 @@ def needs_etcd(item: pytest.Item) -> bool:
 
 
 def is_slow(item: pytest.Item) -> bool:
-    """Return whether a test is marked ``slow``, is listed in ``slow_tests.txt``, or runs on etcd."""
-    return needs_etcd(item) or item.get_closest_marker("slow") is not None or item.nodeid.startswith(SLOW_PREFIXES)
+    """Return whether a test runs on etcd, or is marked or listed as slow and is not in ``guarantee_tests.txt``."""
+    if needs_etcd(item):
+        return True
+    if item.nodeid.startswith(GUARANTEE_PREFIXES):
+        return False
+    return item.get_closest_marker("slow") is not None or item.nodeid.startswith(SLOW_PREFIXES)
 
 
 class ForeignProgramGuard:
@@ -74,7 +90,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """Spare the main suite the import of files that have only slow tests."""
     if config.getoption("suite") != "main" or not collection_path.is_relative_to(config.rootpath):
         return None
-    return collection_path.relative_to(config.rootpath).as_posix().startswith(SLOW_PREFIXES) or None
+    path = collection_path.relative_to(config.rootpath).as_posix()
+    return (path.startswith(SLOW_PREFIXES) and not prefixes_for(path, GUARANTEE_PREFIXES)) or None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
