@@ -14,19 +14,48 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  make:
-    name: make ${{ matrix.target }} (${{ matrix.os }})
-    runs-on: ${{ matrix.os }}
-    timeout-minutes: 30
+  linux:
+    name: .ci/run ${{ matrix.stage }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
-        os: [ubuntu-latest, macos-latest]
-        target: [lint, test, docs]
+        stage: [lint, test, slow, platforms]
+    container:
+      # The tests run as root on Debian 12, because they create network namespaces and mount small disks.
+      image: python:3.11-bookworm
+      options: --init --privileged
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0  # the compatibility tests take earlier releases from the history
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-go@v6
+        with:
+          go-version: "1.26"
+          cache: false
+      - uses: actions/setup-node@v5
+        with:
+          node-version: "20"
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: .ci/run ${{ matrix.stage }}
+
+  macos:
+    name: make ${{ matrix.target }} (macOS)
+    runs-on: macos-latest
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        target: [lint, test, docs]
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
