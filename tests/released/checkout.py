@@ -40,14 +40,14 @@ SIXTH = "cbe93b8"
 SEVENTH = "427f012"
 """The commit of 0.7.0."""
 
-EIGHTH = "c1d5a9e"
+EIGHTH = "7b24841e"
 """The commit of 0.8.0."""
 
 RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH)
 
-LATEST = SEVENTH
-LATEST_VERSION = "0.7.0"
-"""The release that the benchmarks compare this checkout with: the last one before this checkout's version."""
+LATEST = EIGHTH
+LATEST_VERSION = "0.8.0"
+"""The last release before this checkout's version. The benchmarks compare with it, and many tests run beside it."""
 
 
 @cache

@@ -1,4 +1,4 @@
-"""Members of 0.4.0 and of this release share a consumer group, whichever of them is the assignor."""
+"""Members of an earlier release and of this one share a consumer group, whichever of them is the assignor."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from recipes.primitives.partitioner.rebalancing import Assignment
 from recipes.sync import Client, Topic
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_commands import kvctl
-from tests.released.checkout import FOURTH, ROOT, SEVENTH, checkout
+from tests.released.checkout import FOURTH, LATEST, LATEST_VERSION, ROOT, SEVENTH, checkout
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -73,9 +73,15 @@ def check_balanced(kv: Client, members: int) -> None:
     assert len({item.text for item in kv.range("handled/", prefix=True)}) == min(members, SHARDS)
 
 
-@pytest.mark.parametrize("first_assignor", ["0.4.0", "current"])
-def test_consumer_group_rebalances_shards_across_members_of_an_old_and_the_current_release(first_assignor: str) -> None:
-    releases = [checkout(FOURTH), ROOT] if first_assignor == "0.4.0" else [ROOT, checkout(FOURTH)]
+@pytest.mark.parametrize(
+    ("release", "is_first_assignor"),
+    [(FOURTH, True), (FOURTH, False), (LATEST, True)],
+    ids=["0.4.0 first", "0.4.0 second", f"{LATEST_VERSION} first"],
+)
+def test_consumer_group_rebalances_shards_across_members_of_an_old_and_the_current_release(
+    release: str, is_first_assignor: bool
+) -> None:
+    releases = [checkout(release), ROOT] if is_first_assignor else [ROOT, checkout(release)]
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv, ExitStack() as stack:
         fleet = []
         for packages in releases * 2:
@@ -88,10 +94,14 @@ def test_consumer_group_rebalances_shards_across_members_of_an_old_and_the_curre
             check_balanced(kv, len(fleet))
 
 
-def test_pause_names_the_member_of_the_previous_release_that_ignores_it() -> None:
+@pytest.mark.parametrize(
+    ("release", "ignores_pause"), [(SEVENTH, True), (LATEST, False)], ids=["0.7.0", LATEST_VERSION]
+)
+def test_pause_names_only_the_members_that_ignore_it(release: str, ignores_pause: bool) -> None:
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv, ExitStack() as stack:
-        old, current = (stack.enter_context(instance(code, node.endpoint)) for code in (checkout(SEVENTH), ROOT))
+        old, current = (stack.enter_context(instance(code, node.endpoint)) for code in (checkout(release), ROOT))
         check_balanced(kv, 2)
         output = "".join(kvctl(node.endpoint, "topics", "pause", "orders", "shop"))
-        assert f":{old.pid}-" in output
+        assert "paused" in output
+        assert (f":{old.pid}-" in output) == ignores_pause
         assert f":{current.pid}-" not in output

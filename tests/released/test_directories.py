@@ -9,7 +9,7 @@ import pytest
 from kvserver.version import DATA_FORMAT
 from recipes.sync import Client
 from tests.bbolt.stores import file_of, store_of
-from tests.released.checkout import FIFTH, FIRST, FOURTH, RELEASES, SECOND, SEVENTH, SIXTH, THIRD, server
+from tests.released.checkout import EIGHTH, FIFTH, FIRST, FOURTH, RELEASES, SECOND, SEVENTH, SIXTH, THIRD, server
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.waiting import until
 
@@ -29,6 +29,7 @@ OLDER_FORMATS = (FIRST, SECOND, THIRD, FOURTH)
         pytest.param((FIFTH,), True, id="restored by 0.5.0"),
         pytest.param((SIXTH,), True, id="restored by 0.6.0"),
         pytest.param((SEVENTH,), True, id="restored by 0.7.0"),
+        pytest.param((EIGHTH,), True, id="restored by 0.8.0"),
         pytest.param(RELEASES, False, id="through every release"),
     ],
 )

@@ -13,7 +13,7 @@ import pytest
 
 from recipes.testing import EmbeddedNode
 from recipes.testing.plugin import kv_node
-from tests.released.checkout import FIRST, FOURTH, ROOT, SECOND, SEVENTH, SIXTH, THIRD, checkout
+from tests.released.checkout import EIGHTH, FIRST, FOURTH, ROOT, SECOND, SEVENTH, SIXTH, THIRD, checkout
 
 __all__ = ["kv_node"]
 
@@ -102,8 +102,23 @@ def test_released_worker_pool_example_prints_the_correct_prime_count(kv_node: Em
     assert run("worker_pool", kv_node).splitlines()[-1] == "33860 primes below 400000"
 
 
+@pytest.mark.parametrize("name", ["config", "discovery", "election", "locks", "pubsub"])
+def test_released_service_examples_print_their_documented_output(name: str, kv_node: EmbeddedNode) -> None:
+    examples = checkout(EIGHTH, "examples")
+    environment = {
+        **os.environ,
+        "PYTHONPATH": os.pathsep.join((str(examples), str(ROOT))),
+        "KVCTL_ENDPOINTS": kv_node.endpoint,
+        "KVCTL_COMMAND_TIMEOUT": "60s",
+    }
+    command = [sys.executable, "-m", f"examples.service.{name}"]
+    output = subprocess.check_output(command, cwd=examples, env=environment, text=True, timeout=SECONDS)
+    assert output == promised(examples / f"examples/service/{name}.py")
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [FOURTH, SEVENTH], ids=["0.4.0", "0.6.0 and 0.7.0"])
+# The shop of 0.6.0 and 0.7.0 differs from that of 0.8.0 only in one subscription, which it declares as 0.4.0 did.
+@pytest.mark.parametrize("release", [FOURTH, EIGHTH], ids=["0.4.0", "0.8.0"])
 def test_released_shop_of_five_service_processes_prints_its_documented_output(release: str) -> None:
     examples = checkout(release, "examples")
     done = subprocess.run(

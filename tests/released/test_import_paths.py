@@ -20,7 +20,7 @@ import recipes
 import recipes.sync
 from kvserver import _moved_modules
 from recipes._base import moved_modules
-from tests.released.checkout import FIFTH, FOURTH, RELEASES, ROOT, SEVENTH, SIXTH, THIRD, checkout
+from tests.released.checkout import EIGHTH, FIFTH, FOURTH, RELEASES, ROOT, SEVENTH, SIXTH, THIRD, checkout
 
 MOVED = {**_moved_modules.MOVED, **moved_modules.MOVED}
 
@@ -134,7 +134,7 @@ def test_pickle_with_an_old_import_path_still_loads() -> None:
     assert pickle.loads(b"crecipes.instance\nStatus\n(Vup\ntR.") is recipes.Status.UP
 
 
-@pytest.mark.parametrize("commit", [THIRD, FIFTH, SEVENTH])
+@pytest.mark.parametrize("commit", [THIRD, FIFTH, SEVENTH, EIGHTH])
 def test_moved_modules_keep_the_logger_names_of_earlier_releases(commit: str) -> None:
     changed = []
     for name, path in modules(commit).items():

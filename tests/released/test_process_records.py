@@ -1,4 +1,4 @@
-"""A current service runs with a role that 0.7.0 granted, and the ``kvctl`` of 0.7.0 reads its records."""
+"""A current service runs with a role that an earlier release's ``kvctl`` granted, which also reads its records."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pydantic import BaseModel
 
 from recipes.sync import Client, Leadership, Service
 from recipes.testing import EmbeddedNode
-from tests.released.checkout import SEVENTH, checkout
+from tests.released.checkout import LATEST, LATEST_VERSION, SEVENTH, checkout
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -29,15 +29,16 @@ class Settings(BaseModel):
     price: int = 1
 
 
+@pytest.mark.parametrize("release", [SEVENTH, LATEST], ids=["0.7.0", LATEST_VERSION])
 def test_old_role_and_old_kvctl_work_with_the_records_of_a_current_service(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with EmbeddedNode() as node:
 
         def old_shell(script: str, **variables: str) -> str:
             environ = os.environ | variables
             environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-            environ["PYTHONPATH"] = str(checkout(SEVENTH))
+            environ["PYTHONPATH"] = str(checkout(release))
             environ["ETCDCTL_ENDPOINTS"] = node.endpoint
             command = ["sh", "-ec", script]
             # `kvctl problems` exits with an error while there are problems.

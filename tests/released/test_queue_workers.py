@@ -1,4 +1,4 @@
-"""Thirty workers of this release and the two before share a queue, while some are killed and some stand still.
+"""Workers of this release and of four earlier ones share a queue, while some are killed and some stand still.
 
 The store's history is the judge. ``QUEUE_WORKERS_ITEMS=20000 QUEUE_WORKERS_PROCESSES=30`` make a long run of it.
 """
@@ -14,24 +14,28 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from itertools import cycle
 from pathlib import Path
 
 import pytest
 
 from recipes import Client, Queue, WatchEvent
 from recipes._core.prefetch_policy import ADAPTIVE_ITEMS_MAX
-from tests.released.checkout import FOURTH, ROOT, SECOND, THIRD, checkout
+from tests.released.checkout import FOURTH, LATEST, ROOT, SECOND, THIRD, checkout
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
-WORKERS = 30
+COMMITS = (None, THIRD, None, SECOND, None, FOURTH, LATEST)
+"""The release of each process, or None for this one. Further processes repeat the sequence."""
+
+WORKERS = 35
 SLOTS = 3
 PREFETCH = {"0": 4, "4": 4}
 """By process: one that is killed and one that is not. The third process of this release has the default."""
 
-PROCESSES = int(os.environ.get("QUEUE_WORKERS_PROCESSES", "6"))
+PROCESSES = int(os.environ.get("QUEUE_WORKERS_PROCESSES", len(COMMITS)))
 ITEMS = int(os.environ.get("QUEUE_WORKERS_ITEMS", "600"))
 SECONDS = 100
 
@@ -94,8 +98,9 @@ class Judge:
             self._claimed[item] += 1
             self._handled.discard(item)
             held = sum(claim.item.lease_id == event.item.lease_id for claim in self.claims.values())
-            name = event.text.split()[0]  # the even ones are of this release
-            assert held <= SLOTS + PREFETCH.get(name, 0 if int(name) % 2 else ADAPTIVE_ITEMS_MAX)
+            name = event.text.split()[0]
+            is_adaptive = COMMITS[int(name) % len(COMMITS)] in (None, LATEST)
+            assert held <= SLOTS + PREFETCH.get(name, ADAPTIVE_ITEMS_MAX if is_adaptive else 0)
         elif kind == "claims":
             del self.claims[item]
         elif kind == "handled":
@@ -114,7 +119,7 @@ class Judge:
 @pytest.mark.parametrize("program", ["etcd", "kvserver"])
 async def test_queue_workers_of_mixed_releases_finish_each_item_once(program: str) -> None:
     judge = Judge()
-    releases = (ROOT, checkout(THIRD), ROOT, checkout(SECOND), ROOT, checkout(FOURTH))
+    releases = cycle([checkout(commit) if commit else ROOT for commit in COMMITS])
     flags = ["--unsafe-no-fsync"]
     # Not on etcd 3.5.1, which panics when a worker is killed during a txn of reads.
     server = GenuineEtcd(release=newest(), args=flags) if program == "etcd" else NodeProcess(args=flags)
@@ -127,7 +132,7 @@ async def test_queue_workers_of_mixed_releases_finish_each_item_once(program: st
             queue, ids = Queue(kv, "mail"), []
             for batch in range(ITEMS // 50):
                 ids += await queue.put_many([str(number) for number in range(50)], priority=batch % 3)
-            fleet = [stack.enter_context(workers(releases[n % 6], server.endpoint, n)) for n in range(PROCESSES)]
+            fleet = [stack.enter_context(workers(next(releases), server.endpoint, n)) for n in range(PROCESSES)]
             killed, paused, others = set(range(2)), set(range(2, 4)), set(range(4, PROCESSES))
             while len(judge.busy) < PROCESSES:
                 judge.see(await events.next())

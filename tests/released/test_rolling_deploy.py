@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from recipes.sync import Client
-from tests.released.checkout import FOURTH, ROOT, SEVENTH, SIXTH, checkout
+from tests.released.checkout import FOURTH, LATEST, ROOT, SEVENTH, SIXTH, checkout
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 from tests.support.waiting import SECONDS_MAX, until
@@ -159,7 +159,7 @@ def endpoint(request: pytest.FixtureRequest) -> Iterator[str]:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("release", "endpoint", "has_auth"),
-    [(FOURTH, "kvserver", True), (FOURTH, "etcd", False), (SIXTH, "kvserver", True), (SEVENTH, "kvserver", True)],
+    [(FOURTH, "etcd", False), *((release, "kvserver", True) for release in (FOURTH, SIXTH, SEVENTH, LATEST))],
     indirect=["endpoint"],
 )
 def test_rolling_deploy_loses_no_work_and_repeats_no_cron_run(

@@ -1,4 +1,4 @@
-"""A process of 0.7.0 and a current one share a configuration, which the current one reads with a base."""
+"""A process of an earlier release and a current one share a configuration, which the current one reads with a base."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pydantic import BaseModel
 from recipes.sync import ConfigStore, Service
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_commands import kvctl
-from tests.released.checkout import SEVENTH, checkout
+from tests.released.checkout import LATEST, LATEST_VERSION, SEVENTH, checkout
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -41,8 +41,11 @@ class Settings(BaseModel):
     level: str = "INFO"
 
 
-def test_old_and_new_processes_share_a_key_and_each_kvctl_lists_both() -> None:
-    old = {**os.environ, "PYTHONPATH": str(checkout(SEVENTH))}
+@pytest.mark.parametrize(
+    ("release", "failed_state"), [(SEVENTH, "rejected"), (LATEST, "failed")], ids=["0.7.0", LATEST_VERSION]
+)
+def test_old_and_new_processes_share_a_key_and_each_kvctl_lists_both(release: str, failed_state: str) -> None:
+    old = {**os.environ, "PYTHONPATH": str(checkout(release))}
     with EmbeddedNode() as node:
 
         def states_by_old_kvctl() -> list[str]:
@@ -67,6 +70,6 @@ def test_old_and_new_processes_share_a_key_and_each_kvctl_lists_both() -> None:
                 assert "old" in kvctl(node.endpoint, "config", "status", "c", "--wait=60s")[0]
                 assert "DEBUG" in kvctl(node.endpoint, "config", "get", "c", "--merged")[0]
                 ConfigStore(svc.client, "common").update({"level": "ERROR"})
-                until(lambda: states_by_old_kvctl() == ["rejected", "current"])
+                until(lambda: states_by_old_kvctl() == [failed_state, "current"])
             finally:
                 process.kill()

@@ -1,4 +1,4 @@
-"""Publishers of 0.6.0 and of this release share a topic."""
+"""Publishers of an earlier release and of this one share a topic."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from recipes.pubsub import handled_messages
 from recipes.pubsub.keys import TopicKeys
 from recipes.sync import Client, Service, Topic
 from recipes.testing import EmbeddedNode
-from tests.released.checkout import SIXTH, checkout
+from tests.released.checkout import LATEST, LATEST_VERSION, SIXTH, checkout
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -31,17 +31,17 @@ with Client(sys.argv[1], timeout=60) as kv:
 """
 
 
-def run_old_publisher(endpoint: str, keep_bytes: int = 0) -> str:
-    """Publish three messages with 0.6.0, and return the class of what its subscriber reads first."""
+def run_old_publisher(release: str, endpoint: str, keep_bytes: int = 0) -> str:
+    """Publish three messages with a release, and return the class of what its subscriber reads first."""
     command = [sys.executable, "-P", "-c", PROGRAM, endpoint, str(keep_bytes)]
-    environment = {**os.environ, "PYTHONPATH": str(checkout(SIXTH))}
+    environment = {**os.environ, "PYTHONPATH": str(checkout(release))}
     return subprocess.check_output(command, env=environment, text=True, timeout=120).strip()
 
 
 def test_publisher_without_limits_respects_those_of_an_old_publisher(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handled_messages, "HANDLED_BYTES_MAX", 1)
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
-        run_old_publisher(node.endpoint)
+        run_old_publisher(SIXTH, node.endpoint)
         declared = kv.get(KEYS.policy).value
         topic = Topic(kv, "orders")
         with topic.consume("billing", replay=False), Service("importer", endpoints=node.endpoint) as svc:
@@ -49,13 +49,15 @@ def test_publisher_without_limits_respects_those_of_an_old_publisher(monkeypatch
         assert (len(topic.messages()), kv.get(KEYS.policy).value) == (4, declared)
 
 
-def test_old_and_current_publishers_share_buckets_and_the_size_index() -> None:
+@pytest.mark.parametrize("release", [SIXTH, LATEST], ids=["0.6.0", LATEST_VERSION])
+def test_old_and_current_publishers_share_buckets_and_the_size_index(release: str) -> None:
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
         topic = Topic(kv, "orders", keep_seconds=600_000, keep_bytes=15)
         topic.publish_many(["new", "new"])
-        assert run_old_publisher(node.endpoint, 15) == "Message"  # it does not take the batch counter for an expiry
+        # The old subscriber does not take the batch counter for an expiry.
+        assert run_old_publisher(release, node.endpoint, 15) == "Message"
         for _ in range(3):
             topic.publish("new")
         assert [message.text for message in topic.messages()] == ["old"] * 2 + ["new"] * 3
-        assert run_old_publisher(node.endpoint, 15) == "Resync"
+        assert run_old_publisher(release, node.endpoint, 15) == "Resync"
         assert [message.text for message in topic.messages()] == ["new"] * 2 + ["old"] * 3

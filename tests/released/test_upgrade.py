@@ -16,7 +16,7 @@ from recipes import Get, Put
 from recipes.errors import ClientError
 from recipes.sync import Client
 from tests.cluster.machines import JoiningProcess, Machines, context_of
-from tests.released.checkout import FIFTH, FIRST, FOURTH, SECOND, SEVENTH, SIXTH, THIRD, server
+from tests.released.checkout import FIFTH, FIRST, FOURTH, LATEST, LATEST_VERSION, SECOND, SEVENTH, SIXTH, THIRD, server
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
 from tests.support.small_disk import small_disk
 from tests.support.waiting import SECONDS_MAX, until
@@ -96,7 +96,7 @@ def test_a_rolling_upgrade_loses_no_write_and_can_be_rolled_back_until_it_is_com
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [FIFTH, SEVENTH], ids=["0.5.0", "0.7.0"])
+@pytest.mark.parametrize("release", [FIFTH, SEVENTH, LATEST], ids=["0.5.0", "0.7.0", LATEST_VERSION])
 def test_every_member_renews_and_reads_during_a_rolling_upgrade_and_back(release: str) -> None:
     old = server(release)
     with ClusterProcesses(old) as cluster:
@@ -114,7 +114,7 @@ def test_every_member_renews_and_reads_during_a_rolling_upgrade_and_back(release
                     assert len(kv.range("n/", prefix=True)) == step + 1
 
 
-@pytest.mark.parametrize("release", [SIXTH, SEVENTH], ids=["0.6.0", "0.7.0"])
+@pytest.mark.parametrize("release", [SIXTH, LATEST], ids=["0.6.0", LATEST_VERSION])
 def test_rolling_upgrade_and_a_complete_rollback_lose_no_write(release: str) -> None:
     old = server(release)
     with ClusterProcesses(old, args=["--snapshot-count=15"]) as cluster:
