@@ -22,9 +22,9 @@ class Settings:
     size: int = 0
 
 
-def heirs() -> list[object]:
-    """Return the unfinished tasks, timers and socket readers of all loops whose context has a request id."""
-    contexts = [one for one in gc.get_objects() if type(one) is Context and request_id in one]
+def heirs(value: str) -> list[object]:
+    """Return the unfinished tasks, timers and socket readers of all loops whose context has this request id."""
+    contexts = [one for one in gc.get_objects() if type(one) is Context and one.get(request_id) == value]
     return [
         owner
         for owner in gc.get_referrers(*contexts)
@@ -62,32 +62,32 @@ async def test_async_client_background_tasks_do_not_inherit_the_callers_context_
     endpoint: str, namespace: str
 ) -> None:
     async def request() -> None:
-        request_id.set("first")
+        request_id.set(namespace)
         kv = await opened.enter_async_context(recipes.Client([endpoint, endpoint], namespace=namespace, timeout=600))
         async with recipes.Lock(kv, "leaves a spare lease"):
             pass
         for recipe in recipes_of(recipes, kv):
             await opened.enter_async_context(recipe)
-        assert asyncio.current_task() in heirs()
+        assert asyncio.current_task() in heirs(namespace)
 
     async with AsyncExitStack() as opened:
         await asyncio.create_task(request())
         await asyncio.sleep(0)  # the finished request's callbacks
-        assert heirs() == []
+        assert heirs(namespace) == []
 
 
 def test_blocking_client_background_tasks_do_not_inherit_the_callers_context_variables(
     endpoint: str, namespace: str
 ) -> None:
     def request() -> None:
-        request_id.set("first")
+        request_id.set(namespace)
         kv = opened.enter_context(sync.Client(endpoint, namespace=namespace, timeout=600))
         for recipe in recipes_of(sync, kv):
             opened.enter_context(recipe)
 
     with ExitStack() as opened:
         Context().run(request)
-        assert heirs() == []
+        assert heirs(namespace) == []
 
 
 @pytest.mark.asyncio

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import socket
 import ssl
@@ -54,8 +55,9 @@ def failing_server(fault: str, context: ssl.SSLContext) -> Iterator[tuple[int, l
 
 
 def tls_buffers() -> int:
-    """Return how many of asyncio's TLS layers exist; each has a buffer of 256 KiB."""
-    return sum(type(one) is SSLProtocol for one in gc.get_objects())
+    """Return how many of asyncio's TLS layers exist on this test's loop; each has a buffer of 256 KiB."""
+    loop = asyncio.get_running_loop()
+    return sum(type(one) is SSLProtocol and one._loop is loop for one in gc.get_objects())
 
 
 @pytest.mark.asyncio
@@ -65,15 +67,13 @@ async def test_failed_connects_free_their_tls_buffers_without_garbage_collection
     pair, served = authority.server(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     served.load_cert_chain(pair.cert, pair.key)
     tls = (TestAuthority(tmp_path, "other") if fault == "untrusted" else authority).context()
-    gc.collect()
     gc.disable()
     try:
-        before = tls_buffers()
         with failing_server(fault, served) as (port, accepted):
             async with Client(f"https://127.0.0.1:{port}", tls=tls, dial_timeout=0.1) as kv:
                 while len(accepted) < ATTEMPTS:
                     with pytest.raises((UnavailableError, DeadlineExceededError)):
                         await kv.get("key", timeout=0.15)
-        await eventually(lambda: tls_buffers() <= before + 1)
+        await eventually(lambda: tls_buffers() <= 1)
     finally:
         gc.enable()

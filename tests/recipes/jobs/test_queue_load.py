@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import random
+import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -113,7 +114,7 @@ async def working(
 async def test_queue_worker_requests_and_memory_are_independent_of_the_backlog(
     kv: Client, meter: Meter, backlog: int, slots: int, requests_max: float
 ) -> None:
-    queue = Queue(kv, f"mail{backlog}x{slots}")
+    queue = Queue(kv, f"mail-{secrets.token_hex(4)}")  # the name tells its objects from those of other tests
     ids = await fill(queue, backlog)
     meter.each(1)
     async with working([queue], concurrency=slots, prefetch=0) as following:

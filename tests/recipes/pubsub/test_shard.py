@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import secrets
 import time
 
 import pytest
@@ -116,6 +117,8 @@ async def test_stalled_member_buffers_a_bounded_number_of_bytes(
     monkeypatch.setattr(backlog, "WAITING_BYTES", 200_000)
     resume = asyncio.Event()
     handled = []
+    # Other tests leave messages in the heap, and their stores use the same offsets.
+    payload = secrets.token_bytes(50_000)
 
     async def handle(message: Message) -> None:
         await resume.wait()
@@ -124,12 +127,12 @@ async def test_stalled_member_buffers_a_bounded_number_of_bytes(
     async with service(endpoint, namespace, handle, 1, concurrency=concurrency) as svc:
         await wait_for_shards(kv, 1)
         topic = Topic(kv, "orders")
-        offsets = [await topic.publish(bytes(50_000), key="hot") for _ in range(100)]
-        held = sum(len(one.value) for one in gc.get_objects() if type(one) is Message and one.offset in offsets)
+        offsets = [await topic.publish(payload, key="hot") for _ in range(100)]
+        held = sum(len(one.value) for one in gc.get_objects() if type(one) is Message and one.value == payload)
         held += svc.client._core.watches.unread_bytes
         resume.set()
         await eventually(lambda: len(handled) == len(offsets))
-    assert held < 1_000_000
+    assert 0 < held < 1_000_000
     assert handled == offsets
 
 
