@@ -6,23 +6,25 @@ was in flight may be applied after that, so its key is watched (:mod:`recipes._c
 
 Servers renew a lease, and attach keys to it, only for a user who may write all of its keys. So a permission that is
 revoked for one handler makes the lease useless to all, and the offending key cannot be deleted either. The other
-handlers' keys then move to a new lease, and the old one expires.
+handlers' keys then move to a new lease, and the old one expires. etcd 3.5.1 still renews such a lease, but denies plain
+puts that attach a key to it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from functools import partial
 from typing import Protocol
 
 from kvserver.errors import Code
-from kvserver.proto.rpc_pb2 import DeleteRangeRequest, LeaseTimeToLiveRequest, RequestOp
+from kvserver.proto.rpc_pb2 import DeleteRangeRequest, LeaseTimeToLiveRequest, RequestOp, TxnRequest
 from recipes._base.lifecycle import Condition, concurrently, result_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.late_puts import delete_if_put_late
-from recipes._core.session_share import SessionShare, write_leased
+from recipes._core.session_share import BATCH_KEYS, SessionShare, write_leased
 from recipes.client.cancellation import closing
 from recipes.client.client import Client
 from recipes.client.lease_clock import SessionState, now
@@ -37,6 +39,9 @@ RECOVERY_SECONDS = 5.0
 SHARES_PER_ROUND_TRIP = 3
 """How many shares open before the next ones wait for a response from the server. At its start, or after an outage, a
 fleet would otherwise send the requests of all its handlers at once, and renewals would expire behind them."""
+
+_LeaseCheck = Callable[[Session], Awaitable[object]]
+"""Sends requests that are denied if the lease has a forbidden key."""
 
 
 class SessionSource(Protocol):
@@ -201,24 +206,32 @@ class SharedSession(PrivateSession):
             return False
         if self._check is not None and not self._check.done():
             await result_of(self._check)  # it may have been answered before the permission was revoked
-        await result_of(self._start_check())
+        await result_of(self._start_check(self._check_renewal_and_keys))
         async with self._opening:  # during a move, the check has tested the new lease
             return now() - self._replaced_at < RECOVERY_SECONDS
 
     def _lease_changed(self, state: SessionState) -> None:
         if state is SessionState.SUSPENDED:  # an outage, or the renewals are denied
-            self._start_check()
+            self._start_check(self.client.keep_lease_alive)
 
-    def _start_check(self) -> asyncio.Task[None]:
+    def _start_check(self, check: _LeaseCheck) -> asyncio.Task[None]:
         if self._check is None or self._check.done():
-            self._check = start_detached(self._replace_if_denied(self.current), name="recipes-lease-check")
+            self._check = start_detached(self._replace_if_denied(self.current, check), name="recipes-lease-check")
         return self._check
 
-    async def _replace_if_denied(self, lease: Session) -> None:
+    async def _check_renewal_and_keys(self, lease: Session) -> None:
+        """Raise unless the user may write every key of the lease. On etcd 3.5.1 a renewal does not show that."""
+        await self.client.keep_lease_alive(lease)
+        listing = await self.client.rpc.lease.time_to_live(LeaseTimeToLiveRequest(ID=lease.lease_id, keys=True))
+        for first in range(0, len(listing.keys), BATCH_KEYS):
+            # A txn without conditions never runs its failure branch, but needs the permissions for it.
+            await self.client.rpc.kv.txn(TxnRequest(failure=map(_delete, listing.keys[first : first + BATCH_KEYS])))
+
+    async def _replace_if_denied(self, lease: Session, check: _LeaseCheck) -> None:
         if lease.state is SessionState.LOST:
             return
         try:
-            await self.client.keep_lease_alive(lease)
+            await check(lease)
         except (ClientError, TimeoutError) as error:
             if isinstance(error, ClientError) and error.code == Code.PERMISSION_DENIED:
                 await self._replace(lease, error)

@@ -13,11 +13,12 @@ from recipes import Client, Election, Job, Leadership, Lock, Put, Service, Sessi
 from recipes._core.dispatcher import Dispatcher
 from recipes._core.host import Host
 from recipes._core.session_source import SharedSession
+from recipes.jobs.cron.keys import CRON_WORKERS
 from recipes.service.supervisor import Supervisor
 from recipes.service.worker_record import WorkerRecord
 from recipes.testing import FaultProxy
 from tests.recipes.unreliable import lose_response
-from tests.support.etcd import GenuineEtcd, newest
+from tests.support.etcd import OLD, GenuineEtcd, Release, newest
 from tests.support.processes import NodeProcess
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -267,7 +268,11 @@ async def test_keys_of_a_session_closed_during_an_outage_are_deleted_afterwards(
 # permissions that are revoked while the service runs
 
 
-@pytest.fixture(scope="module", params=["etcd", "kvserver"])
+def etcd_release(server: str) -> Release | None:
+    return {"etcd": newest(), "old etcd": OLD}.get(server)
+
+
+@pytest.fixture(scope="module", params=["etcd", "old etcd", "kvserver"])
 def guarded(request: pytest.FixtureRequest) -> Iterator[str]:
     """A server with authentication, and the users root and shop."""
 
@@ -280,30 +285,36 @@ def guarded(request: pytest.FixtureRequest) -> Iterator[str]:
             await kv.auth.enable()
 
     args = ["--bcrypt-cost=4"]
-    with NodeProcess(args=args) if request.param == "kvserver" else GenuineEtcd(args=args, release=newest()) as server:
+    release = etcd_release(request.param)
+    with NodeProcess(args=args) if release is None else GenuineEtcd(args=args, release=release) as server:
         asyncio.run(enable(server.endpoint))
         yield server.endpoint
 
 
 @pytest_asyncio.fixture
 async def root(guarded: str, namespace: str, monkeypatch) -> AsyncIterator[Client]:
-    """A client of root. Services log in as shop, who may use the queues denied and other, and lead."""
+    """A client of root. Services log in as shop, who may use the queues denied and other, cron jobs, and lead."""
     async with Client(guarded, user="root", password="root", namespace=namespace, timeout=SECONDS_MAX) as client:
-        for prefix in ("queues/denied/", "queues/other/", "leaders/"):
+        for prefix in ("queues/denied/", "queues/other/", "fires", "leaders/"):
             await client.auth.grant_permission("shop", "readwrite", namespace + prefix, prefix=True)
         monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
         monkeypatch.setenv("KVCTL_USER", "shop:shop")
         yield client
 
 
-@pytest.mark.parametrize("noticed_by", ["claim", "renewal", "close"])
+@pytest.mark.parametrize("noticed_by", ["claim", "renewal", "close", "put"])
 async def test_revoking_access_to_one_task_queue_leaves_other_handlers_their_jobs_and_leadership(
-    guarded: str, root: Client, namespace: str, noticed_by: str, caplog
+    guarded: str, root: Client, namespace: str, noticed_by: str, caplog, request
 ):
+    # etcd 3.5.1 checks the other keys of a lease only for a plain put and a revocation. It also allows the nested
+    # txn that deletes the keys of a closed session, so the lease need not be replaced after that.
+    is_old_etcd = etcd_release(request.node.callspec.params["guarded"]) == OLD
     svc = Service("shop", endpoints=guarded, namespace=namespace, ttl=TTL, drain=0)
     denied, other, terms = Holder(svc, "denied"), Holder(svc, "other", concurrency=2), terms_of(svc)
+    svc.cron("0 0 29 2 *", name="report")(lambda: None)
     async with svc:
         doomed, job, leadership = await denied.start(), await other.start(), await terms.get()
+        await until_count(root, CRON_WORKERS, 1)
         await until_count(root, "queues/other/waiting/", 1)
         old = int(job.session.lease_id)
         await root.auth.revoke_permission("shop", namespace + "queues/denied/", prefix=True)
@@ -311,11 +322,16 @@ async def test_revoking_access_to_one_task_queue_leaves_other_handlers_their_job
             await other.start()
         elif noticed_by == "renewal":
             job.session.lease._changed(SessionState.SUSPENDED)  # as after half of the TTL without a renewal
-        else:
+        elif noticed_by == "close":
             await doomed.session.close()
-        await doomed.lost.wait()
-        await eventually(lambda: f"lease {old:x} could not be revoked" in caplog.text)
-        await root.revoke_lease(old)  # as its expiry would
+        if noticed_by == "put" or (is_old_etcd and noticed_by != "close"):
+            await root.delete(CRON_WORKERS, prefix=True)  # the cron worker lists itself again, with a plain put
+        await eventually(doomed.lost.is_set)
+        is_deleted = is_old_etcd and noticed_by == "close" and await root.get(doomed.key) is None
+        if not is_deleted:
+            await eventually(lambda: f"lease {old:x} could not be revoked" in caplog.text)
+            await root.revoke_lease(old)  # as its expiry would
+        await until_count(root, CRON_WORKERS, 1)
         assert await is_held(root, job)
         assert await is_held(root, leadership)
         assert "the task 'other' failed" not in caplog.text
