@@ -95,3 +95,12 @@ async def test_cache_of_uncontended_lock_names_is_bounded(kv: Client) -> None:
     for prefix in prefixes:
         uncontended.remember_uncontended(kv, prefix)
     assert 0 < sum(uncontended.take_uncontended(kv, prefix) for prefix in prefixes) <= uncontended.REMEMBERED_MAX
+
+
+async def test_cache_of_uncontended_lock_names_starts_over_when_it_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(uncontended, "REMEMBERED_MAX", 2)
+    client = Client("127.0.0.1:1")
+    for prefix in (b"a/", b"b/", b"c/", b"d/"):
+        uncontended.remember_uncontended(client, prefix)
+    taken = [uncontended.take_uncontended(client, prefix) for prefix in (b"a/", b"b/", b"c/", b"d/", b"d/")]
+    assert taken == [False, False, True, True, False]
