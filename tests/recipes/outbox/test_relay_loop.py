@@ -166,13 +166,16 @@ def test_store_failure_is_retried_and_is_a_problem_once_it_lasts(leader, clock, 
     assert (leader.stored(), leader.rows()) == (["1", "2"], 0)
 
 
-def test_batch_that_another_txn_has_superseded_is_retried_after_a_backoff(leader, clock):
+def test_batch_that_another_txn_has_superseded_is_retried_in_the_same_term(leader, clock):
+    election = leader.keys().election
+    term = leader.svc.client.range(election, prefix=True).first
     leader.svc.client.put(leader.keys().stored, '[[0, "another row"]]')
     leader.publish_without_wakeup("x")
     assert clock.tick()[:2] == FIRST_BACKOFF
     assert leader.stored() == []
     assert clock.tick()[:2] == POLL
     assert (leader.stored(), leader.problems()) == (["x"], [])
+    assert leader.svc.client.range(election, prefix=True).first.create_revision == term.create_revision
 
 
 def test_deposed_relay_ends_its_problems_and_its_late_txn_is_rejected(leader, clock):
@@ -206,6 +209,18 @@ def test_process_that_cannot_use_the_table_is_no_candidate_until_it_can(shop, cl
         assert (list(shop.svc.client.range(election, prefix=True)), shop.stored()) == ([], [])
     assert clock.tick()[:2] == POLL
     assert (shop.stored(), shop.problems()) == (["x"], [])
+
+
+def test_problem_of_a_standby_ends_when_it_can_use_the_table_again(shop, clock):
+    shop.svc.client.put(f"{shop.keys().election}/other", "", ttl=60)
+    with shop.failing():
+        shop.svc.start()
+        clock.next_timer()
+        backoff = clock.tick(PROBLEM_SECONDS)
+        assert shop.problems() == ["outbox_relay_failing"]
+    backoff.expire()
+    until(lambda: shop.svc.client.range(shop.keys().election, prefix=True).count == 2)
+    assert (shop.problems(), shop.relay.is_leading) == ([], False)
 
 
 def test_relay_whose_database_fails_resigns_and_campaigns_again_after_a_backoff(leader, clock):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from datetime import UTC, datetime
 
 import pytest
 from sqlalchemy import select
@@ -49,6 +50,11 @@ def test_job_row_has_the_released_columns(svc):
     row = job_row(svc, svc.task(name="mail", max_items=5)(lambda to: None), ("ada",), {}, "given")
     assert (row.id, row.destination, row.payload) == ("given", "a5a57dff62f0e8b4129d5e26fb0c5f56", b'{"to":"ada"}')
     assert Envelope.decode(row.envelope) == Envelope("task", "mail", "prod/", {}, priority=100, due_at=0, max_items=5)
+
+
+def test_job_whose_time_has_passed_is_stored_without_a_due_time(svc):
+    task = svc.task(name="mail")(lambda: None).options(at=datetime(2000, 1, 1, tzinfo=UTC))
+    assert Envelope.decode(job_row(svc, task, (), {}).envelope).due_at == 0
 
 
 def test_only_rows_with_one_topic_and_key_share_a_lane(svc):

@@ -101,6 +101,7 @@ def test_forked_child_wakes_the_relay_of_its_parent(shop, clock, monkeypatch):
 
     def commit() -> None:
         assert not shop.relay.is_leading
+        assert not shop.outbox._writer._core._background._running
         shop.publish_without_wakeup("x")
         shop.outbox._writer._core.on_commit()  # Without polls, the wake-up must not be faster than the commit.
         clock.next_timer()
