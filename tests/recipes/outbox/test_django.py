@@ -16,10 +16,20 @@ PLUGINS = ["-ppytest_asyncio.plugin", "-ppytest_timeout", "-pno:cacheprovider"]
 """Only those that the configuration names. Importing the others would take longer than the tests."""
 
 
-@pytest.mark.processes
-def test_django_outbox_meets_the_contract(node, url):
-    command = [sys.executable, "-m", "pytest", "-q", "--noconftest", *PLUGINS, HERE / "django_contract.py"]
+def run_contract(node, url: str, *options: str) -> None:
+    command = [sys.executable, "-m", "pytest", "-q", "--noconftest", *PLUGINS, *options, HERE / "django_contract.py"]
     environment = {**os.environ, "KVCTL_ENDPOINTS": node.endpoint, "DATABASE_URL": url}
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
     ended = subprocess.run(command, cwd=HERE.parents[2], env=environment, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stdout + ended.stderr
+
+
+@pytest.mark.processes
+def test_django_events_and_claims_commit_with_their_transaction(node, sqlite_url):
+    run_contract(node, sqlite_url, "-k", "effect_once")
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_django_outbox_meets_the_contract(node, url):
+    run_contract(node, url)
