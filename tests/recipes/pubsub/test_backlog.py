@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import pickle
 from dataclasses import replace
 
 import pytest
@@ -106,6 +107,11 @@ def test_pending_revision_that_was_trimmed_is_dropped_once_reading_has_reached_i
     assert commit(backlog).offset == 9
 
 
+def test_trimmed_pending_revision_does_not_hide_a_later_pending_one() -> None:
+    backlog = take_over([message(8)], ShardProgress(4, [5, 8], 9))
+    assert take(backlog) == message(8)
+
+
 def test_pending_revision_whose_pending_messages_went_to_another_shard_is_dropped() -> None:
     handled = message(5)
     backlog = take_over([handled, message(6), message(7)], ShardProgress(4, [5], 6, done={5: {handled.id}}))
@@ -168,11 +174,13 @@ def test_window_doubles_for_a_fast_handler_and_halves_for_an_idle_one(batch: int
     assert commit(backlog, owner=0).ahead == 0
 
 
-@pytest.mark.parametrize(("used", "window"), [(3, 16), (4, 32), (15, 32), (16, 64)])
+@pytest.mark.parametrize(("used", "window"), [(7, 32), (8, 64), (31, 64), (32, 128)])
 def test_window_changes_below_an_eighth_and_from_a_half(used: int, window: int) -> None:
     backlog = with_window_of_32()
+    handle(backlog, 16)
+    assert commit(backlog).ahead == 64
     handle(backlog, used)
-    assert backlog.must_be_stored == (used >= 16)
+    assert backlog.must_be_stored == (used >= 32)
     assert commit(backlog).ahead == window
 
 
@@ -215,6 +223,15 @@ def test_bulk_admission_does_not_exceed_the_window() -> None:
     handle(backlog, 1)
     backlog.read(messages(100, first=18))
     assert len(list(iter(lambda: backlog.take(admit_all), None))) == 31
+
+
+def test_bulk_admission_counts_each_message_of_a_revision() -> None:
+    backlog = with_window_of_32()
+    handle(backlog, 16)
+    assert commit(backlog).ahead == 64
+    backlog.read([message(33), *(message(34, key) for key in range(3)), message(35)])
+    take(backlog)
+    assert backlog.admitted == 32 + 4
 
 
 @pytest.mark.parametrize("obstacle", [None, "slow", "in flight", "skip", "failed", "split", "revived"])
@@ -335,6 +352,17 @@ def test_postponed_letters_stay_pending_in_order_and_resume_oldest_first() -> No
     assert commit(backlog).left == (4,)
 
 
+def test_postponed_letter_of_a_revived_message_is_not_pending_in_the_record() -> None:
+    revived = message(2)
+    backlog = take_over(record=ShardProgress(4))
+    backlog.revive([revived], are_all=True)
+    backlog.failed(take(backlog), "an error", due=0, final=True)
+    [letter] = backlog.dead
+    dead_letter_all(backlog)
+    backlog.postpone(letter)
+    assert commit(backlog).offset == 4
+
+
 # skipping
 
 
@@ -412,7 +440,39 @@ def test_skip_request_is_not_finished_while_its_message_may_be_among_unread_revi
     assert backlog.finished_skips() == [revived.id]
 
 
+@pytest.mark.parametrize("fate", ["handled", "skipped retry", "skipped suspect"])
+def test_settled_messages_leave_nothing_in_memory(fate: str) -> None:
+    backlog = take_over()
+    sizes = []
+    for offset in range(10, 16):
+        together = [message(offset, key) for key in range(2)]
+        if fate == "skipped suspect":
+            backlog.revive(together, are_all=True)
+        else:
+            backlog.read(together)
+            for one in take_all(backlog):
+                if fate == "handled":
+                    backlog.done(one)
+                else:
+                    backlog.failed(one, "an error", due=5)
+        backlog.skip({one.id: offset for one in together})
+        for one in dead_letter_all(backlog):
+            backlog.forget(one)
+        backlog.ended.clear()
+        backlog.settled.clear()
+        commit(backlog)
+        sizes.append(len(pickle.dumps(backlog)))
+    assert sizes[-1] <= sizes[1]
+
+
 # revived messages
+
+
+def test_revived_message_wakes_an_idle_backlog() -> None:
+    backlog = take_over()
+    assert take(backlog) is None
+    backlog.revive([message(2)], are_all=True)
+    assert backlog.may_deliver
 
 
 def test_revived_message_is_delivered_again_only_after_its_key_was_deleted() -> None:

@@ -72,6 +72,14 @@ def test_key_is_free_only_when_its_last_message_has_left_the_batch() -> None:
     assert take_batch(backlog) == stored[3:]
 
 
+def test_acknowledged_batch_wakes_the_backlog_for_the_next_messages_of_its_keys() -> None:
+    backlog = take_over(messages(2, key=0))
+    batch = take_batch(backlog, 1)
+    assert take_batch(backlog) == []
+    backlog.all_done(batch)
+    assert backlog.may_deliver
+
+
 def test_returned_batch_is_redelivered_in_order_within_its_size_limit() -> None:
     stored = messages(5, key=0)
     backlog = take_over(stored)

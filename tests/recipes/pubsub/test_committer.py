@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import time
 from collections.abc import Iterable
 
 import pytest
@@ -331,6 +332,16 @@ async def test_revived_message_that_fails_again_is_deleted_in_the_txn_of_its_let
     assert await count_keys(kv, REVIVED) == 1
 
 
+async def test_letter_of_a_revived_message_is_not_separated_from_its_deletion_by_a_crowded_txn(kv, shard):
+    rejected, *handled = await shard.revive(messages(47))
+    for one in handled:
+        shard.backlog.done(one)
+    shard.reject([rejected])
+    await shard.committer.commit()
+    assert await count_keys(kv, REVIVED + rejected.id) == 0
+    assert (await count_keys(kv, REVIVED), await count_keys(kv, LETTERS)) == (1, 1)
+
+
 # a full store
 
 
@@ -495,6 +506,13 @@ async def test_due_times_are_converted_between_the_loops_clock_and_the_clusters(
     tolerance = clock() - began + 0.002
     assert stored.due["id"] == pytest.approx(2e9 + 50, rel=0, abs=tolerance)
     assert loaded.due["id"] == pytest.approx(began + 50, rel=0, abs=tolerance)
+
+
+async def test_due_time_is_stored_on_the_clusters_clock(shard):
+    due = asyncio.get_running_loop().time() + 3600
+    shard.backlog.failed(*shard.deliver([message(1)]), "an error", due=due)
+    await shard.committer.commit()
+    assert (await shard.record()).due[message(1).id] == pytest.approx(time.time() + 3600, rel=0, abs=SECONDS_MAX)
 
 
 async def test_record_without_due_times_does_not_need_the_clusters_clock(shard, monkeypatch):

@@ -66,7 +66,9 @@ def test_distances_round_trip_at_the_boundaries_of_a_varint(distance: int) -> No
     assert ShardProgress.decode(progress.encode()) == progress
 
 
-@pytest.mark.parametrize("fields", [{"left": "AQc?BEwA="}, {"far": "A?Q=="}, {"left": ""}, {"failure": ["a"]}])
+@pytest.mark.parametrize(
+    "fields", [{"left": "AQc?BEwA="}, {"far": "A?Q=="}, {"far": "AYA="}, {"left": ""}, {"failure": ["a"]}]
+)
 def test_damaged_field_is_rejected(fields: dict[str, object]) -> None:
     with pytest.raises(ValueError):
         ShardProgress.decode(json.dumps({"offset": 7, "tries": {}, **fields}).encode())
@@ -76,7 +78,7 @@ def test_damaged_field_is_rejected(fields: dict[str, object]) -> None:
 def test_record_ends_at_the_revision_that_exceeds_1000_partly_handled_batches(
     entries: int, through: int, left: list[int]
 ) -> None:
-    first = {f"{number}-00" for number in range(entries)}
+    first = {f"a-{number}00" for number in range(entries)}
     done = {9: {"a-00", "a-10"}, 8: first}
     stored = ShardProgress.decode(ShardProgress(7, [8, 9, 11], 12, done=done).encode())
     assert (stored.through, stored.left) == (through, left)

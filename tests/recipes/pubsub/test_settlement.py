@@ -6,6 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from recipes import Delivery, Message, SessionLostError
 from recipes._core.attempt import Handler
@@ -16,6 +20,7 @@ from recipes.pubsub.consumer_group._batch import Batch, BatchAttempt
 from recipes.pubsub.consumer_group._delivery import DeliveryAttempt, GroupAttempt, fail_delivery
 from recipes.pubsub.consumer_group.backlog import BatchRoom
 from tests.recipes.pubsub.shards import Owner, denied, logged_levels, owning, put_messages, run_ready_callbacks, soon
+from tests.support.telemetry import reset_providers
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -74,8 +79,9 @@ SETTLEMENTS: dict[str, tuple[Callable[[Delivery], Awaitable[None]], str]] = {
 }
 
 
-async def settle_in_every_way(delivery: Delivery) -> None:
-    for settle, _ in SETTLEMENTS.values():
+async def settle_in_every_way(delivery: Delivery, expected: str) -> None:
+    """Those ways that would also lead to the expected fate come last, so that they cannot bring it about."""
+    for settle, _ in sorted(SETTLEMENTS.values(), key=lambda way: way[1] == expected):
         await soon(settle(delivery))
 
 
@@ -87,7 +93,7 @@ async def test_only_the_first_settlement_of_a_delivery_counts(owner, first):
     delivery = await deliver(owner)
     settle, fate = SETTLEMENTS[first]
     await soon(settle(delivery))
-    await settle_in_every_way(delivery)
+    await settle_in_every_way(delivery, fate)
     assert await fates(owner, [delivery.message]) == [fate]
 
 
@@ -114,9 +120,10 @@ async def test_exception_of_the_body_is_not_replaced_by_a_failure_to_record_it(o
             raise KeyError
 
 
-async def test_reason_may_be_passed_under_both_names_if_it_is_the_same(owner):
+@pytest.mark.parametrize("names", [["reason"], ["error"], ["reason", "error"]])
+async def test_reason_of_a_rejection_may_be_passed_under_either_name(owner, names):
     delivery = await deliver(owner)
-    await soon(delivery.reject("unwanted", error="unwanted"))
+    await soon(delivery.reject(**dict.fromkeys(names, "unwanted")))
     assert [letter.error for letter in await owner.letters()] == ["unwanted"]
 
 
@@ -135,6 +142,20 @@ async def test_guard_of_a_delivery_holds_only_while_its_shard_is_claimed(kv, own
     assert await kv.txn(when=[delivery.guard()])
     async with owning(kv):
         assert not await kv.txn(when=[delivery.guard()])
+
+
+@pytest.mark.parametrize("settlement", ["nack", "reject"])
+async def test_span_of_a_delivery_says_how_its_body_gave_up(owner, monkeypatch, settlement):
+    delivery = await deliver(owner)
+    exporter = InMemorySpanExporter()
+    provider = TracerProvider(shutdown_on_exit=False)
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    reset_providers(monkeypatch)
+    trace.set_tracer_provider(provider)
+    async with delivery:
+        await soon(getattr(delivery, settlement)())
+    [span] = [span for span in exporter.get_finished_spans() if span.name == "process orders"]
+    assert (span.attributes["error.type"], span.attributes["recipes.attempt"]) == (settlement, 1)
 
 
 # batches
@@ -180,7 +201,7 @@ async def test_outcome_of_a_failed_batch_depends_on_its_error(owner, count, erro
 async def test_successful_batch_keeps_a_deliverys_first_settlement_and_the_order_of_its_key(owner, first, expected):
     batch = await batch_of(owner, 0, 0, 1)
     await soon(getattr(batch.deliveries()[0], first)())
-    await settle_in_every_way(batch.deliveries()[0])
+    await settle_in_every_way(batch.deliveries()[0], expected[0])
     assert owner.shard.take_batch(BatchRoom(99)) == []
     batch.succeed()
     assert await fates(owner, sorted(batch.messages, key=lambda message: message.id)) == expected
@@ -200,7 +221,7 @@ async def test_abandoned_handler_cannot_settle_the_messages_of_its_ended_batch(o
     batch = await batch_of(owner, 0)
     deliveries = batch.deliveries() if is_early else None
     batch.fail(asyncio.CancelledError(), is_retried=True)
-    await settle_in_every_way(*(deliveries or batch.deliveries()))
+    await settle_in_every_way(*(deliveries or batch.deliveries()), "returned")
     assert await fates(owner, batch.messages) == ["returned"]
 
 
@@ -265,6 +286,16 @@ async def test_attempt_whose_shard_was_lost_frees_its_slot_and_logs_one_line(own
     [record] = [record for record in caplog.records if hasattr(record, "message_id")]
     assert (record.message_id, record.attempt) == (call.message.id, 1)
     assert call.message.id in str(call.attempt)
+
+
+@FORMS
+async def test_successful_attempt_frees_its_slot_in_the_step_in_which_its_handler_returns(owner, form):
+    call = Call()
+    await call.start(owner, form)
+    call.outcome.set_result(None)
+    await asyncio.sleep(0)
+    assert not call.runner.lane.is_full()
+    assert await fates(owner, [call.message]) == ["handled"]
 
 
 @pytest.mark.parametrize(("is_retried", "fate"), [(True, "delayed"), (False, "dead")])

@@ -83,7 +83,7 @@ async def test_retry_of_the_previous_owner_is_delivered_when_it_is_due_on_the_cl
 # the takeover
 
 
-async def test_nothing_is_delivered_or_skipped_before_the_takeover_is_committed(kv, owner):
+async def test_first_page_is_read_during_the_takeover_but_nothing_is_delivered_before_its_commit(kv, owner):
     [stored] = await put_messages(kv, 0)
     held = owner.network.hold("commit")
     shard = await owner.begin()
@@ -91,6 +91,7 @@ async def test_nothing_is_delivered_or_skipped_before_the_takeover_is_committed(
     await held.arrival()
     shard.apply_controls()
     assert (shard.is_working, shard.offered, shard.take(), attempt.calls) == (False, False, None, [])
+    assert any(KEYS.messages.encode() == request.operations[0].key for request in owner.network.requests("txn"))
     held.proceed.set()
     assert await owner.next() == stored
     assert (await owner.record()).owner == owner.claim.fencing_token
@@ -119,6 +120,7 @@ async def test_shard_that_is_revoked_before_its_takeover_leaves_the_record_of_a_
     shard = await owner.begin()
     await soon(owner.running)
     assert ((await owner.record()).owner, shard.offered) == (3, False)
+    assert len(owner.network.requests("commit")) == 1
 
 
 async def test_message_that_is_published_after_a_crash_is_not_charged_with_it(kv, owner):
@@ -231,6 +233,15 @@ async def test_closed_shard_has_withdrawn_its_attempts_and_closed_its_subscripti
     attempt.calls.clear()
     shard.apply_controls()
     assert (attempt.calls, len(closed)) == ([], 1)
+
+
+async def test_closed_shard_leaves_no_task_behind(owner):
+    earlier = asyncio.all_tasks()
+    shard = await owner.start_and_read()
+    await soon(shard.close())
+    await soon(owner.running)
+    names = [task.get_coro().__qualname__ for task in asyncio.all_tasks() - earlier]
+    assert not [name for name in names if name.startswith(("Shard.", "Event."))]
 
 
 @pytest.mark.parametrize("end", ["closed", "lost"])

@@ -154,7 +154,48 @@ async def test_rejected_commit_fails_its_waiter_and_is_repeated_after_a_backoff(
     assert logged_levels(caplog) == ["WARNING"]
 
 
+async def test_dead_letter_does_not_wait_for_the_batching_delay(kv, owner):
+    await put_messages(kv, 0, 1)
+    await owner.start_and_read()
+    handled = await owner.next()
+    rejected = await owner.next()
+    owner.shard.done(handled)
+    await run_ready_callbacks()
+    owner.shard.failed(rejected, "unwanted", final=True)
+    await eventually(owner.letters)
+
+
 # offering and retrying
+
+
+async def test_delivery_does_not_wake_a_loop_that_has_nothing_to_do(kv, owner, monkeypatch):
+    [stored] = await put_messages(kv, 0)
+    await owner.start_and_read()
+    passes = []
+    monkeypatch.setattr(Backlog, "look_for_skipped", lambda backlog: passes.append(backlog))
+    assert [owner.take(), owner.take()] == [stored, None]
+    await run_ready_callbacks()
+    assert not passes
+
+
+async def test_waiting_retry_has_one_timer_however_often_the_loop_wakes(kv, owner, monkeypatch):
+    await put_messages(kv, 0)
+    await owner.start_and_read()
+    loop = asyncio.get_running_loop()
+    call_at = loop.call_at
+    timers = []
+
+    def record(*arguments: object, **options: object) -> asyncio.TimerHandle:
+        timers.append(call_at(*arguments, **options))
+        return timers[-1]
+
+    monkeypatch.setattr(loop, "call_at", record)
+    message = await owner.next()
+    due = loop.time() + 86_400
+    owner.shard.failed(message, "an error", delay=86_400)
+    for _ in range(2):
+        await owner.idle()
+    assert len([timer for timer in timers if timer.when() >= due and not timer.cancelled()]) == 1
 
 
 @pytest.mark.parametrize("outcome", ["done", "requeue"])

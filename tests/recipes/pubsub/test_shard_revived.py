@@ -50,6 +50,36 @@ async def test_page_that_was_read_before_a_message_was_settled_does_not_revive_i
     assert await owner.next() == second
 
 
+async def test_deletion_of_a_settled_message_causes_no_read(kv, owner):
+    first, second = messages(2)
+    await put_revived(kv, first)
+    shard = await owner.start()
+    shard.done(await owner.next())
+    await owner.idle()
+    await put_revived(kv, second)
+    assert await owner.next() == second
+    assert len(owner.network.requests("range")) == 2
+
+
+async def test_backoff_starts_again_after_a_successful_read(kv, owner, monkeypatch):
+    failures = []
+
+    def no_backoff(count: int, **_: object) -> float:
+        failures.append(count)
+        return 0
+
+    monkeypatch.setattr("recipes.client.retry.backoff_seconds", no_backoff)
+    first, second = messages(2)
+    await put_revived(kv, first)
+    owner.network.fail("range", UnavailableError("no server"))
+    await owner.start()
+    assert await owner.next() == first
+    owner.network.fail("range", UnavailableError("no server"))
+    await put_revived(kv, second)
+    assert await owner.next() == second
+    assert failures == [1, 1]
+
+
 async def test_next_page_is_read_after_a_commit(kv, owner, monkeypatch):
     monkeypatch.setattr(shard_module, "REVIVED_MAX", 1)
     revived = messages(3)
@@ -101,6 +131,7 @@ async def test_denied_read_is_a_problem_that_does_not_stop_the_shard(kv, owner, 
     shard = await owner.start()
     await retry.arrival()
     assert owner.problems() == ["dead_letters_denied"]
+    assert kv._problems.current(0)[0].problem.remedy.endswith(REVIVED)
     handled = await owner.next()
     shard.done(handled)
     await owner.skip(handled)
