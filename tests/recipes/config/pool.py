@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Self
 
+import pytest
 from pydantic import BaseModel, Field, model_validator
 
 from recipes import HotConfig
@@ -48,3 +49,11 @@ def record_sizes(config: HotConfig[Pool]) -> list[int]:
     sizes: list[int] = []
     config.on_change("size")(lambda old, new: sizes.append(new))
     return sizes
+
+
+def fork(config: HotConfig[Pool], network: Network, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """Run a configuration's fork hook, and return the functions that it wants called on the child's loop."""
+    resumers: list[Any] = []
+    monkeypatch.setattr(type(network.client._core), "resume_in_child", lambda core, resume: resumers.append(resume))
+    config.after_fork()
+    return resumers

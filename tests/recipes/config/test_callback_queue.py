@@ -17,6 +17,7 @@ from recipes.config.callbacks import Callbacks, field_of
 from recipes.testing import EmbeddedNode
 from tests.recipes.config.event_loop import Clock, no_task_left, run_ready_tasks
 from tests.recipes.config.network import problems_of
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.asyncio
 
@@ -174,6 +175,14 @@ async def test_failure_is_a_problem_while_later_callbacks_still_run(
     assert problems_of(client) == []
 
 
+async def test_failure_ends_when_the_same_callback_returns(callbacks: Callbacks[int], client: Client) -> None:
+    callbacks.add(None, lambda old, new: 1 / new)
+    await tell(callbacks, 1, 0)
+    assert problems_of(client) == NOT_APPLIED
+    await tell(callbacks, 0, 2)
+    assert (problems_of(client), callbacks.failure) == ([], "")
+
+
 async def test_callback_is_hung_from_ten_seconds_until_it_returns(
     callbacks: Callbacks[int], client: Client, clock: Clock, outcomes: list[str]
 ) -> None:
@@ -203,7 +212,7 @@ async def test_close_cancels_a_running_callback_and_waits_for_its_cleanup(callba
 
     callbacks.add(None, callback)
     await tell(callbacks, 1, 2)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(SECONDS_MAX):
         await callbacks.close()
     assert events == ["cleaned up"]
 
@@ -231,6 +240,31 @@ async def test_callback_that_closes_runs_to_its_end_and_leaves_nothing_behind(cl
     assert (later.calls, problems_of(client)) == ([], [])
 
 
+async def test_close_by_a_task_that_a_callback_started_leaves_nothing_behind(client: Client) -> None:
+    callbacks: Callbacks[int] = Callbacks(client, "c", lambda: None)
+    closers = []
+
+    async def close_later() -> None:
+        await callbacks.wait_until_settled()
+        await callbacks.close()
+
+    async def callback(old: int, new: int) -> None:
+        closers.append(asyncio.create_task(close_later()))
+
+    callbacks.add(None, callback)
+    with no_task_left():
+        callbacks.start()
+        await tell(callbacks, 1, 2)
+        await closers[0]
+
+
+async def test_callback_that_closes_is_the_last_one_to_run(callbacks: Callbacks[int]) -> None:
+    callbacks.add(None, lambda old, new: callbacks.close())
+    later = add_gate(callbacks)
+    await tell(callbacks, 1, 2)
+    assert later.calls == []
+
+
 async def test_restart_forgets_queued_changes_and_failures(callbacks: Callbacks[int], clock: Clock) -> None:
     callbacks.add(None, fail)
     gate = add_gate(callbacks, is_open=False)
@@ -242,6 +276,20 @@ async def test_restart_forgets_queued_changes_and_failures(callbacks: Callbacks[
     assert (callbacks.failure, callbacks.is_settled) == ("", True)
     callbacks.start()
     await gate.open()
+    assert gate.calls == [(1, 2)]
+
+
+async def test_callbacks_can_restart_on_another_loop(callbacks: Callbacks[int]) -> None:
+    gate = add_gate(callbacks)
+    await callbacks.close()
+
+    async def restart() -> None:
+        callbacks.start()
+        await run_ready_tasks()
+        await tell(callbacks, 1, 2)
+        await callbacks.close()
+
+    await asyncio.to_thread(asyncio.run, restart())
     assert gate.calls == [(1, 2)]
 
 

@@ -248,6 +248,19 @@ async def test_after_an_outage_the_cached_version_gives_way_only_to_a_newer_fall
         assert (in_use(config), config.refused) == (expected, 1)
 
 
+async def test_store_wins_over_a_cached_version_with_the_same_number(
+    network: Network, store: ConfigStore, tmp_path: Path
+) -> None:
+    good = await store.publish({"size": 1})
+    cache = tmp_path / "cache"
+    await starts_with(network, cache=cache)
+    record = json.loads(cache.read_text())
+    record["keys"][0][1] = '{"size": 2}'  # as if the file came from a store that was replaced
+    cache.write_text(json.dumps(record))
+    await store.publish({"size": 0})
+    assert await starts_with(network, cache=cache) == (1, good)
+
+
 async def test_cached_version_from_a_replaced_store_is_not_left_as_a_copy(
     kv: Client, network: Network, store: ConfigStore, tmp_path: Path
 ) -> None:

@@ -11,7 +11,7 @@ from recipes import Client, ConfigStore, HotConfig
 from recipes.config.internals import reader_record, readers_of
 from recipes.config.keys import readers_prefix
 from tests.recipes.config.network import Network
-from tests.recipes.config.pool import CANARY, OTHERS, Pool, pool_config
+from tests.recipes.config.pool import CANARY, OTHERS, Pool, fork, pool_config
 
 pytestmark = pytest.mark.asyncio
 
@@ -87,6 +87,16 @@ async def test_record_and_schema_are_written_again_after_the_store_is_replaced(
     await network.settle()
     assert await writes(kv, "c") == 1
     assert await store.schema() is not None
+
+
+async def test_forked_child_does_not_write_the_record_of_its_parent(
+    kv: Client, network: Network, config: HotConfig[Pool], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (resume,) = fork(config, network, monkeypatch)
+    resume()
+    await kv.put("c", {"size": 2})
+    await network.settle()
+    assert (config.current.size, await writes(kv, "c")) == (2, 1)
 
 
 @pytest.mark.parametrize("store_schema", [False, True])

@@ -5,20 +5,27 @@ from __future__ import annotations
 import asyncio
 import random
 from pathlib import Path
-from typing import Any
 
 import pytest
 from pydantic import field_validator
 
 from kvserver.errors import Code
-from recipes import Client, ClientError, ConfigInvalidError, ConfigStore, DeadlineExceededError, HotConfig
+from recipes import (
+    Client,
+    ClientError,
+    ConfigInvalidError,
+    ConfigStore,
+    DeadlineExceededError,
+    HotConfig,
+    UnavailableError,
+)
 from recipes._core.function_monitor import FAILURES
 from recipes.client.lease_clock import now
 from recipes.config.internals import hold_initial_callbacks, run_initial_callbacks
 from recipes.testing import EmbeddedNode
 from tests.recipes.config.event_loop import no_task_left, run_ready_tasks, tasks_since
 from tests.recipes.config.network import Network, problems_of
-from tests.recipes.config.pool import CANARY, DEFAULT_SIZE, OTHERS, Pool, in_use, pool_config, record_sizes
+from tests.recipes.config.pool import CANARY, DEFAULT_SIZE, OTHERS, Pool, fork, in_use, pool_config, record_sizes
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -194,7 +201,7 @@ async def test_start_in_an_outage_is_a_problem_of_each_layer_until_it_is_watched
     began = now()
     async with pool_config(network, base="common", wait=wait) as config:
         assert network.problems == [("config_fallback", f"configuration {key}") for key in ("c", "common")]
-        assert config.stale_seconds <= now() - began
+        assert 0 <= config.stale_seconds <= now() - began
         await network.restore()
         await eventually(lambda: not network.problems)
 
@@ -203,6 +210,12 @@ async def test_start_on_an_empty_store_is_no_problem() -> None:
     with EmbeddedNode() as node:
         async with Client(node.endpoint) as kv, HotConfig(kv, "c", model=Pool, default=Pool()):
             assert problems_of(kv) == []
+
+
+async def test_start_without_a_default_fails_in_an_outage(network: Network) -> None:
+    network.is_cut = True
+    with pytest.raises(UnavailableError):
+        await pool_config(network, default=None).open()
 
 
 async def test_start_uses_the_default_after_a_timeout(network: Network) -> None:
@@ -309,14 +322,6 @@ async def test_initial_callbacks_are_held_back_for_one_start_only(network: Netwo
 
 
 # forking
-
-
-def fork(config: HotConfig[Pool], network: Network, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
-    """Run a configuration's fork hook, and return the functions that it wants called on the child's loop."""
-    resumers: list[Any] = []
-    monkeypatch.setattr(type(network.client._core), "resume_in_child", lambda core, resume: resumers.append(resume))
-    config.after_fork()
-    return resumers
 
 
 @pytest.mark.parametrize("unfinished", ["reload", "read"])

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from typing import Self
+
 import pytest
+from pydantic import model_validator
 
 from recipes import Client, ConfigInvalidError, ConfigStore
 from tests.recipes.config.network import Network
@@ -65,6 +68,17 @@ async def test_rejected_base_does_not_decide_about_a_canary(
             assert config.last_error.mod_revision == staged
 
 
+async def test_canary_stays_in_use_beside_a_rejected_base_when_the_document_changes(
+    kv: Client, network: Network, store: ConfigStore
+) -> None:
+    async with pool_config(network, base="common") as config:
+        await publish(kv, network, "common", {"low": 200})
+        staged = await store.stage({"size": 3}, labels=CANARY)
+        await network.settle()
+        await publish(kv, network, "c", {"size": 2})
+        assert (config.current, config.version, network.problems) == (Pool(size=3), staged, rejected("common"))
+
+
 async def test_each_rejected_layer_gets_its_own_error(kv: Client, network: Network) -> None:
     async with pool_config(network, base="common") as config:
         errors = []
@@ -73,6 +87,27 @@ async def test_each_rejected_layer_gets_its_own_error(kv: Client, network: Netwo
         own = await publish(kv, network, "c", {"low": "many"})
         assert [(error.mod_revision, error.reason.split(":")[0]) for error in errors] == [(base, "size"), (own, "low")]
         assert (config.current, config.last_error) == (Pool(), errors[1])
+
+
+async def test_layer_is_not_rejected_with_the_error_of_a_rule_that_another_one_breaks(
+    kv: Client, network: Network
+) -> None:
+    class Bounded(Pool):
+        @model_validator(mode="after")
+        def check_size(self) -> Self:
+            if self.size > self.high:
+                raise ValueError("the pool is too large")
+            return self
+
+    async with pool_config(network, base="common", model=Bounded, default=Bounded()) as config:
+        errors = []
+        config.on_invalid(errors.append)
+        await publish(kv, network, "common", {"low": 200})
+        await publish(kv, network, "c", {"size": 150})
+        assert [error.reason.rpartition(", ")[2] for error in errors] == [
+            "the bounds are reversed",
+            "the pool is too large",
+        ]
 
 
 async def test_ambiguous_number_is_rejected_in_the_base_that_has_it(kv: Client, network: Network) -> None:

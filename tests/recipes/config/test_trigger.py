@@ -10,6 +10,7 @@ import pytest
 
 from recipes.config._reading.trigger import ReloadTrigger
 from tests.recipes.config.event_loop import Clock, no_task_left, run_ready_tasks
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.asyncio
 
@@ -144,7 +145,7 @@ async def test_close_cancels_a_reload_and_waits_for_its_end() -> None:
         reloads = started()
         reloads.may_end.clear()
         await reloads.change()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(SECONDS_MAX):
             await reloads.trigger.close()
     assert (reloads.begun, reloads.ended) == (1, 0)
 

@@ -17,7 +17,7 @@ from recipes.config._reading.watched_key import WatchedKey
 from tests.recipes.config.event_loop import no_task_left, run_ready_tasks, tasks_since
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import CANARY
-from tests.support.waiting import eventually
+from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -174,7 +174,7 @@ async def test_close_cancels_the_catching_up(follower: Follower, network: Networ
         await store.abort()
         await network.settle()
         assert not follower.key.is_consistent
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(SECONDS_MAX):
             await follower.key.close()
     await follower.start()
     assert follower.key.is_consistent
