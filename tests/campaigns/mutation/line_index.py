@@ -18,8 +18,8 @@ from tests.support.suites import GUARANTEE_PREFIXES, SLOW_PREFIXES, prefixes_for
 
 STORED = HOME / "lines.json"
 
-OTHER_AREA_PENALTY = 5
-"""A test of another area is less likely to kill a mutant, so it is ranked as if it took this many times as long."""
+PENALTY = 5
+"""A test that is less likely to kill a mutant is ranked as if it took this many times as long."""
 
 
 @dataclass(frozen=True)
@@ -40,20 +40,27 @@ class RecordedTest:
         return self.node_id.startswith(MODULES[mutant.module].tests)
 
     def reaches(self, mutant: Mutant) -> bool:
-        """Return whether the test executes the changed statement, or starts a program that may."""
-        if any(line in mutant.lines for line in self.lines.get(mutant.module, ())):
-            return True
-        return self.starts_programs and self.is_written_for(mutant)
+        """Return whether the test is known to execute the changed statement."""
+        return any(line in mutant.lines for line in self.lines.get(mutant.module, ()))
+
+    def is_likely_to_kill(self, mutant: Mutant) -> bool:
+        return self.is_written_for(mutant) and self.reaches(mutant)
+
+    def may_reach(self, mutant: Mutant) -> bool:
+        """Return whether the test may execute the statement although that was not recorded."""
+        enters_coroutine = any(line in mutant.coroutine_lines for line in self.lines.get(mutant.module, ()))
+        return self.is_written_for(mutant) and (self.starts_programs or enters_coroutine)
 
 
 def choose_tests(index: list[RecordedTest], mutant: Mutant, seconds_max: float) -> list[RecordedTest]:
     """Return the tests that reach a mutant, quickest first, as far as they fit into the time."""
 
     def cost(test: RecordedTest) -> float:
-        return test.seconds if test.is_written_for(mutant) else test.seconds * OTHER_AREA_PENALTY
+        return test.seconds if test.is_likely_to_kill(mutant) else test.seconds * PENALTY
 
+    candidates = [test for test in index if test.reaches(mutant) or test.may_reach(mutant)]
     chosen = []
-    for test in sorted((test for test in index if test.reaches(mutant)), key=cost):
+    for test in sorted(candidates, key=cost):
         if test.seconds <= seconds_max:
             seconds_max -= test.seconds
             chosen.append(test)

@@ -90,12 +90,15 @@ class Mutant:
     Attributes:
         name: Identifies it also after other functions have changed: the module, function, operator and a number.
         lines: A test that executes any of these lines reaches the change.
+        coroutine_lines: The lines of the function, if it is async. After an exception has been thrown into a coroutine,
+            Python 3.11 may not report the lines that it executes next.
         occurrence: Counts the operator's matches in the whole module, as Cosmic Ray does.
     """
 
     name: str
     module: str
     lines: range
+    coroutine_lines: range
     operator: str
     occurrence: int
     original: str = field(repr=False)
@@ -126,8 +129,15 @@ def mutants_of(module: str, source: str) -> Iterator[Mutant]:
                 if _is_behaviour(node):
                     place = f"{module}:{_function_name(node)}:{name}"
                     in_function[place] += 1
-                    lines = _executed_lines(node, line)
-                    yield Mutant(f"{place}:{in_function[place]}", module, lines, name, occurrences[name] - 1, source)
+                    yield Mutant(
+                        name=f"{place}:{in_function[place]}",
+                        module=module,
+                        lines=_executed_lines(node, line),
+                        coroutine_lines=_coroutine_lines(node),
+                        operator=name,
+                        occurrence=occurrences[name] - 1,
+                        original=source,
+                    )
 
 
 def _lineage(node: NodeOrLeaf) -> Iterator[NodeOrLeaf]:
@@ -174,3 +184,11 @@ def _executed_lines(node: NodeOrLeaf, line: int) -> range:
     else:
         part = next(each for each in _lineage(node) if each.parent.type in _COMPOUND_STATEMENTS)
     return range(part.start_pos[0], part.get_last_leaf().start_pos[0] + 1)
+
+
+def _coroutine_lines(node: NodeOrLeaf) -> range:
+    function = node.search_ancestor("funcdef")
+    if function.parent.type not in ("async_stmt", "async_funcdef"):
+        return range(0)
+    body = function.children[-1]
+    return range(body.start_pos[0] + 1, body.end_pos[0])

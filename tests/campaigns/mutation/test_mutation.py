@@ -85,10 +85,11 @@ def test_tests_that_reach_a_mutant_are_chosen_quickest_first_within_the_time():
     other = RecordedTest("tests/recipes/jobs/test_b.py::other", 1, False, reaching)
     program = RecordedTest("tests/recipes/locks/test_a.py::program", 3, True, {})
     too_long = replace(own, seconds=9)
-    elsewhere = replace(own, lines={MODULE: [18]})
+    same_coroutine = replace(own, seconds=0.5, lines={MODULE: [18]})
+    elsewhere = replace(own, lines={MODULE: [7, 25]})
     other_program = replace(other, starts_programs=True, lines={})
-    index = [too_long, elsewhere, other_program, other, program, own]
-    assert choose_tests(index, mutant, 10) == [own, program, other]
+    index = [too_long, elsewhere, other_program, other, program, same_coroutine, own]
+    assert choose_tests(index, mutant, 10) == [own, same_coroutine, other, program]
 
 
 def test_score_leaves_out_a_survivor_only_while_its_judged_change_is_the_same(capsys):

@@ -20,12 +20,12 @@ START_SECONDS_MAX = 300
 def find_killer(workspace: Workspace, mutant: Mutant, tests: list[RecordedTest]) -> str | None:
     """Return the node id of a test that fails on a mutant, or None if the mutant survives.
 
-    The area's own tests run first and alone, because collecting the other files takes longer than most kills.
+    The likely killers run first and alone, because collecting the other files takes longer than most kills.
     """
-    own = [test for test in tests if test.is_written_for(mutant)]
-    others = [test for test in tests if not test.is_written_for(mutant)]
+    likely = [test for test in tests if test.is_likely_to_kill(mutant)]
+    others = [test for test in tests if not test.is_likely_to_kill(mutant)]
     with workspace.replaced(mutant.module, mutant.source()):
-        return first_failure(workspace, own) or first_failure(workspace, others)
+        return first_failure(workspace, likely) or first_failure(workspace, others)
 
 
 def first_failure(workspace: Workspace, tests: list[RecordedTest]) -> str | None:
