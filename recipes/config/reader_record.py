@@ -85,6 +85,7 @@ class _LayerRecord:
 
     async def close(self) -> None:
         self._layer.on_progress = None
+        self._layer.reports.withdraw()
         self._unschedule()
         self._task.cancel()
         await asyncio.wait({self._task})

@@ -112,6 +112,7 @@ class Reports:
         self._refused: tuple[ConfigRefusal, Compare, tuple[Raw, int] | None] | None = None
         self._reached = 0
         self._confirmed = 0
+        self._is_withdrawn = False
         self._condition = Condition()
 
     @property
@@ -138,6 +139,10 @@ class Reports:
         """
         self._refused = ConfigRefusal(self._instance, version, reason, datetime.now(UTC), using), unchanged, kept
         self._condition.notify_all()
+
+    def withdraw(self) -> None:
+        """Send no further rejection or confirmation. The process is stopping, and is about to delete its records."""
+        self._is_withdrawn = True
 
     def store_schema_again(self) -> None:
         """Queue another write of the schema, which the store may have lost."""
@@ -221,4 +226,5 @@ class Reports:
         oldest = await self._client.range(prefix, prefix=True, sort_by="mod", limit=_TRIM_BATCH, keys_only=True)
         others = [item.key for item in oldest if item.key not in (key, last_good_key(self._key))]
         surplus = others[: max(0, oldest.count + 1 - REFUSALS_MAX)]
-        await self._client.txn(when=[unchanged], then=[Put(key, value), *map(Delete, surplus)])
+        if not self._is_withdrawn:
+            await self._client.txn(when=[unchanged], then=[Put(key, value), *map(Delete, surplus)])
