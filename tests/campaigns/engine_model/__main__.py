@@ -45,7 +45,7 @@ BATCH_SEEDS = 25
 
 
 def _play_seeds(scenario: type[Simulation], seeds: range) -> list[Result]:
-    return play(scenario, [scenario.generate(seed) for seed in seeds])
+    return play(scenario, [scenario.script_of(seed) for seed in seeds])
 
 
 def _results(scenario: type[Simulation], seeds: range, jobs: int) -> Iterator[Result]:
@@ -77,7 +77,7 @@ def _run_seeds(scenario: type[Simulation], seeds: range, jobs: int, *, shrinks: 
     for rule, failed in sorted(failures.items()):
         print(f"{rule}: {len(failed)} seeds, first {failed[:SEEDS_SHOWN]}")
         if shrinks:
-            script, violation = shrunk(scenario, scenario.generate(failed[0]), rule)
+            script, violation = shrunk(scenario, scenario.script_of(failed[0]), rule)
             print(f"  {script}\n  {violation}", flush=True)
     failed_seeds = len(set().union(*failures.values()))
     print(f"{len(seeds)} seeds, {failed_seeds} failed; {events} events in {seconds:.0f} s; digest {digest:08x}")
@@ -85,10 +85,15 @@ def _run_seeds(scenario: type[Simulation], seeds: range, jobs: int, *, shrinks: 
     return min(1, failed_seeds)
 
 
-def _run_script(scenario: type[Simulation], script: scripts.Script) -> int:
+def _run_scripts(scenario: type[Simulation], chosen: list[scripts.Script]) -> int:
+    """Trace each script. An empty line ends each trace."""
     prepare(scenario)
-    print(script)
-    return min(1, len(play(scenario, [script], print)[0].violations))
+    violations = []
+    for script in chosen:
+        print(script)
+        violations += play(scenario, [script], print)[0].violations
+        print()
+    return min(1, len(violations))
 
 
 def _run_all_scenarios() -> int:
@@ -112,7 +117,7 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=1, help="how many processes")
     parser.add_argument("--no-shrink", action="store_true", help="only list the failures")
     parser.add_argument("--trace", action="store_true", help="print all that happens with the first seed")
-    parser.add_argument("--script", help="trace this script instead")
+    parser.add_argument("--script", action="append", help="trace this script instead; may be repeated")
     options = parser.parse_args()
     if os.environ.get("PYTHONHASHSEED") != "0":  # it decides the order of sets
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
@@ -123,9 +128,10 @@ def main() -> int:
     scenario = SCENARIOS[options.scenario]
     first = options.seed or 0
     if options.script is not None:
-        return _run_script(scenario, eval(options.script, vars(scripts) | vars(getmodule(scenario.generate))))
+        names = vars(scripts) | vars(getmodule(scenario.generate))
+        return _run_scripts(scenario, [eval(text, names) for text in options.script])
     if options.trace:
-        return _run_script(scenario, scenario.generate(first))
+        return _run_scripts(scenario, [scenario.script_of(first)])
     count = options.seeds or (200 if options.seed is None else 1)
     return _run_seeds(scenario, range(first, first + count), options.jobs, shrinks=not options.no_shrink)
 

@@ -5,8 +5,11 @@ hang for some values.
 
 - Convergence: each process uses the versions intended for it, and its callback has seen that; or it has a problem. A
   rejected layer does not hold back the other one.
+- Callbacks: each call's ``old`` is the previous call's ``new``, also if changes are coalesced.
+- Rollouts: a canary does not return to the old version when its own is promoted.
 - Commands: an update changes only its field, and is not rejected if all running releases accept the result.
 - Status: a process is listed as up to date, for its own key and for its base, exactly if it has applied its settings.
+  One that has stopped is not listed.
 - No false alarm: a process that has applied the intended versions has no problems.
 """
 
@@ -18,13 +21,14 @@ import json
 import logging
 import re
 import secrets
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from random import Random
 from typing import Any
 
-from pydantic import BaseModel, Field, create_model
+from pydantic import BaseModel, Field, create_model, field_validator
 
 from recipes import ConfigStore
 from recipes.config.callbacks import HUNG_SECONDS
@@ -35,6 +39,7 @@ from tests.campaigns.engine_model.fleet import Worker, new_service
 from tests.campaigns.engine_model.permissions import Permissions, Revoke
 from tests.campaigns.engine_model.script import Deploy, Drain, Kill, Outage, Record, Script, Step, random_script, record
 from tests.campaigns.engine_model.simulation import Simulation
+from tests.campaigns.engine_model.world import SimulatedThread, current_thread
 
 KEY = "config/model"
 BASE = "config/common"
@@ -63,6 +68,12 @@ NEIGHBOUR_LEVEL_MAX = 100
 FAILING_PORTS = range(50, 600)
 HANGING_TIMEOUTS = range(500, 600)
 
+CLOSE_SECONDS = 0.5
+
+SLOW_PLAN = 700
+VALIDATION_SECONDS = 0.5
+"""How long a blocking service takes to validate that plan, so that the next change arrives during a reload."""
+
 
 @record
 class Release(Record):
@@ -71,12 +82,14 @@ class Release(Record):
     Attributes:
         has_base: Whether it reads the base.
         is_initial: Whether the failing callback also applies the first value.
+        closes_slowly: Whether it has a resource that takes time to close, while its settings still reload.
     """
 
     pool_max: int = 10
     has_flag: bool = False
     has_base: bool = False
     is_initial: bool = False
+    closes_slowly: bool = False
 
     def accepts(self, values: Values) -> bool:
         return max(values.get("pool", 0), values.get("level", 0)) <= self.pool_max
@@ -133,9 +146,24 @@ def generate(seed: int) -> Script:
     return random_script(seed, _release, _step, usual=[Set, Stage, Deploy], occasional=occasional)
 
 
+def episode(rng: Random, script: Script, at: float) -> list[Step]:
+    """Return a change, a whole rollout, changes behind a callback that hangs, or a change during a slow reload."""
+    change = [_step(rng, Set, at)]
+    rollout = [Stage(at, 10), rng.choice([Promote, Promote, Abort])(at + 0.5)]
+    burst = [Set(at, "db.timeout", HANGING_TIMEOUTS[0]), *(Set(at + n / 5, "plans.free", 10 + n) for n in (1, 2, 3))]
+    overtaking = [Set(at, "plans.pro", SLOW_PLAN), Set(at + VALIDATION_SECONDS / 2, "plans.pro", 10)]
+    if script.blocking:
+        return rng.choice([change, rollout, overtaking, overtaking])
+    return rng.choice([[], change, rollout, rollout, burst])
+
+
 def _release(rng: Random, previous: Release | None) -> Release:
     return Release(
-        rng.choice([10, 100]), rng.random() < 0.5, has_base=rng.random() < 0.7, is_initial=rng.random() < 0.5
+        rng.choice([10, 100]),
+        rng.random() < 0.5,
+        has_base=rng.random() < 0.7,
+        is_initial=rng.random() < 0.5,
+        closes_slowly=rng.random() < 0.3,
     )
 
 
@@ -167,6 +195,14 @@ class Common(BaseModel):
     tags: dict[str, int] = {}
     nonce: str = Field(default_factory=lambda: secrets.token_hex(4))
 
+    @field_validator("plans")
+    @classmethod
+    def _take_time(cls, plans: dict[str, int]) -> dict[str, int]:
+        thread = threading.current_thread()
+        if plans.get("pro") == SLOW_PLAN and isinstance(thread, SimulatedThread):
+            thread.block(VALIDATION_SECONDS)
+        return plans
+
 
 class Neighbour(BaseModel, extra="forbid"):
     """The model of the other service, which has only the base."""
@@ -186,6 +222,11 @@ def _model(release: Release) -> type[Common]:
 def _values(settings: Any) -> Values:
     plain = settings.model_dump(exclude={"nonce", "flag"})
     return {".".join(path): value for path, value in walk(plain) if isinstance(value, int)}
+
+
+def _slow_resource() -> Iterator[None]:
+    yield
+    current_thread().block(CLOSE_SECONDS)
 
 
 def _labels(worker: Worker) -> dict[str, str]:
@@ -215,6 +256,7 @@ class _Document:
         self.active = defaults
         self.canary: _Canary | None = None
         self.history: list[tuple[int, Values]] = []
+        self.staged: list[int] = []
 
     def intended_for(self, worker: Worker) -> Values:
         is_canary = self.canary is not None and self.canary.labels.items() <= _labels(worker).items()
@@ -225,6 +267,7 @@ class HotReload(Simulation):
     """Keeps what the operator intends, and compares the workers with it."""
 
     generate = staticmethod(generate)
+    episode = staticmethod(episode)
     warm_up = Script(
         0, Release(has_base=True), (Set(0, "db.port", 50), Stage(0, 50), Set(0, base=True), Revoke(1, 0.5))
     )
@@ -239,6 +282,7 @@ class HotReload(Simulation):
         self._notified: dict[Worker, Values] = {}
         self._failed: set[Worker] = set()
         self._has_hung: set[Worker] = set()
+        self._promoted_pool: int | None = None
 
     # the application
 
@@ -256,6 +300,8 @@ class HotReload(Simulation):
             base = BASE if worker.release.has_base else None
             config = service.config(KEY, model, default=model(), base=base, labels=_labels(worker))
             self._add_failing_callbacks(worker, config)
+            if worker.release.closes_slowly:
+                service.resource(_slow_resource)
         self._configs[worker] = config
 
         @config.on_change()
@@ -266,6 +312,8 @@ class HotReload(Simulation):
             if self._notified.get(worker, _values(old)) != _values(old):
                 self.report("convergence/callback", f"the callback of {worker.name} has missed {_values(old)}")
             self._notified[worker] = _values(new)
+            if not self._is_neighbour(worker) and old.pool == self._promoted_pool != new.pool:
+                self.report("rollouts/reverted", f"{worker.name} returns to {_values(new)} during a promotion")
 
         return service
 
@@ -307,6 +355,7 @@ class HotReload(Simulation):
     async def _command(self, document: _Document, step: Command) -> None:
         store = document.store
         canary = document.canary
+        self._promoted_pool = None
         match step:
             case Set():
                 await self._set(document, step.field, step.value)
@@ -322,11 +371,16 @@ class HotReload(Simulation):
             case Stage():
                 staged = {document.bounded: step.pool}
                 document.canary = _Canary(document.defaults | staged, {"slot": "0"})
+                document.staged.append(step.pool)
                 await store.stage(staged, labels=document.canary.labels)
             case Widen() if canary is not None:
                 canary.labels = {"zone": "a"}
                 await store.widen(labels=canary.labels)
             case Promote() if canary is not None and not canary.is_stale:
+                # A worker that leaves a value that was also stored earlier may just be catching up.
+                stored = [*document.staged, *(values[document.bounded] for _, values in document.history)]
+                if document is self._own and stored.count(canary.values["pool"]) == 1:
+                    self._promoted_pool = canary.values["pool"]
                 self._activate(document, await store.promote(), canary.values)
                 document.canary = None
             case Abort() if canary is not None:
@@ -390,6 +444,14 @@ class HotReload(Simulation):
     async def check_outcome(self) -> None:
         await self.wait_for_fleet()
         await self.converge(self._differences, CONVERGE_SECONDS)
+
+    async def check_stopped(self) -> None:
+        fleet = self.fleet
+        stopped = {one.name for one in fleet.workers if one.has_stopped and not fleet.had_fault(one, one.created_at)}
+        for document in (self._own, self._base):
+            for reader in await readers_of(document.store):
+                if reader.host in stopped:
+                    self.report("status/stopped", f"{reader.host} has stopped, but is listed as {reader.state}")
 
     def _intended(self, worker: Worker) -> tuple[Values, list[_Document]]:
         """Return the values that a worker must use, and the layers that it must reject."""

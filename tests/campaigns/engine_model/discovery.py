@@ -1,10 +1,11 @@
 """Service discovery, through checks that fail or hang, deploys, and partitions that heal unevenly.
 
 - Convergence: each view lists exactly the healthy instances with their latest updates, and an unhealthy one has a
-  problem.
+  problem. A record that an operator deletes or overwrites is restored.
 - Availability: a view keeps the healthy instances whose leases expire while it is cut off itself, until most
   instances are registered again.
 - Promptness: without faults, a stopped instance leaves every view immediately.
+- Ejection: an instance that has left a view is not ejected when it returns.
 - No false alarm: a healthy instance has no problems.
 """
 
@@ -14,9 +15,12 @@ import asyncio
 import math
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from random import Random
 from typing import Any, Literal
 
+from recipes import Ejection, InstanceChange
+from recipes.discovery.keys import SERVICES
 from tests.campaigns.engine_model.fleet import SERVICE, TTL, Worker, new_service
 from tests.campaigns.engine_model.permissions import Permissions, Revoke
 from tests.campaigns.engine_model.script import Deploy, Drain, Kill, Outage, Record, Script, Step, random_script, record
@@ -27,6 +31,9 @@ CONVERGE_SECONDS = 45.0
 
 NOTICE_SECONDS = 0.2
 """How long a view may take to follow the store, and so the instances' drain period."""
+
+EJECTION = Ejection(failures=1, seconds=3600, seconds_max=3600, share_max=1)
+"""One failed call ejects an instance for longer than a run."""
 
 Symptom = Literal["false", "raise", "hang"]
 
@@ -71,10 +78,27 @@ class Update(Step):
     weight: int = 2
 
 
+@record
+class Tamper(Step):
+    """An operator deletes the records of all instances, or overwrites them with something invalid."""
+
+    overwrites: bool = False
+
+
+class FailCalls(Step):
+    """Each worker reports a failed call to each instance."""
+
+
 def generate(seed: int) -> Script:
     first = Partition if seed % 3 == 0 else FailCheck
     occasional = [FailCheck, Partition, Partition, Update, Revoke, Drain, Kill, Outage]
     return random_script(seed, _release, _step, usual=[first, Update, Deploy], occasional=occasional)
+
+
+def episode(rng: Random, script: Script, at: float) -> list[Step]:
+    """Return steps after which the workers must write their records, or nothing."""
+    tamper = Tamper(at + 0.5, overwrites=rng.random() < 0.25)
+    return rng.choice([[], [_step(rng, Update, at)], [tamper], [FailCalls(at), tamper]])
 
 
 def _release(rng: Random, previous: Release | None) -> Release:
@@ -102,6 +126,7 @@ class Discovery(Simulation):
     """Each worker registers, and has a view of them all."""
 
     generate = staticmethod(generate)
+    episode = staticmethod(episode)
     warm_up = Script(0, Release(), (FailCheck(0, symptom="raise"), Revoke(1, 0.5)))
 
     def __init__(self, script: Script, trace: Callable[[str], None] | None) -> None:
@@ -111,6 +136,8 @@ class Discovery(Simulation):
         self._handles: dict[Worker, Any] = {}
         self._weights: dict[Worker, float] = {}
         self._symptoms: dict[int, tuple[Symptom, float]] = {}
+        self._failed_at: dict[tuple[Worker, str], float] = {}
+        self._removed_at: dict[tuple[Worker, str], float] = {}
 
     # the application
 
@@ -129,7 +156,13 @@ class Discovery(Simulation):
         service = new_service(is_blocking=self.script.blocking, version=str(worker.release.version))
         check = plain if worker.release.plain or self.script.blocking else coroutine
         self._handles[worker] = service.register(address=_address(worker), check=check, drain=NOTICE_SECONDS)
-        self._views[worker] = service.discover(SERVICE)
+        self._views[worker] = service.discover(SERVICE, ejection=EJECTION)
+
+        @self._views[worker].on_change
+        def changed(change: InstanceChange) -> None:
+            if change.kind == "removed":
+                self._removed_at[worker, change.instance.id] = self.world.now
+
         return service
 
     def _symptom(self, worker: Worker) -> Symptom | None:
@@ -152,7 +185,7 @@ class Discovery(Simulation):
     # the steps
 
     async def set_up(self) -> None:
-        await self._permissions.set_up()
+        self._client = await self._permissions.set_up()
 
     async def take(self, step: Step) -> None:
         match step:
@@ -164,6 +197,12 @@ class Discovery(Simulation):
                 await self._partition(step)
             case Update():
                 await self._update(self.fleet.worker(step.worker), step.weight)
+            case Tamper():
+                await self._tamper(step)
+            case FailCalls():
+                for worker in self.fleet.running:
+                    if worker.is_serving:
+                        await worker.run(worker.call(partial(self._fail_calls, worker)))
             case Revoke():
                 await self._permissions.revoke(step)
             case _:
@@ -176,6 +215,20 @@ class Discovery(Simulation):
 
         if worker in self._handles:
             await worker.run(worker.call(update))
+
+    async def _tamper(self, step: Tamper) -> None:
+        self.fleet.note_outage(None, 0)
+        for item in await self._client.range(f"{SERVICES}{SERVICE}/", prefix=True):
+            if step.overwrites:
+                await self._client.put(item.key, "invalid")
+            else:
+                await self._client.delete(item.key)
+
+    def _fail_calls(self, worker: Worker) -> None:
+        view = self._views[worker]
+        for instance in view.available:
+            view.report(instance, failed=True)
+            self._failed_at[worker, instance.id] = self.world.now
 
     async def _partition(self, step: Partition) -> None:
         """Watch the views until the partition's effects are over, or another fault interferes."""
@@ -227,4 +280,9 @@ class Discovery(Simulation):
                 found["false alarm/problem"] = f"{worker.name} has {problems}"
             if worker not in healthy and not problems:
                 found["convergence/silent"] = f"the check of {worker.name} fails, and it has no problem"
+            for instance in await worker.read(self._views[worker], "ejected"):
+                # A blocking service calls its listeners a little later.
+                removed_at = self._removed_at.get((worker, instance.id), 0) - NOTICE_SECONDS
+                if removed_at > self._failed_at.get((worker, instance.id), -math.inf):
+                    found["ejection/returned"] = f"{worker.name} ejects {instance.id} for failures before its removal"
         return found

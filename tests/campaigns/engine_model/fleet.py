@@ -12,7 +12,7 @@ from typing import Any
 import recipes
 import recipes.sync
 from kvserver.errors import Code
-from recipes.errors import ClientError
+from recipes.errors import ClientError, is_transient
 from tests.campaigns.engine_model import seams
 from tests.campaigns.engine_model.network import HOST, Network
 from tests.campaigns.engine_model.script import Deploy, Script
@@ -111,7 +111,7 @@ class Program:
         """It is about to end, gracefully or not."""
 
     def on_outage(self, process: Process, seconds: float) -> None:
-        """It is about to be cut off."""
+        """It is about to be cut off, or some of its requests or watches are."""
 
     def on_clock_step(self) -> None:
         """A wall clock is about to change."""
@@ -214,7 +214,8 @@ class Fleet:
         try:
             await worker.call(worker.service.start)
         except ClientError as error:
-            if error.code != Code.PERMISSION_DENIED or not self.had_fault(worker, worker.created_at):
+            may_be_fault = error.code == Code.PERMISSION_DENIED or is_transient(error)
+            if not may_be_fault or not self.had_fault(worker, worker.created_at):
                 raise
             self._end(worker, None)
             return
@@ -245,9 +246,13 @@ class Fleet:
             self._end(worker, culprit)
 
     def cut(self, process: Process, seconds: float, *, resets: bool) -> None:
+        self.note_disturbance(process, seconds)
+        self._network.cut(process, seconds, resets=resets)
+
+    def note_disturbance(self, process: Process, seconds: float) -> None:
+        """Expect the requests or watches of a process to fail or stall for a while."""
         self._program.on_outage(process, seconds)
         self.note_outage(process, seconds)
-        self._network.cut(process, seconds, resets=resets)
 
     def note_failover(self, seconds: float) -> None:
         """Expect every worker to be without a server for a while, including those that start meanwhile."""

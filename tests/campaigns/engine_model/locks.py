@@ -2,6 +2,7 @@
 
 - Exclusion: the holders never exceed the largest limit that a running process declares.
 - One leader: no two terms are valid at a time, their fencing tokens rise, and a deposed leader that runs is a problem.
+- Ownership: a former holder's guarded write changes nothing, and the keys of a term's session end with the term.
 - Convergence: every call finishes, the latest limit applies, there is a leader, and every worker is a candidate.
 - No false alarm: a healthy fleet has no problems.
 """
@@ -11,21 +12,33 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 from typing import Any, Literal
 
-from recipes import HeldLock, Leadership
+from recipes import HeldLock, Leadership, Put
 from recipes.errors import RecipeError
 from tests.campaigns.engine_model.fleet import SERVICE, Worker, new_service
+from tests.campaigns.engine_model.request_faults import Change
 from tests.campaigns.engine_model.script import Deploy, Drain, Kill, Outage, Record, Script, Step, random_script, record
 from tests.campaigns.engine_model.simulation import POLL_SECONDS, Simulation
 from tests.campaigns.engine_model.world import current_thread
 
 LOCK = "exports"
 ROLE = "planner"
+
+CANDIDATES = f"leaders/{SERVICE}/{ROLE}/"
+
+GUARDED = "guarded"
+"""The key that holders and leaders write."""
+
+TERM_KEYS = "terms/"
+"""Where each leader attaches a key to its session, named after its fencing token."""
+
+LONG_SECONDS = 12.0
+"""Long enough for a waiter to read the queue again although no holder has left."""
 
 FINISH_SECONDS = 180.0
 """More than the calls of the longest script need, one after the other."""
@@ -69,9 +82,22 @@ class EndTerm(Step):
     ending: Ending = "resign"
 
 
+class Write(Step):
+    """Each holder and each leader makes a guarded write, and each leader also proclaims."""
+
+
 def generate(seed: int) -> Script:
     occasional = [EndTerm, EndTerm, EndTerm, Deploy, Drain, Kill, Outage]
     return random_script(seed, _release, _step, usual=[Call, Call, Deploy], occasional=occasional)
+
+
+def episode(rng: Random, script: Script, at: float) -> list[Step]:
+    """Return calls that must wait, guarded writes, the end of a term that has written, or nothing."""
+    calls = [_step(rng, Call, at)]
+    long_wait = [Call(at, 3, seconds=LONG_SECONDS), Call(at + 0.1)]
+    writes = [Call(at), Write(at + 0.1)]
+    term = [Write(at), _step(rng, EndTerm, at + 0.3)]
+    return rng.choice([[], calls, long_wait, writes, term])
 
 
 def _release(rng: Random, previous: Release | None) -> Release:
@@ -105,6 +131,7 @@ class Locks(Simulation):
     """Each worker calls a locked function, and is a candidate in an election."""
 
     generate = staticmethod(generate)
+    episode = staticmethod(episode)
     warm_up = Script(0, Release(limit=2), (Call(0, 3), EndTerm(0, "raise")))
 
     def __init__(self, script: Script, trace: Callable[[str], None] | None) -> None:
@@ -233,8 +260,30 @@ class Locks(Simulation):
                     term.ending = step.ending
                     if step.ending == "delete":
                         await self._client.delete(term.leadership.key)
+            case Write():
+                writes = [worker.run(self._write(worker, held)) for held, worker in self._holders.items()]
+                writes += [term.worker.run(self._write_as_leader(term)) for term in self._terms]
+                await asyncio.gather(*writes)
             case _:
                 await super().take(step)
+
+    async def _write(self, worker: Worker, held: HeldLock | Leadership, *more: Put) -> None:
+        if worker.is_serving:
+            with suppress(RecipeError):
+                puts = [Put(GUARDED, str(held.fencing_token)), *more]
+                await worker.call(partial(worker.service.client.txn, when=[held.guard()], then=puts))
+
+    async def _write_as_leader(self, term: _Term) -> None:
+        worker = term.worker
+        leadership = term.leadership
+        with suppress(RecipeError):
+            attached = Put(f"{TERM_KEYS}{leadership.fencing_token}", "", lease=leadership.session.lease_id)
+            await self._write(worker, leadership, attached)
+            proclaim = partial(leadership.proclaim, worker.name)
+            await (worker.on_thread(proclaim) if self._is_plain else proclaim())
+
+    def reserved_for_owners(self, changes: list[Change]) -> list[Change]:
+        return [change for change in changes if change.is_put and change.key.startswith((GUARDED, CANDIDATES))]
 
     # the outcome
 
@@ -258,11 +307,14 @@ class Locks(Simulation):
     async def _differences(self) -> dict[str, str]:
         found = {}
         running = self.fleet.running
-        candidates = await self._client.range(f"leaders/{SERVICE}/{ROLE}/", prefix=True, count_only=True)
+        candidates = await self._client.range(CANDIDATES, prefix=True, count_only=True)
         if candidates.count != len(running):
             found["convergence/candidates"] = f"{len(running)} workers have {candidates.count} candidacies"
         if any(item.lease_id for item in await self._client.range(LOCK, prefix=True)):
             found["convergence/released"] = "the lock has a holder, although no call runs"
+        current = {f"{TERM_KEYS}{term.leadership.fencing_token}" for term in self._leaders()}
+        if left := {item.key for item in await self._client.range(TERM_KEYS, prefix=True)} - current:
+            found["ownership/term"] = f"{sorted(left)} have outlasted their terms"
         leaders = [term.worker for term in self._leaders()]
         if len(leaders) != 1:
             found["convergence/leader"] = f"there are {len(leaders)} leaders"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextvars import Context
 from random import Random
 from types import SimpleNamespace
@@ -14,8 +14,10 @@ from kvserver.api import build_methods
 from kvserver.config import Config
 from kvserver.node.service import NodeService
 from kvserver.node.shell.driver import Driver, Measurements, result_or_error
+from kvserver.proto.conventions import prefix_end
 from kvserver.proto.kv_pb2 import Event
 from kvserver.proto.rpc_pb2 import WatchResponse
+from kvserver.wire.handlers import StreamMethod, UnaryMethod
 from kvserver.wire.server import GrpcServer
 from tests.campaigns.engine_model.follower import Follower
 from tests.campaigns.engine_model.world import Process, VirtualLoop, World
@@ -23,6 +25,8 @@ from tests.support.member import make_member
 from tests.support.simfs import SimFileSystem
 
 T = TypeVar("T")
+
+Methods = Mapping[bytes, UnaryMethod | StreamMethod]
 
 CONFIG = Config(data_dir="/data", heartbeat_interval=500, election_timeout=2500)
 """Slow ticks, which would otherwise be most of a run's cost."""
@@ -98,6 +102,11 @@ class Network:
         self.endpoints = [f"{HOST}:2379"]
         loop.call_soon(self._driver.start)
 
+    def intercept(self, wrap: Callable[[Methods], Methods]) -> None:
+        """Replace the member's methods. Call it before :meth:`add_follower`."""
+        self._methods = wrap(self._methods)
+        self._servers[HOST] = GrpcServer(self._methods, clock=self.member.loop.time)
+
     def add_follower(self) -> Follower:
         """Give the services a second endpoint."""
         follower = Follower(self.world, self._methods)
@@ -106,8 +115,9 @@ class Network:
         return follower
 
     def observe(self, prefix: str, receive: Callable[[list[Event]], None]) -> None:
-        """Report each change under a prefix that ends in a slash, when the member applies it."""
-        self._node.watch_stream(_EventSink(receive)).watch(prefix.encode(), prefix[:-1].encode() + b"0")
+        """Report each change under a prefix, when the member applies it."""
+        first = prefix.encode()
+        self._node.watch_stream(_EventSink(receive)).watch(first or b"\0", prefix_end(first))
 
     def cut(self, process: Process, seconds: float, *, resets: bool) -> None:
         """Cut a process off: reset its connections and refuse new ones, or else hold its packets back."""
@@ -156,7 +166,7 @@ class _Transport(asyncio.Transport):
     peer: _Transport
 
     def __init__(self, network: Network, loop: VirtualLoop, client: Process, protocol: asyncio.Protocol) -> None:
-        super().__init__({"socket": SimpleNamespace(family=socket.AF_UNSPEC)})
+        super().__init__({"socket": SimpleNamespace(family=socket.AF_UNSPEC), "peername": (client.name, 0)})
         self.client = client
         self.protocol = protocol
         self._network = network

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import MISSING, dataclass, fields, replace
 from random import Random
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 record = dataclass(frozen=True, repr=False)
 
@@ -80,6 +80,58 @@ class CutOff(Step):
     """Cut one of two members off from the cluster, but not from its clients. By default it outlasts the run."""
 
     seconds: float = 3600
+
+
+@record
+class RequestFault(Step):
+    """A fault that hits single requests or watches of one slot, or with None of all, in the next ``seconds``."""
+
+    worker: int | None = None
+    seconds: float = 1.5
+
+
+@record
+class FailRequests(RequestFault):
+    """Let ``skip`` requests pass, and fail the next ``count``. Watches and lease renewals keep working.
+
+    Attributes:
+        outcome: A request is rejected, or else it times out, after it was dropped or applied.
+    """
+
+    outcome: Literal["rejected", "dropped", "applied"] = "rejected"
+    skip: int = 0
+    count: int = 1
+
+
+class DelayResponses(RequestFault):
+    """Execute requests, but respond only when the time is over, so that later events overtake the responses."""
+
+
+class DelayWatches(RequestFault):
+    """Create no watch until the time is over, so that changes fall between a read and its watch."""
+
+
+@record
+class DelayEvents(RequestFault):
+    """Hold back the events of every second watch until the time is over, as a server does for an unsynced watcher.
+
+    Attributes:
+        parity: Whether it hits the watches with even or with odd ids.
+    """
+
+    parity: Literal[0, 1] = 0
+
+
+@record
+class LateWrite(RequestFault):
+    """Let ``skip`` writes pass. Hold the next one back, and cut its sender off until the write has arrived.
+
+    Attributes:
+        lag: How long after the end of the sender's leases it arrives. With 0, no successor has written anything yet.
+    """
+
+    skip: int = 0
+    lag: float = 0
 
 
 @record
@@ -171,6 +223,43 @@ def with_cut_off(seed: int, steps: Sequence[Step]) -> tuple[Step, ...]:
     rng = Random(f"cut-off {seed}")
     at = max(0.0, round(rng.choice(steps).at - rng.choice([0, 0.01, 1, 2.99]), 3))
     return tuple(sorted([CutOff(at, rng.choice([1, 3600, 3600])), *steps], key=lambda step: step.at))
+
+
+def with_request_faults(script: Script, episode: Callable[[Random, Script, float], list[Step]]) -> Script:
+    """Add two episodes to two of three scripts, each with a :class:`RequestFault` just before its last step.
+
+    Args:
+        episode: Returns steps that begin at a given time, and that make the workers react. If it returns none, the
+            fault precedes one of the script's own steps.
+    """
+    if script.seed % 3 == 0:
+        return script
+    rng = Random(f"request faults {script.seed}")
+    steps = list(script.steps)
+    for _ in range(2):
+        anchor = rng.choice(script.steps)
+        added = episode(rng, script, anchor.at + rng.choice([0.05, 0.7, 2]))
+        steps += [*added, *_request_fault(rng, (added or [anchor])[-1].at, script.workers)]
+    steps = [replace(step, at=max(0.0, round(step.at, 3))) for step in steps]
+    return replace(script, steps=tuple(sorted(steps, key=lambda step: step.at)))
+
+
+def _request_fault(rng: Random, before: float, workers: int) -> list[Step]:
+    pick = rng.choice
+    kind = pick([FailRequests, DelayResponses, DelayWatches, DelayEvents, LateWrite, FailRequests])
+    worker = rng.randrange(workers + 1)
+    at = before - 0.001
+    if kind is FailRequests:
+        outcome = pick(["rejected", "dropped", "applied"])
+        skip = pick([0, 0, 1, 1, 2, 3, 5, 8])
+        return [FailRequests(at, pick([None, worker]), outcome=outcome, skip=skip, count=pick([1, 1, 2, 4]))]
+    if kind is DelayWatches:  # Most watches are created when a process starts.
+        return [DelayWatches(before - 1), Drain(before - 1, worker)]
+    if kind is DelayResponses:
+        return [DelayResponses(before - pick([0.001, 0.6]), pick([None, worker]), seconds=0.9)]
+    if kind is DelayEvents:
+        return [DelayEvents(at, seconds=pick([0.3, 1.5]), parity=pick([0, 1]))]
+    return [LateWrite(at, pick([None, None, worker]), skip=pick([0, 0, 0, 1, 3]), lag=pick([0, 0, 1]))]
 
 
 def random_fault(rng: Random, kind: type[Step], at: float, worker: int) -> Step | None:

@@ -19,6 +19,7 @@ from recipes._core import crash_isolation
 from recipes.client import lease_clock
 from recipes.client.event_loops import background, concurrency, thread_pool
 from recipes.client.transport import http_date
+from recipes.config import callbacks as change_callbacks
 from recipes.discovery import process_identity
 from recipes.sync import callbacks
 from tests.campaigns.engine_model.network import Network
@@ -63,7 +64,7 @@ def _swap_module_state(old: Process, new: Process) -> None:
 
 
 def install() -> None:
-    """Replace clocks, randomness, process identity, signals, threads and sockets."""
+    """Replace clocks, randomness, process identity, signals, threads and sockets, and lower a limit."""
     seed = random.Random.seed
     random.Random.seed = lambda self, a=None: seed(self, _world.rng.getrandbits(32) if a is None else a)
     random.seed = random._inst.seed
@@ -87,6 +88,8 @@ def install() -> None:
         _replace(create, Wakeups)
 
     VirtualLoop.create_connection = lambda loop, create, host, port, **tls: _network.connect(loop, create, host)
+
+    change_callbacks.CHANGES_MAX = 2  # A few changes behind a slow callback are then coalesced.
 
 
 def _replace(original: object, replacement: object) -> None:

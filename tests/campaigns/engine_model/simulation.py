@@ -7,13 +7,26 @@ import logging
 import zlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from random import Random
 from typing import ClassVar
 
 from recipes.errors import ClientError, SessionLostError
 from tests.campaigns.engine_model import seams
 from tests.campaigns.engine_model.fleet import Fleet, Program, Worker
 from tests.campaigns.engine_model.follower import NOTICE_SECONDS
-from tests.campaigns.engine_model.script import ClockStep, CutOff, Deploy, Drain, Kill, Outage, Script, Step
+from tests.campaigns.engine_model.request_faults import Change, RequestFaults
+from tests.campaigns.engine_model.script import (
+    ClockStep,
+    CutOff,
+    Deploy,
+    Drain,
+    Kill,
+    Outage,
+    RequestFault,
+    Script,
+    Step,
+    with_request_faults,
+)
 from tests.campaigns.engine_model.world import LivelockError, Process, World
 
 START_AT = 0.5
@@ -69,13 +82,15 @@ class Simulation(Program):
         trace: Gets a line for each thing that happens.
 
     Attributes:
-        generate: Returns a seed's script.
+        generate: Returns a seed's script, without request faults.
+        episode: Returns the steps that a request fault precedes; see ``with_request_faults``.
         warm_up: A script that makes the library load what it imports on first use.
         extra_slots: How many processes the fleet has besides the script's workers.
         outages_reach_operator: Whether an outage of every process includes the one that takes the steps.
     """
 
     generate: ClassVar[Callable[[int], Script]]
+    episode: ClassVar[Callable[[Random, Script, float], list[Step]]]
     warm_up: ClassVar[Script]
     extra_slots = 0
     outages_reach_operator = False
@@ -84,15 +99,22 @@ class Simulation(Program):
         self.script = script
         self.world = World(script.seed)
         self.network = seams.enter(self.world)
-        if any(isinstance(step, CutOff) for step in script.steps):
-            self._follower = self.network.add_follower()
         self.operator = Process(self.world, "operator")
         size = script.workers + self.extra_slots
         self.fleet = Fleet(self, script, size, self.network, self.operator, self.log)
+        if any(isinstance(step, RequestFault) for step in script.steps):
+            self._request_faults = RequestFaults(self.network, self.fleet, self.log, self._check_late_write)
+        if any(isinstance(step, CutOff) for step in script.steps):
+            self._follower = self.network.add_follower()
         self._trace = trace
         self._violations: dict[str, Violation] = {}
         self._events = 0
         self._digest = 0
+
+    @classmethod
+    def script_of(cls, seed: int) -> Script:
+        """Return a seed's whole script."""
+        return with_request_faults(cls.generate(seed), cls.episode)
 
     def run(self) -> Result:
         logging.root.handlers = [_LogHandler(self.on_warning)]
@@ -121,6 +143,10 @@ class Simulation(Program):
         self.log(repr(step))
         await self.take(step)
 
+    def _check_late_write(self, worker: Worker, changes: list[Change]) -> None:
+        if forbidden := self.reserved_for_owners(changes):
+            self.report("ownership/late write", f"{worker.name} has lost its leases, but writes {forbidden}")
+
     # what a scenario overrides, besides the methods of Program
 
     async def set_up(self) -> None:
@@ -143,12 +169,18 @@ class Simulation(Program):
             case CutOff():
                 fleet.note_failover(NOTICE_SECONDS)
                 self.network.member.spawn(self._follower.cut_off(step.seconds)).add_done_callback(asyncio.Task.result)
+            case RequestFault():
+                await self._request_faults.take(step)
             case ClockStep():
                 fleet.set_clock(step.worker, step.offset)
                 await asyncio.sleep(step.seconds)
                 fleet.set_clock(step.worker, 0)
             case _:
                 raise TypeError(f"{step} is not a step of this scenario")
+
+    def reserved_for_owners(self, changes: list[Change]) -> list[Change]:
+        """Return the changes of one txn that a process may make only while it has its leases."""
+        return []
 
     async def check_outcome(self) -> None:
         """Check what must hold some time after the last step."""

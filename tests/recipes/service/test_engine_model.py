@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
+from tests.campaigns.engine_model.__main__ import SCENARIOS
 from tests.campaigns.engine_model.config import Abort, Stage
 from tests.campaigns.engine_model.config import Release as ConfigRelease
+from tests.campaigns.engine_model.examples import EXAMPLES
 from tests.campaigns.engine_model.permissions import Revoke
 from tests.campaigns.engine_model.pubsub.script import Downtime, Limits, Publish, Release
 from tests.campaigns.engine_model.script import ClockStep, Kill, Outage, Script, shrink
@@ -18,6 +21,7 @@ from tests.campaigns.engine_model.tasks.script import Lane, Send, TaskScript, ge
 
 ROOT = Path(__file__).parents[3]
 
+FIRST_SEEDS = range(5)
 
 needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="each run is in a forked child")
 
@@ -27,22 +31,33 @@ def run_model(*arguments: str) -> str:
     command = [sys.executable, "-m", "tests.campaigns.engine_model", *arguments]
     environment = os.environ | {"PYTHONHASHSEED": "0"}
     run = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
-    assert run.returncode == 0, run.stdout + run.stderr
+    failures = [part for part in run.stdout.split("\n\n") if "VIOLATION" in part]
+    assert run.returncode == 0, "\n\n".join([*(failures or [run.stdout]), run.stderr])
     return run.stdout
+
+
+def run_scripts(scenario: str, scripts: Iterable[Script]) -> list[str]:
+    """Return the trace of each script. They share a process, whose start costs as much as several scripts."""
+    arguments = [f"--script={script}" for script in scripts]
+    traces = run_model(scenario, *arguments).strip().split("\n\n")
+    assert len(traces) == len(arguments)
+    return traces
 
 
 @needs_fork
 @pytest.mark.processes
-def test_the_first_seeds_break_no_rule() -> None:
-    assert run_model("tasks", "--seeds=8", "--no-shrink").startswith("8 seeds, 0 failed")
+@pytest.mark.parametrize("scenario", EXAMPLES)
+def test_examples_and_first_seeds_break_no_rule(scenario: str) -> None:
+    run_scripts(scenario, [*EXAMPLES[scenario].values(), *map(SCENARIOS[scenario].script_of, FIRST_SEEDS)])
 
 
 @needs_fork
 @pytest.mark.slow
 @pytest.mark.processes
-@pytest.mark.parametrize("scenario", ["pubsub", "config", "discovery", "locks"])
-def test_the_first_seeds_of_a_recipe_break_no_rule(scenario: str) -> None:
-    assert run_model(scenario, "--seeds=25", "--no-shrink").startswith("25 seeds, 0 failed")
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_further_seeds_break_no_rule(scenario: str) -> None:
+    first = FIRST_SEEDS.stop if scenario in EXAMPLES else 0
+    assert run_model(scenario, f"--seed={first}", "--seeds=20", "--no-shrink").startswith("20 seeds, 0 failed")
 
 
 @needs_fork
@@ -51,12 +66,12 @@ def test_the_first_seeds_of_a_recipe_break_no_rule(scenario: str) -> None:
 def test_cron_time_that_a_wrong_clock_made_due_is_not_run_after_its_correction() -> None:
     steps = (ClockStep(4, seconds=9), Outage(6.01, seconds=8))
     script = TaskScript(1116, (Lane("b", "cron", retry=True, seconds=2),), steps, workers=3)
-    trace = run_model("tasks", f"--script={script}").splitlines()
+    trace = run_scripts("tasks", [script])[0].splitlines()
     after_outage = [line for line in trace[1:] if 14.5 < float(line.split()[0]) < 16]
     assert sum(line.endswith("begins") for line in after_outage) == 1
 
 
-REGRESSIONS = {
+TASK_REGRESSIONS = {
     "an abandoned function fails": TaskScript(
         0, (Lane("a", plain=True, timeout=1, max_tries=1),), (Send(0, "a", seconds=2, outcome="raise"),)
     ),
@@ -72,15 +87,6 @@ REGRESSIONS = {
     "a retried dead letter follows the due jobs": generate(12540),
 }
 
-
-@needs_fork
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize("name", REGRESSIONS)
-def test_script_that_once_failed_breaks_no_rule(name: str) -> None:
-    assert "begins" in run_model("tasks", f"--script={REGRESSIONS[name]}")
-
-
 PUBSUB_REGRESSIONS = {
     "a seek goes back across an expired message": Script(
         423,
@@ -95,28 +101,30 @@ PUBSUB_REGRESSIONS = {
     ),
 }
 
-
-@needs_fork
-@pytest.mark.slow
-@pytest.mark.processes
-@pytest.mark.parametrize("name", PUBSUB_REGRESSIONS)
-def test_pubsub_script_that_once_failed_breaks_no_rule(name: str) -> None:
-    assert "begins" in run_model("pubsub", f"--script={PUBSUB_REGRESSIONS[name]}")
+CONFIG_REGRESSIONS = {
+    "a reader misses a whole rollout in an outage": Script(
+        303, ConfigRelease(), (Outage(1.0), Stage(1.01), Abort(1.56), Outage(1.66, resets=True))
+    ),
+    "a reader misses a whole rollout while it is denied": Script(
+        857, ConfigRelease(), (Revoke(1.0), Stage(1.55), Abort(3.55))
+    ),
+}
 
 
 @needs_fork
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
-    "script",
+    ("scenario", "scripts", "event"),
     [
-        Script(303, ConfigRelease(), (Outage(1.0), Stage(1.01), Abort(1.56), Outage(1.66, resets=True))),
-        Script(857, ConfigRelease(), (Revoke(1.0), Stage(1.55), Abort(3.55))),
+        pytest.param("tasks", TASK_REGRESSIONS, "begins", id="tasks"),
+        pytest.param("pubsub", PUBSUB_REGRESSIONS, "begins", id="pubsub"),
+        pytest.param("config", CONFIG_REGRESSIONS, "operator Abort", id="config"),
     ],
-    ids=["outage", "denied"],
 )
-def test_config_reader_is_listed_after_it_missed_a_whole_rollout(script: Script) -> None:
-    assert "Abort" in run_model("config", f"--script={script}")
+def test_scripts_that_once_failed_break_no_rule(scenario: str, scripts: dict[str, Script], event: str) -> None:
+    for name, trace in zip(scripts, run_scripts(scenario, scripts.values()), strict=True):
+        assert event in trace, name
 
 
 def test_shrinking_keeps_only_what_the_failure_needs() -> None:

@@ -5,6 +5,7 @@
 - Order and time: a key's messages are first handled in order, and no retry begins before it is due.
 - Batches: only a message that fails alone uses an attempt.
 - Steering: a paused group begins nothing, and with ``max_tries=None`` only a skip dead-letters a message.
+- Ownership: a member that has lost its shard stores no offset and no dead letter.
 - Retention: only a declared limit deletes a message.
 - Convergence: after a deploy, its shards and limits apply.
 """

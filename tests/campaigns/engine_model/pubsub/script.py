@@ -96,6 +96,14 @@ def generate(seed: int) -> Script:
     return random_script(seed, _release, _step, usual=[Publish, Publish, Publish, Deploy], occasional=occasional)
 
 
+def episode(rng: Random, script: Script, at: float) -> list[Step]:
+    """Return a few messages, or nothing."""
+    pick = rng.choice
+    failures = pick([0, 0, 1, MAX_TRIES])
+    publish = Publish(at, count=pick([1, 3]), keys=pick([0, 1]), failures=failures, is_foreign=rng.random() < 0.7)
+    return pick([[], [publish], [publish]])
+
+
 def _release(rng: Random, previous: Release | None) -> Release:
     pick = rng.choice
     shards = pick([1, 2, 2, 3, 4])

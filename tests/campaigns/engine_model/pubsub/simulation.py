@@ -19,7 +19,7 @@ from recipes.errors import InUseError, RecipeError
 from recipes.inventory.topics import lost_by_group, shards
 from recipes.pubsub.consumer_group._steering import pause_group, resume_group, skip_message
 from recipes.pubsub.consumer_group.seek import seek
-from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.keys import SHARDS, TopicKeys
 from tests.campaigns.engine_model.fleet import Worker, new_service
 from tests.campaigns.engine_model.pubsub.ledger import Attempt, GroupLedger, Message, TopicLedger
 from tests.campaigns.engine_model.pubsub.script import (
@@ -31,8 +31,10 @@ from tests.campaigns.engine_model.pubsub.script import (
     Publish,
     Release,
     Skip,
+    episode,
     generate,
 )
+from tests.campaigns.engine_model.request_faults import Change
 from tests.campaigns.engine_model.script import Script, Step
 from tests.campaigns.engine_model.simulation import Simulation
 from tests.campaigns.engine_model.world import current_thread
@@ -66,6 +68,7 @@ class PubSub(Simulation):
     """A web process and another service publish, and the workers consume."""
 
     generate = staticmethod(generate)
+    episode = staticmethod(episode)
     warm_up = Script(0, Release(limits=Limits(2, 800, 4), matches_kinds=True), (Publish(0, 4, failures=MAX_TRIES),))
     extra_slots = 1
 
@@ -144,6 +147,12 @@ class PubSub(Simulation):
         super().on_warning(record)
         if getattr(record, "problem", None) == LOSS_PROBLEM or LOSS_WARNING.search(record.getMessage()):
             self._loss_warnings.append(record.getMessage())
+
+    def reserved_for_owners(self, changes: list[Change]) -> list[Change]:
+        """Only the owner of a shard may store its offsets and its dead letters."""
+        offsets = [KEYS.group(group.name) + SHARDS for group in self._groups]
+        letters = [KEYS.dead_letters(group.name)[0] for group in self._groups]
+        return [change for change in changes if change.key.startswith((*offsets, *letters))]
 
     # the steps
 

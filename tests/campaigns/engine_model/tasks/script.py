@@ -140,6 +140,13 @@ def generate(seed: int) -> TaskScript:
     )
 
 
+def episode(rng: Random, script: TaskScript, at: float) -> list[Step]:
+    """Return some work, or nothing."""
+    lane = rng.choice([lane for lane in script.lanes if lane.kind in ("task", "subscription")])
+    outcome = rng.choice(["ok", "ok", "raise once", "raise"])
+    return rng.choice([[], [Send(at, lane.name, count=rng.choice([1, 2]), outcome=outcome)]])
+
+
 def _lane(rng: Random, name: str) -> Lane:
     pick = rng.choice
     kind = pick(["task"] * 5 + ["subscription"] * 2 + ([] if name == "a" else ["cron", "cron", "schedule"]))

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from recipes import Lock, Queue, Topic
 from tests.campaigns.engine_model.fleet import TTL, Worker
+from tests.campaigns.engine_model.request_faults import Change
 from tests.campaigns.engine_model.script import ClockStep, Step
 from tests.campaigns.engine_model.simulation import POLL_SECONDS, Simulation
 from tests.campaigns.engine_model.tasks.application import LOCK, Application
@@ -22,6 +24,7 @@ from tests.campaigns.engine_model.tasks.script import (
     RetryDead,
     Send,
     TaskScript,
+    episode,
     generate,
 )
 from tests.campaigns.engine_model.world import Process
@@ -32,11 +35,15 @@ FINISH_SECONDS = 600.0
 IDLE_SECONDS = 2.5
 """Longer than an idle thread lives."""
 
+JOB_KEYS = re.compile(r"queues/[^/]+/(ready|delayed)/")
+OWNED_KEYS = re.compile(r"queues/[^/]+/claims/|topics\.groups/[^/]+/[^/]+/shards/|topics\.dead/")
+
 
 class Tasks(Simulation):
     """Connects the fleet to the ledger and the checker, and sends work as another program would."""
 
     generate = staticmethod(generate)
+    episode = staticmethod(episode)
     warm_up = TaskScript(
         0,
         (
@@ -84,6 +91,13 @@ class Tasks(Simulation):
 
     def on_clock_step(self) -> None:
         self._checker.note_clock_step()
+
+    def reserved_for_owners(self, changes: list[Change]) -> list[Change]:
+        """Only the holder of a claim may finish a job, and only the owner of a shard may commit."""
+        owned = [change for change in changes if OWNED_KEYS.match(change.key)]
+        jobs = [change for change in changes if JOB_KEYS.match(change.key)]
+        is_move = any(change.is_put for change in jobs)
+        return owned if is_move else owned + jobs
 
     # the operator
 
