@@ -297,7 +297,6 @@ def test_requeued_poison_message_is_dead_lettered_again() -> None:
 
 
 @pytest.mark.parametrize("seed", range(60))
-@pytest.mark.slow
 def test_consumer_shard_loses_no_message_and_keeps_per_key_order_under_member_churn(seed: int) -> None:
     rng = random.Random(seed)
     offset = 0
