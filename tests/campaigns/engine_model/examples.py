@@ -1,6 +1,6 @@
 """Short scripts that each aim at one race or one failed request, by scenario.
 
-Random scripts reach each of them too, but only within dozens of seeds.
+Random scripts may need hundreds of seeds to reach one of them.
 """
 
 from __future__ import annotations
