@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from weakref import WeakKeyDictionary
 
 import pytest
@@ -94,3 +95,17 @@ async def test_wait_is_refused_only_behind_another_running_task_of_the_blocked_l
     if holder == "running task":
         with pytest.raises(error):
             await waiter
+
+
+async def test_only_the_first_acquire_that_blocks_a_loop_warns(harness: Harness, monkeypatch, caplog) -> None:
+    def warnings() -> int:
+        return sum(record.name == _blocked_loop.logger.name for record in caplog.records)
+
+    monkeypatch.setattr(_blocked_loop, "_has_warned", False)
+    lock = Lock(harness.kv, "x", session=harness.session)
+    async with lock:
+        assert warnings() == 0
+    monkeypatch.setattr(_blocked_loop, "blocked_task", asyncio.current_task)
+    for _ in range(2):
+        async with lock:
+            assert warnings() == 1

@@ -7,6 +7,7 @@ import pytest
 from recipes import AcquireTimeoutError
 from recipes.locks import contender, declared_semaphore
 from recipes.locks.declared_semaphore import DeclaredSemaphore
+from recipes.locks.wait_rules import Permits
 from tests.recipes.locks.harness import TTL, Harness, result
 
 pytestmark = pytest.mark.asyncio
@@ -86,3 +87,8 @@ async def test_timeout_names_the_holders_but_no_waiter(
     with pytest.raises(AcquireTimeoutError, match=f"; it is held by {owners}$"):
         await result(task)
     assert harness.requests.count("search") == (2 if "x" in queues else 1)
+
+
+async def test_rule_without_a_size_key_stores_no_size(harness: Harness) -> None:
+    await Permits(b"x/", 2).settle(harness.kv, TTL)
+    assert harness.requests == []

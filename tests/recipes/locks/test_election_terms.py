@@ -300,8 +300,9 @@ async def test_only_a_lost_leadership_is_a_warning(harness: Harness, election: E
 # between terms
 
 
-async def test_each_way_to_end_a_term_has_its_own_backoff(harness: Harness, election: Election, terms: Terms) -> None:
-    harness.start(election.run(terms.lead))
+@pytest.mark.parametrize("on_lost", ["cancel", "event"])
+async def test_each_way_to_end_a_term_has_its_own_backoff(harness: Harness, terms: Terms, on_lost: str) -> None:
+    harness.start(Election(harness.kv, "x", ttl=TTL, on_lost=on_lost).run(terms.lead))
     await terms.next()
     await (await terms.fail()).resign()
     for _ in range(2):

@@ -8,7 +8,7 @@ import pytest
 
 from recipes import Lock, Put
 from recipes.locks import leased_range
-from recipes.locks.leased_range import _split, leased_keys
+from recipes.locks.leased_range import LeaseSearch, _split, leased_keys
 from tests.recipes.locks.harness import Harness, after
 
 
@@ -75,3 +75,12 @@ async def test_holder_of_a_lock_without_data_is_read_with_one_request(harness: H
     key = await harness.competitor("x")
     assert (await lock.holder()).key == key
     assert harness.requests == ["range", "range"]
+
+
+@pytest.mark.asyncio
+async def test_sample_of_a_mixed_range_has_only_the_name_of_its_last_key(harness: Harness) -> None:
+    await harness.competitor("x")
+    keys = [await harness.data("x") for _ in range(3)]
+    response = await harness.other.rpc.kv.txn(LeaseSearch(harness.kv.namespace + b"x/").request())
+    sample = response.responses[0].response_txn.responses[0].response_txn.responses[-1].response_range
+    assert [(item.key, item.value) for item in sample.kvs] == [(harness.kv.namespace + keys[-1].encode(), b"")]

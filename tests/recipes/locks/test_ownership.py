@@ -21,7 +21,7 @@ from recipes import (
 )
 from recipes._base.arguments import default_owner
 from recipes.locks import acquirable
-from tests.recipes.locks.harness import TTL, Harness, denied, result
+from tests.recipes.locks.harness import TTL, Harness, before, denied, result
 
 pytestmark = pytest.mark.asyncio
 
@@ -159,12 +159,36 @@ async def test_acquire_after_a_loss_cleans_up_what_was_not_released(harness: Har
     assert locks.held is None
 
 
+async def test_client_owns_the_cleanup_of_a_lost_lock_that_is_acquired_again(harness: Harness) -> None:
+    lock = Lock(harness.kv, "x", session=harness.session)
+    await lose(harness, await lock.acquire())
+
+    async def count_cleanups() -> None:
+        cleanups.append(len(harness.kv._core.unfinished))
+
+    cleanups = []
+    harness.script(before(count_cleanups))
+    await lock.acquire()
+    assert cleanups == [1]
+
+
 async def test_lost_lock_cannot_be_acquired_again_inside_its_block(harness: Harness) -> None:
     lock = Lock(harness.kv, "x", session=harness.session, on_lost="event")
     async with lock as held:
         await lose(harness, held)
         with pytest.raises(RuntimeError, match="would deadlock"):
             await lock.acquire()
+
+
+async def test_call_in_another_context_of_the_same_thread_does_not_enter_its_block_again(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = Lock(harness.kv, "x", session=harness.session, reentrant=True)
+    async with lock:
+        monkeypatch.setattr(acquirable, "context_mark", lambda _: object())
+        with pytest.raises(RuntimeError, match="an earlier call on this thread"):
+            await lock.acquire()
+    assert await lock.acquire() is await lock.acquire()
 
 
 async def test_side_of_a_read_write_lock_can_be_acquired_again_after_a_loss(harness: Harness) -> None:
@@ -215,6 +239,12 @@ async def test_forked_child_forgets_the_waiters_of_its_parent(harness: Harness) 
     assert await lock.try_acquire() is None
     with pytest.raises(NotHeldError):
         await lock.release()
+
+
+async def test_lock_is_registered_for_forks(harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
+    registered = []
+    monkeypatch.setattr(acquirable, "register_after_fork", registered.append)
+    assert [Lock(harness.kv, "x")] == registered
 
 
 # arguments and descriptions
