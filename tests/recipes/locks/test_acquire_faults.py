@@ -114,7 +114,8 @@ class Run:
     async def finish(self, task: asyncio.Task[None]) -> None:
         """Let one competitor leave whenever the task waits, and return the task's result."""
         while self.leaving and await self._harness.is_waiting(task):
-            await self._harness.delete(self.leaving.pop(0))
+            if self.leaving:  # A fault may have let them all leave meanwhile.
+                await self._harness.delete(self.leaving.pop(0))
         await result(task)
 
     async def let_all_leave(self) -> None:
