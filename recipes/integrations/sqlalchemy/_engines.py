@@ -1,20 +1,18 @@
-"""Checks the engine of an outbox or an inbox, and finds the connection of the caller's transaction."""
+"""Checks the engine of an outbox or an inbox, and opens the connections of its background work."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from sqlalchemy import Connection, Engine, Table
-from sqlalchemy.exc import DBAPIError, UnboundExecutionError
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession, async_scoped_session
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 from sqlalchemy.util import greenlet_spawn
 
-from recipes._base.loggers import get_logger
 from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.integrations._outbox.outbox import check_service
 from recipes.integrations._outbox.tables import (
@@ -25,13 +23,6 @@ from recipes.integrations._outbox.tables import (
     is_missing_table,
 )
 from recipes.service.base import BaseService
-
-logger = get_logger("recipes.outbox")
-
-T = TypeVar("T")
-
-Transaction: TypeAlias = Session | scoped_session[Any] | Connection
-AsyncTransaction: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection
 
 _TABLE_NAME = re.compile(r"[a-z_][a-z0-9_]{0,39}")
 """It needs no quoting, and the names that are derived from it fit every database's limit."""
@@ -45,6 +36,7 @@ class Binding:
         is_async: Whether that class is the async one.
 
     Attributes:
+        owner: The name of the class.
         engine: The blocking engine, or the one inside an async engine.
         database: How background work calls it.
 
@@ -62,7 +54,7 @@ class Binding:
             raise TypeError(f"{owner} does not take an {type(engine).__name__}: use {other}")
         if is_async and service._runtime.is_blocking:
             raise TypeError(f"{owner} needs the event loop of an async service: import Service from recipes")
-        self._owner = owner
+        self.owner = owner
         self.engine = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         if self.engine.dialect.name not in DATABASE_NAME_QUERIES:
             raise ValueError(f"{owner} supports PostgreSQL, MariaDB and SQLite, not {self.engine.dialect.name}")
@@ -73,7 +65,6 @@ class Binding:
                 "tests, and SQLAlchemy's default pool"
             )
         self.database = Database(_label(self.engine), greenlet_spawn if is_async else None)
-        self._has_warned = False
         self._has_connected = False
         register_after_fork(self)
 
@@ -83,55 +74,6 @@ class Binding:
             self._has_connected = False
             keep(self.engine.pool)
             self.engine.dispose(close=False)
-
-    def connection_of(self, transaction: Transaction, table: Table) -> Connection:
-        """Return the connection of the caller's transaction, once the ORM's pending changes have been sent on it.
-
-        Those changes lock the application's rows. A transaction that waits for such a lock thus inserts its outbox row
-        after the other has committed, which puts their events in the order of their changes.
-        """
-        if isinstance(transaction, scoped_session):
-            transaction = transaction()
-        if isinstance(transaction, Session):
-            if not transaction._flushing:  # a listener for a flush cannot start another
-                transaction.flush()
-            try:
-                bind = transaction.get_bind(clause=table.insert())  # a session may route reads to a replica
-            except UnboundExecutionError:  # the session has an engine for each model, but none for this table
-                bind = self.engine
-            transaction = transaction.connection(bind_arguments={"bind": bind})
-        if not isinstance(transaction, Connection):
-            is_async = isinstance(transaction, AsyncSession | async_scoped_session | AsyncConnection)
-            fix = f"use Async{self._owner}" if is_async else "pass the one that makes your other changes"
-            raise TypeError(f"session: expected a Session or a Connection, not {type(transaction).__name__}; {fix}")
-        if not self._has_warned:
-            self._warn_if_other_table(transaction, table)
-        return transaction
-
-    async def run_in(self, transaction: AsyncTransaction, operation: Callable[[Transaction], T]) -> T:
-        """Call a blocking operation with the session or connection inside an async one."""
-        if isinstance(transaction, async_scoped_session):
-            transaction = transaction()
-        if not isinstance(transaction, AsyncSession | AsyncConnection):
-            is_blocking = isinstance(transaction, Session | scoped_session | Connection)
-            blocking = self._owner.removeprefix("Async")
-            fix = f"use {blocking}" if is_blocking else "pass the one that makes your other changes"
-            raise TypeError(
-                f"session: expected an AsyncSession or an AsyncConnection, not {type(transaction).__name__}; {fix}"
-            )
-        return await transaction.run_sync(operation)
-
-    def _warn_if_other_table(self, connection: Connection, table: Table) -> None:
-        own, used = _location(self.engine, table), _location(connection, table)
-        if used != own:
-            self._has_warned = True
-            logger.warning(
-                "an %s for %s was used in a transaction on %s, which it does not read: unless both are one database, "
-                "create one for each",
-                self._owner,
-                own,
-                used,
-            )
 
     @contextmanager
     def own_connection(self, table: Table) -> Iterator[Connection]:
@@ -161,7 +103,7 @@ class Binding:
         return self.engine.dialect.name in ("mysql", "mariadb")
 
 
-def _address(engine: Engine) -> str:
+def address_of(engine: Engine) -> str:
     """Return a name for the database that has no credentials, and is the same for a blocking and an async driver."""
     url = engine.url
     host = url.host or url.query.get("host") or url.query.get("unix_socket") or ""
@@ -172,14 +114,7 @@ def _address(engine: Engine) -> str:
 def _label(engine: Engine) -> str:
     """Return what distinguishes an engine from those of other databases and tenants."""
     schemas = engine.get_execution_options().get("schema_translate_map")
-    return f"{_address(engine)} with the schemas {schemas}" if schemas else _address(engine)
-
-
-def _location(bind: Engine | Connection, table: Table) -> str:
-    """Return the database and the schema in which an engine or a connection finds a table."""
-    schemas = bind.get_execution_options().get("schema_translate_map") or {}
-    schema = schemas.get(table.schema, table.schema)
-    return f"{_address(bind.engine)} (schema {schema})" if schema else _address(bind.engine)
+    return f"{address_of(engine)} with the schemas {schemas}" if schemas else address_of(engine)
 
 
 def table_name(name: str) -> str:

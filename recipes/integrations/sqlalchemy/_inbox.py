@@ -6,12 +6,18 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from sqlalchemy import Connection, Engine, MetaData
+from sqlalchemy import Engine, MetaData
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from recipes.integrations._outbox.inbox import KEEP_CLAIMS, Claimable, InboxCore
-from recipes.integrations.sqlalchemy._engines import AsyncTransaction, Binding, Transaction, table_name
+from recipes.integrations.sqlalchemy._engines import Binding, table_name
 from recipes.integrations.sqlalchemy._tables import InboxTable
+from recipes.integrations.sqlalchemy._transactions import (
+    AsyncTransaction,
+    Transaction,
+    TransactionFinder,
+    commits_each_statement,
+)
 from recipes.service.base import BaseService
 
 
@@ -21,29 +27,19 @@ class _Claimer:
     def __init__(
         self, binding: Binding, service: BaseService[Any], metadata: MetaData, table: str, keep: float | timedelta
     ) -> None:
-        self._binding = binding
+        self.transactions = TransactionFinder(binding)
         self._table = InboxTable(binding, metadata, table_name(table))
         self._core = InboxCore(service, binding.database, self._table.delete_expired, self._table.table.fullname, keep)
 
     def claim(self, item: Claimable, transaction: Transaction) -> bool:
         columns = self._core.claim_row(item)
-        connection = self._binding.connection_of(transaction, self._table.table)
-        if _commits_each_statement(connection):
+        connection = self.transactions.connection_of(transaction, self._table.table)
+        if commits_each_statement(connection):
             raise RuntimeError(
                 "claim() needs a transaction, or the claim would stay after the handler has failed: use a connection "
                 "without AUTOCOMMIT"
             )
         return self._table.insert(connection, columns)
-
-
-def _commits_each_statement(connection: Connection) -> bool:
-    if not connection.in_transaction():
-        connection.begin()  # as the insert would; for SQLite, the application's listener may send BEGIN now
-    pooled = connection.connection
-    if connection.dialect.name == "sqlite" and getattr(pooled.driver_connection, "in_transaction", False):
-        return False
-    assert pooled.dbapi_connection is not None
-    return connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
 
 
 class Inbox:
@@ -107,9 +103,9 @@ class AsyncInbox:
         table: str = "recipes_inbox",
         keep: float | timedelta = KEEP_CLAIMS,
     ) -> None:
-        self._binding = Binding("AsyncInbox", service, engine, is_async=True)
-        self._claimer = _Claimer(self._binding, service, metadata, table, keep)
+        binding = Binding("AsyncInbox", service, engine, is_async=True)
+        self._claimer = _Claimer(binding, service, metadata, table, keep)
 
     async def claim(self, session: AsyncTransaction, item: Claimable) -> bool:
         """Record a message or a job in the transaction; see :meth:`Inbox.claim`."""
-        return await self._binding.run_in(session, partial(self._claimer.claim, item))
+        return await self._claimer.transactions.run_in(session, partial(self._claimer.claim, item))

@@ -13,8 +13,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from recipes.integrations._outbox.outbox import OutboxCore
 from recipes.integrations._outbox.rows import Row, job_id_of, job_row, message_row
-from recipes.integrations.sqlalchemy._engines import AsyncTransaction, Binding, Transaction, table_name
+from recipes.integrations.sqlalchemy._engines import Binding, table_name
 from recipes.integrations.sqlalchemy._tables import OutboxTables
+from recipes.integrations.sqlalchemy._transactions import AsyncTransaction, Transaction, TransactionFinder
 from recipes.pubsub.arguments import Publishable
 from recipes.service.base import BaseService
 from recipes.service.handlers.declaration_record import DEFAULT_POOL
@@ -27,13 +28,13 @@ class _Writer:
     """Inserts rows in the caller's transaction, for both kinds of outbox."""
 
     def __init__(self, binding: Binding, service: BaseService[Any], metadata: MetaData, table: str, pool: str) -> None:
-        self._binding = binding
+        self.transactions = TransactionFinder(binding)
         self._tables = OutboxTables(binding, metadata, table_name(table))
         self._core = OutboxCore(service, binding.database, self._tables, self._tables.table.fullname, pool)
         self._observed: WeakSet[Connection] = WeakSet()
 
     def insert(self, row: Row, transaction: Transaction) -> None:
-        connection = self._binding.connection_of(transaction, self._tables.table)
+        connection = self.transactions.connection_of(transaction, self._tables.table)
         self._tables.insert(connection, row)
         monitor = self._core.monitor
         if monitor.identity is None:
@@ -127,8 +128,8 @@ class AsyncOutbox:
         pool: str = DEFAULT_POOL,
     ) -> None:
         self._service = service
-        self._binding = Binding("AsyncOutbox", service, engine, is_async=True)
-        self._writer = _Writer(self._binding, service, metadata, table, pool)
+        binding = Binding("AsyncOutbox", service, engine, is_async=True)
+        self._writer = _Writer(binding, service, metadata, table, pool)
 
     async def publish(
         self,
@@ -141,7 +142,7 @@ class AsyncOutbox:
     ) -> str:
         """Publish a message when the transaction commits; see :meth:`Outbox.publish`."""
         row = message_row(self._service, topic, value, key, headers)
-        await self._binding.run_in(session, partial(self._writer.insert, row))
+        await self._writer.transactions.run_in(session, partial(self._writer.insert, row))
         return row.id
 
     async def enqueue(
@@ -149,5 +150,5 @@ class AsyncOutbox:
     ) -> str:
         """Enqueue a call of a task when the transaction commits; see :meth:`Outbox.enqueue`."""
         row = job_row(self._service, task, args, kwargs)
-        await self._binding.run_in(session, partial(self._writer.insert, row))
+        await self._writer.transactions.run_in(session, partial(self._writer.insert, row))
         return job_id_of(row)
