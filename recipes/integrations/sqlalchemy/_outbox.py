@@ -28,6 +28,7 @@ class _Writer:
     """Inserts rows in the caller's transaction, for both kinds of outbox."""
 
     def __init__(self, binding: Binding, service: BaseService[Any], metadata: MetaData, table: str, pool: str) -> None:
+        self._binding = binding
         self.transactions = TransactionFinder(binding)
         self._tables = OutboxTables(binding, metadata, table_name(table))
         self._core = OutboxCore(service, binding.database, self._tables, self._tables.table.fullname, pool)
