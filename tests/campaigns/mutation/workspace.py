@@ -65,7 +65,7 @@ class Workspace:
         supervisor = [sys.executable, "-m", "tests.campaigns.trust.supervisor"]
         command = [*supervisor, sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments]
         with TemporaryDirectory() as scratch, self.log.open("wb") as log:
-            os.chmod(scratch, 0o755)  # database servers run as another user
+            os.chmod(scratch, 0o1777)  # database servers run as another user
             environment = os.environ | {"PYTHONPATH": str(self.root), "TMPDIR": scratch, "TESTS_ETCD": "3.5.1"}
             # Leaving this block closes the supervisor's input, which is its order to kill everything.
             with subprocess.Popen(
