@@ -188,11 +188,12 @@ async def test_join_with_a_revoked_lease_ends_the_session(harness: Harness, lock
     await result(harness.session.lost.wait())
 
 
+@pytest.mark.parametrize("outcome", [delivered, exceeds_quota])
 async def test_cancelled_join_on_a_shared_session_is_undone_only_after_its_response(
-    harness: Harness, lock: Lock
+    harness: Harness, lock: Lock, outcome
 ) -> None:
     may_arrive = asyncio.Event()
-    harness.script(before(may_arrive.wait))
+    harness.script(before(may_arrive.wait, outcome))
     task = harness.start(lock.acquire())
     await eventually(lambda: harness.requests)
     task.cancel()
