@@ -30,7 +30,7 @@ class Hold:
 
     Attributes:
         seq: Its sequence number.
-        cause: Why it was rejected.
+        cause: Why it was last rejected.
         remedy: What lets the relay store it.
         since: When it was first rejected, on the monotonic clock.
         destination: Its destination, if all rows with that are rejected for the same reason. Otherwise empty.
@@ -56,12 +56,15 @@ class HeldRows:
         return len(self._holds)
 
     def add(self, row: Row, error: Exception) -> None:
-        """Hold a row that was rejected when it was sent alone."""
+        """Hold a row that was rejected when it was sent alone. For a held row, this replaces the earlier cause."""
+        earlier = self._holds.pop(row.seq, None)
+        since = now() if earlier is None else earlier.since
+        held_lanes = sum(not hold.destination for hold in self._holds.values())
         is_denied = isinstance(error, ClientError) and error.code == Code.PERMISSION_DENIED
         concerns_destination = is_denied or isinstance(error, QueueFullError | ForeignRowError)
-        destination = row.destination if concerns_destination or len(self) >= HELD_LANES_MAX else ""
+        destination = row.destination if concerns_destination or held_lanes >= HELD_LANES_MAX else ""
         cause = f"row {row.seq}{_addressee(row)} cannot be stored: {_describe(error, is_denied)}"
-        self._holds[row.seq] = Hold(row.seq, cause, _remedy(row, error, is_denied), now(), destination, row.lane)
+        self._holds[row.seq] = Hold(row.seq, cause, _remedy(row, error, is_denied), since, destination, row.lane)
 
     def release(self, hold: Hold) -> None:
         """End the hold of a row that is no longer in the table."""

@@ -107,8 +107,11 @@ class Transfer:
     async def _retry_held_rows(self) -> None:
         for hold in self.held.due():
             rows = await self._database.call(self._table.rows, [hold.seq])
-            if not rows or await self._attempt(rows) is None:  # an operator may have deleted the row
+            error = await self._attempt(rows) if rows else None  # an operator may have deleted the row
+            if error is None:
                 self.held.release(hold)
+            else:
+                self.held.add(rows[0], error)
 
     async def _move(self, rows: Sequence[Row]) -> None:
         """Store the rows. A rejected batch is split until the rows that cause it are found, and those are held."""

@@ -64,6 +64,30 @@ def test_rejected_row_holds_back_its_destination_once_too_many_lanes_are_held():
     assert (destinations, len(lanes)) == ({"orders"}, HELD_LANES_MAX)
 
 
+def test_retries_at_the_limit_of_lanes_widen_no_hold_and_narrow_one_when_there_is_room(monkeypatch):
+    monkeypatch.setattr(held_rows, "HELD_LANES_MAX", 2)
+    held = HeldRows()
+    for seq in (1, 2, 3, 1, 2, 3):
+        held.add(row(seq), DAMAGED)
+    assert held.blocked() == ({"orders"}, {"1", "2"})
+    held.release(held.oldest())
+    held.add(row(3), DAMAGED)
+    assert held.blocked()[0] == set()
+
+
+def test_new_cause_replaces_the_earlier_one_and_keeps_its_start(monkeypatch):
+    clock = ManualClock(monkeypatch, held_rows)
+    held = HeldRows()
+    held.add(row(7), QueueFullError("full"))
+    since = held.oldest().since
+    clock.elapsed += 60
+    held.add(row(7), TOO_LARGE)
+    hold = held.oldest()
+    assert (len(held), hold.since, held.blocked()) == (1, since, (set(), {"7"}))
+    assert TOO_LARGE.message in hold.cause
+    assert "--max-request-bytes" in hold.remedy
+
+
 def test_held_rows_are_retried_in_turn_and_the_oldest_stays_the_oldest(monkeypatch):
     monkeypatch.setattr(held_rows, "RETRY_SECONDS", RETRY_SECONDS)
     clock = ManualClock(monkeypatch, held_rows)

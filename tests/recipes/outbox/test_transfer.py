@@ -174,6 +174,22 @@ def test_rejected_row_at_any_position_holds_back_only_the_later_rows_with_its_ke
     assert (shop.stored(), len(relay.held), shop.rows()) == (free + waiting, 0, 0)
 
 
+def test_row_that_waited_for_a_full_queue_holds_back_only_itself_once_it_has_another_cause(shop):
+    task = shop.svc.task(name="mail", max_items=1)(lambda: None)
+    first = task.enqueue()
+    with shop.begin() as session:
+        _, later = (shop.outbox.enqueue(session, task) for _ in range(2))
+    relay = shop.transfer()
+    run(relay.step())
+    assert "max_items" in relay.held.oldest().cause
+
+    task.cancel(first)
+    shop.execute("UPDATE recipes_outbox SET envelope = 'damaged' WHERE seq = 1")
+    run(relay.step())
+    assert "damaged" in relay.held.oldest().cause
+    assert [job.id for job in task.jobs()] == [later]
+
+
 def test_deleted_row_is_released_without_a_write(shop):
     shop.publish("x")
     shop.execute("UPDATE recipes_outbox SET envelope = 'damaged'")
