@@ -3,6 +3,10 @@
 A relay cannot report its own absence, so every process that has the outbox monitors it. To keep an idle database
 quiet, a process reads the table only after its start, after it has written or relayed rows, while it sees a backlog,
 and while the store has no relay.
+
+A writer may announce its commit before the rows are visible: SQLAlchemy has no event after a connection's commit, and
+Django has none without autocommit. A commit can take any time, so an empty table does not prove that the rows were
+relayed. The monitor therefore measures again each time that the age of the last announcement has doubled.
 """
 
 from __future__ import annotations
@@ -71,6 +75,12 @@ class Monitor:
         self._may_have_rows = True
         self._oldest: Oldest | None = None
         self._oldest_since = math.inf
+        self._commit_at = -math.inf
+        self._measured_at = 0.0
+
+    def note_commit(self) -> None:
+        """Note that this process has committed rows, or is about to. Safe on any thread."""
+        self._commit_at = now()
 
     def note_rows(self) -> None:
         """Note that the table has had rows since the last measurement. Safe on any thread."""
@@ -85,6 +95,7 @@ class Monitor:
         try:
             while True:
                 await asyncio.sleep(CHECK_SECONDS)
+                self._may_have_rows |= self._is_due_after_commit()
                 if not self._may_have_rows and now() >= relay_check_at:
                     relay_check_at = now() + IDLE_CHECK_SECONDS
                     self._may_have_rows |= not await self._has_relay()
@@ -97,8 +108,13 @@ class Monitor:
             if record is not None:
                 await record.close()
 
+    def _is_due_after_commit(self) -> bool:
+        """Return whether the last commit is newer than the last measurement, or twice as old as it was then."""
+        return now() - self._measured_at >= self._measured_at - self._commit_at
+
     async def _check(self) -> None:
         self._may_have_rows = False
+        self._measured_at = now()
         try:
             oldest, rows = await self._database.call(self._measure)
         except DatabaseError as error:  # the writers get this error too, and the relay reports it

@@ -58,7 +58,7 @@ class OutboxCore:
 
     def on_commit(self) -> None:
         """Notify the relay that this process commits rows. It never waits, and is safe on any thread."""
-        self.monitor.note_rows()
+        self.monitor.note_commit()
         self._relay.wake()
         self._background.notify()
 

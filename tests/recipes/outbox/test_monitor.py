@@ -8,6 +8,7 @@ import pytest
 from opentelemetry import metrics
 from opentelemetry.sdk.metrics import MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+from sqlalchemy import event
 
 from recipes.errors import UnavailableError
 from recipes.integrations._outbox import held_rows, monitor, relay
@@ -115,6 +116,25 @@ def test_commit_is_measured_until_the_table_is_empty(web, clock):
     assert times_of(statements, clock, 20) == [20, 30]
     web.execute("DELETE FROM recipes_outbox")
     assert times_of(statements, clock, 20) == [40]
+
+
+@pytest.mark.parametrize("checks", [1, 2, 4])
+def test_rows_of_a_commit_that_outlasts_some_checks_are_reported_beside_a_stalled_relay(web, clock, checks):
+    with elect_other_relay(web):
+        clock.tick()
+        with web.engine.begin() as connection:
+            web.outbox.publish(connection, "events", "x")
+            event.listen(connection, "commit", lambda _: problems_at_each_check(web, clock, checks))
+        assert problems_at_each_check(web, clock, checks + 2)[-1] == NOT_RELAYED
+
+
+def test_measurements_of_an_empty_table_back_off_after_the_last_commit(web, clock):
+    with elect_other_relay(web):
+        clock.tick()
+        web.publish("x")
+        web.execute("DELETE FROM recipes_outbox")
+        assert times_of(web.record_statements(), clock, 400) == [20, 30, 50, 90, 170, 330]
+        assert web.problems() == []
 
 
 def test_failed_measurement_is_repeated(web, clock):

@@ -14,7 +14,7 @@ from sqlalchemy.exc import OperationalError
 
 from recipes.client.client import Client as AsyncClient
 from recipes.errors import OutcomeUnknownError
-from recipes.integrations._outbox import monitor, relay, transfer
+from recipes.integrations._outbox import relay, transfer
 from recipes.integrations._outbox.transfer import SupersededError
 from recipes.integrations.sqlalchemy import Outbox
 from recipes.sync import Delivery, Election, Topic
@@ -292,8 +292,6 @@ def test_process_that_loses_its_database_hands_the_relay_over(open_shop, sqlite_
 def test_backlog_without_a_relay_is_a_problem_and_a_metric(
     open_shop, sqlite_url, node, namespace, monkeypatch, is_started
 ):
-    # A check between the notification and the commit sees no row. The check for a relay then finds the backlog.
-    monkeypatch.setattr(monitor, "IDLE_CHECK_SECONDS", 0.02)
     reset_providers(monkeypatch)
     reader = InMemoryMetricReader()
     metrics.set_meter_provider(MeterProvider([reader], shutdown_on_exit=False))
