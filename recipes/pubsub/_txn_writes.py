@@ -5,10 +5,45 @@ Unlike ``Topic.prepare_publish``, this writes no receipt and makes no request pe
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
+from recipes.client.client import Client
 from recipes.client.txn import CreateRevision, Put, Txn
+from recipes.pubsub.retention import Retention
+from recipes.pubsub.retention_policy import RetentionPolicy
 from recipes.pubsub.topic import Topic
+
+
+class TopicLimits(NamedTuple):
+    """The limits that a program has declared for a topic. None means no limit.
+
+    Attributes:
+        prefix: The prefix that they were declared for, or empty if they are the topic's own.
+    """
+
+    keep_messages: int | None
+    keep_bytes: int | None
+    keep_seconds: float | None
+    prefix: str
+
+
+class LimitedTopic(Topic):
+    """A topic that records and enforces another program's limits, as a publisher in that program does."""
+
+    def __init__(self, client: Client, name: str, limits: TopicLimits) -> None:
+        self._prefix = limits.prefix
+        super().__init__(
+            client,
+            name,
+            keep_messages=limits.keep_messages,
+            keep_bytes=limits.keep_bytes,
+            keep_seconds=limits.keep_seconds,
+        )
+
+    def _create_retention(self, policy: RetentionPolicy) -> Retention:
+        return Retention(self._client, self._keys, policy, prefix=self._prefix)
 
 
 def check_message(topic: Topic, payload: bytes, key: str | None, headers: Mapping[str, str] | None) -> None:
@@ -17,7 +52,7 @@ def check_message(topic: Topic, payload: bytes, key: str | None, headers: Mappin
 
 
 class TopicWrites:
-    """The messages of one topic in one txn. They are delivered in the order in which they are added."""
+    """The messages of one publisher in one txn. A txn's messages are delivered in the order in which they are added."""
 
     def __init__(self, topic: Topic, lease_id: int) -> None:
         self._topic = topic
@@ -39,9 +74,17 @@ class TopicWrites:
         puts = [Put(name, value, lease=self._lease_id or None) for name, value in batch.messages.items()]
         return Txn([CreateRevision(batch.marker, prefix=True) == 0], puts)
 
-    def bookkeeping(self) -> list[Put]:
-        """Return the writes that the txn needs once for all of the messages."""
-        return self._retention.bucket_puts(self._lease_id, self._messages)
+    @staticmethod
+    def bookkeeping(publishers: Iterable[TopicWrites]) -> list[Put]:
+        """Return the writes that a txn needs once for each bucket. Publishers with different limits may share one."""
+        buckets: defaultdict[tuple[str, int], list[TopicWrites]] = defaultdict(list)
+        for publisher in publishers:
+            buckets[publisher._topic.name, publisher._lease_id].append(publisher)
+        puts: list[Put] = []
+        for (_, lease_id), sharing in buckets.items():
+            messages = sum(publisher._messages for publisher in sharing)
+            puts += sharing[0]._retention.bucket_puts(lease_id, messages)
+        return puts
 
     async def committed(self) -> None:
         """Enforce the topic's limits, as every publisher does."""

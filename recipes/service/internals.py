@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from recipes.jobs.queue.queue import Queue
+from recipes.pubsub._txn_writes import TopicLimits
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
 from recipes.service.recipe_use import RecipeUse
@@ -15,6 +16,14 @@ from recipes.service.tasks.task import Task
 def publisher_of(service: BaseService[Any], topic: str) -> Topic:
     """Return the publisher that applies the service's declarations to a topic."""
     return service._topics.publisher(topic)
+
+
+def declared_limits(service: BaseService[Any], topic: str) -> TopicLimits | None:
+    """Return the limits that the service declares for a topic, if it declares any."""
+    declaration = service._topics.limits_of(topic)
+    if declaration is None:
+        return None
+    return TopicLimits(*declaration.policy.limits, prefix=declaration.name if declaration.is_prefix else "")
 
 
 def encode_call(

@@ -1,4 +1,9 @@
-"""The rows of an outbox: validating a call, and the form in which it is stored. No I/O."""
+"""The rows of an outbox: validating a call, and the form in which it is stored. No I/O.
+
+A row carries what its writer has declared, because the relay may be another program. That program may run 0.8.0, which
+holds back a row whose envelope has a field that it does not know. It never reads the ``max_items`` of a message or the
+``key`` of a job, however, so the fields that were added since are stored as a JSON object in that spare field.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +18,14 @@ from uuid import UUID
 
 from kvserver.limits import REQUEST_BYTES_MAX
 from recipes._base.arguments import in_seconds
-from recipes._core.metadata import now_ms
 from recipes._core.telemetry import Sending, destination_of
 from recipes.client.key_ranges import to_text
 from recipes.jobs.queue._txn_writes import check_job
-from recipes.pubsub._txn_writes import check_message
+from recipes.jobs.queue.job import DELAY_SECONDS_MAX
+from recipes.pubsub._txn_writes import TopicLimits, check_message
 from recipes.pubsub.arguments import Publishable, ordering_key, to_payload
 from recipes.service.base import BaseService
-from recipes.service.internals import encode_call, publisher_of
+from recipes.service.internals import declared_limits, encode_call, publisher_of
 from recipes.service.tasks.task import Task
 
 JOB_BYTES_MAX = REQUEST_BYTES_MAX - 32 * 1024
@@ -28,6 +33,9 @@ JOB_BYTES_MAX = REQUEST_BYTES_MAX - 32 * 1024
 
 DIGEST_CHARS = 32
 ID_CHARS_MAX = 64
+
+_SPARE_FIELDS = {"topic": "max_items", "task": "key"}
+_ADDED_FIELDS = ("limits", "delay", "at")
 
 
 class Row(NamedTuple):
@@ -40,7 +48,7 @@ class Row(NamedTuple):
         envelope: The :class:`Envelope`, as JSON in ASCII.
         payload: The message, or the job's arguments.
         size: The bytes of the payload and the envelope.
-        created_ms: The time of the call, in Unix milliseconds on the writer's clock.
+        created_ms: The time of the call, in Unix milliseconds on the database's clock. 0.8.0 used the writer's.
         seq: Assigned by the database, in the order of the inserts. That is not the order of the commits.
     """
 
@@ -50,13 +58,13 @@ class Row(NamedTuple):
     envelope: str
     payload: bytes
     size: int
-    created_ms: int
+    created_ms: int = 0
     seq: int = 0
 
     def for_insert(self) -> dict[str, Any]:
-        """Return the columns that the writer sets."""
+        """Return the columns that the writer sets. The database computes the others."""
         columns = self._asdict()
-        del columns["seq"]
+        del columns["created_ms"], columns["seq"]
         return columns
 
 
@@ -65,7 +73,11 @@ class Envelope:
     """Where a row goes, and its options. The relay needs nothing else, so it may belong to another release.
 
     Attributes:
-        due_at: When a job may run, in Unix seconds, or 0 for immediately.
+        due_at: When a job may run, in Unix seconds on the writer's clock, or 0 for immediately. It is all that 0.8.0
+            writes and reads. ``delay`` and ``at`` take precedence.
+        limits: The topic's limits, if the writer declares any.
+        delay: How many seconds after the row's ``created_ms`` a job may run.
+        at: When a job may run, in Unix seconds on the servers' clock.
     """
 
     kind: Literal["topic", "task"]
@@ -77,22 +89,35 @@ class Envelope:
     priority: int = 100
     due_at: float = 0
     max_items: int | None = None
+    limits: TopicLimits | None = None
+    delay: float | None = None
+    at: float | None = None
 
     def encode(self) -> str:
         """Return the envelope as JSON."""
-        fields = {name: getattr(self, name) for name in self.__slots__}
-        return json.dumps({name: value for name, value in fields.items() if value is not None})
+        fields = {name: value for name in self.__slots__ if (value := getattr(self, name)) is not None}
+        if self.limits is not None:
+            fields["limits"] = self.limits._asdict()
+        if added := {name: fields.pop(name) for name in _ADDED_FIELDS if name in fields}:
+            fields[_SPARE_FIELDS[self.kind]] = added
+        return json.dumps(fields)
 
     @classmethod
     def decode(cls, text: str) -> Envelope:
-        """Parse a row's envelope.
+        """Parse a row's envelope. Like 0.8.0, this ignores what a later release adds to the spare field.
 
         Raises:
             ValueError: It is damaged, or has a field that only a later release knows.
         """
         try:
-            return cls(**json.loads(text))
-        except (TypeError, ValueError):
+            fields = json.loads(text)
+            spare = _SPARE_FIELDS[fields["kind"]]
+            if (added := fields.pop(spare, None)) is not None:
+                fields |= {name: added[name] for name in _ADDED_FIELDS if name in added}
+                if "limits" in fields:
+                    fields["limits"] = TopicLimits(**fields["limits"])
+            return cls(**fields)
+        except (KeyError, TypeError, ValueError):
             raise ValueError("its envelope is damaged, or was written by a later release") from None
 
 
@@ -117,10 +142,11 @@ def message_row(
     publisher = publisher_of(service, topic)
     payload = to_payload(value)
     key = ordering_key(key)
+    limits = declared_limits(service, topic)
     row_id = new_id()
     with Sending(topic, headers) as send:
         check_message(publisher, payload, key, send.headers)
-        envelope = Envelope("topic", topic, _namespace_of(service), dict(send.headers or {}), key)
+        envelope = Envelope("topic", topic, _namespace_of(service), dict(send.headers or {}), key, limits=limits)
     return _row(row_id, envelope, payload)
 
 
@@ -146,7 +172,10 @@ def job_row(
         )
     priority = options.get("priority", 100)
     now = time.time()
-    delay = max(0.0, options["at"].timestamp() - now) if "at" in options else options.get("delay", 0)
+    at = options["at"].timestamp() if "at" in options else None
+    if at is not None and at - now > DELAY_SECONDS_MAX:
+        raise ValueError(f"at={options['at'].isoformat()}: must be at most ten years from now")
+    delay = options.get("delay", 0) if at is None else max(0.0, at - now)
     with Sending(destination_of(task.name), options["headers"]) as send:
         check_job(queue, priority, delay, options.get("id"), send.headers)
         envelope = Envelope(
@@ -158,6 +187,8 @@ def job_row(
             priority=priority,
             due_at=now + in_seconds(delay) if delay else 0,
             max_items=queue._store.max_items,
+            delay=in_seconds(delay) if delay and at is None else None,
+            at=at,
         )
     return _row(row_id or new_id(), envelope, item)
 
@@ -175,4 +206,4 @@ def _row(row_id: str, envelope: Envelope, payload: bytes) -> Row:
     destination = digest(envelope.namespace, envelope.kind, envelope.name)
     lane = digest(row_id) if envelope.key is None else digest(destination, envelope.key)
     text = envelope.encode()
-    return Row(row_id, destination, lane, text, payload, len(payload) + len(text), now_ms())
+    return Row(row_id, destination, lane, text, payload, len(payload) + len(text))

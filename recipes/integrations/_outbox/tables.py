@@ -33,6 +33,16 @@ DATABASE_NAME_QUERIES = {
 }
 """By supported kind of database: the query for its own name, which a connection pooler's alias does not change."""
 
+_MARIADB_NOW_MS = "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) DIV 1000"
+
+NOW_MS_EXPRESSIONS = {
+    "postgresql": "CAST(EXTRACT(EPOCH FROM clock_timestamp()) * 1000 AS BIGINT)",
+    "mysql": _MARIADB_NOW_MS,
+    "mariadb": _MARIADB_NOW_MS,
+    "sqlite": "CAST(ROUND((julianday('now') - 2440587.5) * 86400000) AS INTEGER)",
+}
+"""By kind of database: its time in Unix milliseconds, whatever the session's time zone and the transaction's age."""
+
 READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 """For the next transaction on MariaDB. At other levels, a read may return uncommitted rows or wait for them."""
 
@@ -72,6 +82,9 @@ class OutboxTable(Protocol):
 
     def oldest(self) -> Oldest | None:
         """Return the first row, if there is one."""
+
+    def now_ms(self) -> int:
+        """Return the time on the database's clock, which sets a row's ``created_ms``."""
 
     def count(self, limit: int | None) -> int:
         """Count the rows, up to a limit."""

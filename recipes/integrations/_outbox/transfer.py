@@ -11,30 +11,39 @@ numbers, so a cursor or a high-water mark would skip some.
 
 from __future__ import annotations
 
+import asyncio
 import json
-import time
 from collections.abc import Sequence
+from functools import lru_cache, partial
 from typing import Any
 
 from recipes._core.redelivery import is_store_full
 from recipes.client.key_ranges import to_text
 from recipes.client.txn import Compare, ModRevision, Operation, Put, Txn
+from recipes.client.types import TxnResult
 from recipes.errors import ClientError, LeaseNotFoundError, QueueFullError, is_transient
+from recipes.integrations._outbox._due_times import DueTimes
 from recipes.integrations._outbox.held_rows import ForeignRowError, HeldRows
 from recipes.integrations._outbox.keys import OutboxKeys
 from recipes.integrations._outbox.rows import Envelope, Row
 from recipes.integrations._outbox.tables import Database, DatabaseError, OutboxTable
-from recipes.jobs.queue._txn_writes import QueueWrites
+from recipes.jobs.queue._txn_writes import QueueWrites, warn_if_id_was_reused
 from recipes.jobs.queue.queue import Queue
-from recipes.pubsub._txn_writes import TopicWrites
+from recipes.pubsub._txn_writes import LimitedTopic, TopicLimits, TopicWrites
+from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
 from recipes.service.internals import publisher_of
+from recipes.service.topics.registry import CACHED_PUBLISHERS
 
 BATCH_ROWS_MAX = 100
 """Within the servers' default limit of 128 operations per txn."""
 
 BATCH_BYTES_MAX = 512 * 1024
 """Bounds the relay's memory and its requests. A larger row is a batch of its own."""
+
+_Topics = dict[tuple[str, TopicLimits | None], TopicWrites]
+_Queues = dict[tuple[str, int | None], QueueWrites]
+"""The writes of one txn, by their destination and the limits that their writer has declared for it."""
 
 
 class SupersededError(Exception):
@@ -66,6 +75,9 @@ class Transfer:
         self._table = table
         self._keys = keys
         self._guard = guard
+        self._due_times = DueTimes(self._client, database, table)
+        # A publisher counts its messages to decide when to trim, so it has to outlive a batch.
+        self._limited_topic = lru_cache(CACHED_PUBLISHERS)(partial(LimitedTopic, self._client))
         self._revision: int | None = None  # of the key ``stored``; None while its rows may still be in the table
 
     async def step(self) -> int:
@@ -144,10 +156,11 @@ class Transfer:
     async def _store(self, rows: Sequence[Row]) -> int | None:
         """Send one txn, and return its revision if it was applied."""
         assert self._revision is not None
-        topics: dict[str, TopicWrites] = {}
-        queues: dict[tuple[str, int | None], QueueWrites] = {}
+        topics: _Topics = {}
+        queues: _Queues = {}
+        self._due_times.begin_batch()
         writes = [await self._operation(row, topics, queues) for row in rows]
-        bookkeeping = [put for topic in topics.values() for put in topic.bookkeeping()]
+        bookkeeping = TopicWrites.bookkeeping(topics.values())
         record = Put(self._keys.stored, json.dumps([(row.seq, row.id) for row in rows]))
         # The limit on operations applies to each nested txn separately.
         then: list[Operation] = [record, Txn(then=writes), Txn(then=bookkeeping)]
@@ -164,23 +177,36 @@ class Transfer:
             return None
         for topic in topics.values():
             await topic.committed()
+        outcomes = result.responses[1]
+        assert isinstance(outcomes, TxnResult)
+        duplicates = [row for row, is_stored in zip(rows, outcomes.responses, strict=True) if not is_stored]
+        await asyncio.gather(*map(self._check_duplicate, duplicates))
         return result.revision
 
-    async def _operation(
-        self, row: Row, topics: dict[str, TopicWrites], queues: dict[tuple[str, int | None], QueueWrites]
-    ) -> Operation:
+    async def _check_duplicate(self, row: Row) -> None:
+        envelope = Envelope.decode(row.envelope)
+        if envelope.job_id is not None:
+            queue = Queue(self._client, envelope.name)
+            await warn_if_id_was_reused(queue, row.payload, envelope.job_id, envelope.priority)
+
+    async def _operation(self, row: Row, topics: _Topics, queues: _Queues) -> Operation:
         envelope = Envelope.decode(row.envelope)
         name = envelope.name
         if envelope.namespace != to_text(self._client.namespace):
             raise ForeignRowError(f"it was written by a service in the namespace {envelope.namespace!r}")
         if envelope.kind == "topic":
-            if name not in topics:
-                topics[name] = await TopicWrites.begin(publisher_of(self._service, name))
-            return topics[name].add(row.payload, envelope.key, row.id, envelope.headers)
+            topic = name, envelope.limits
+            if topic not in topics:
+                topics[topic] = await TopicWrites.begin(self._publisher(name, envelope.limits))
+            return topics[topic].add(row.payload, envelope.key, row.id, envelope.headers)
         queue = name, envelope.max_items
         if queue not in queues:
             queues[queue] = await QueueWrites.begin(Queue(self._client, name, max_items=envelope.max_items))
-        delay = max(0.0, envelope.due_at - time.time())
+        due_ms = await self._due_times.due_ms(row, envelope)
         return await queues[queue].add(
-            row.payload, envelope.job_id or row.id, envelope.headers, envelope.priority, delay
+            row.payload, envelope.job_id or row.id, envelope.headers, envelope.priority, due_ms
         )
+
+    def _publisher(self, topic: str, limits: TopicLimits | None) -> Topic:
+        """Return a publisher with the writer's limits. Without any, it has those that the relay's service declares."""
+        return publisher_of(self._service, topic) if limits is None else self._limited_topic(topic, limits)

@@ -18,6 +18,7 @@ from sqlalchemy import (
     Text,
     bindparam,
     func,
+    literal_column,
     select,
     text,
 )
@@ -25,7 +26,7 @@ from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.schema import SchemaItem
 
 from recipes.integrations._outbox.rows import DIGEST_CHARS, ID_CHARS_MAX, Row, new_id
-from recipes.integrations._outbox.tables import DATABASE_NAME_QUERIES, Oldest, identity_of
+from recipes.integrations._outbox.tables import DATABASE_NAME_QUERIES, NOW_MS_EXPRESSIONS, Oldest, identity_of
 from recipes.integrations.sqlalchemy._engines import Binding, explain_missing
 
 _PAYLOAD = LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mysql", "mariadb")
@@ -86,7 +87,10 @@ class OutboxTables:
             Column("id", String(ID_CHARS_MAX), nullable=False),
         )
         columns = self.table.c
-        self._insert = self.table.insert().inline()
+        self._inserts = {
+            kind: self.table.insert().inline().values(created_ms=literal_column(now_ms))
+            for kind, now_ms in NOW_MS_EXPRESSIONS.items()
+        }
         self._sizes = select(columns.seq, columns.size).order_by(columns.seq)
         self._rows = select(*(columns[field] for field in Row._fields)).order_by(columns.seq)
 
@@ -95,7 +99,7 @@ class OutboxTables:
     def insert(self, connection: Connection, row: Row) -> None:
         """Insert a row."""
         with explain_missing(self.table):
-            connection.execute(self._insert, row.for_insert())
+            connection.execute(self._inserts[connection.dialect.name], row.for_insert())
 
     def read_identity(self, connection: Connection) -> str | None:
         """Return the table's identity, or None if no relay has given it an id yet."""
@@ -144,6 +148,10 @@ class OutboxTables:
         with self._binding.own_connection(self.table) as connection:
             found = connection.execute(select(columns.seq, columns.created_ms).order_by(columns.seq).limit(1)).first()
         return None if found is None else Oldest._make(found)
+
+    def now_ms(self) -> int:
+        with self._binding.own_connection(self.table) as connection:
+            return int(connection.execute(text(f"SELECT {NOW_MS_EXPRESSIONS[connection.dialect.name]}")).scalar_one())
 
     def count(self, limit: int | None) -> int:
         counted = select(self.table.c.seq).limit(limit).subquery()

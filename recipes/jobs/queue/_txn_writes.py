@@ -20,6 +20,13 @@ def check_job(queue: Queue, priority: int, delay: float, id: str | None, headers
     queue._enqueue(id, headers, None)
 
 
+async def warn_if_id_was_reused(queue: Queue, item: bytes, id: str, priority: int) -> None:
+    """Warn as ``Queue.put`` does, if the job that made this one a duplicate has other arguments."""
+    enqueue = queue._enqueue(id, None, None)
+    enqueue._compose(Origin(priority, 0), [item])
+    await enqueue._warn_if_id_was_reused(item, priority)
+
+
 class QueueWrites:
     """The jobs of one queue in one txn. Those with one priority and no delay run in the order of their ids."""
 
@@ -37,18 +44,21 @@ class QueueWrites:
         usage = await capacity.read(client._core.config.timeout_seconds)
         return cls(queue, usage.revision, (capacity, usage))
 
-    async def add(self, item: bytes, id: str, headers: Mapping[str, str], priority: int, delay: float) -> Txn:
+    async def add(self, item: bytes, id: str, headers: Mapping[str, str], priority: int, due_ms: int) -> Txn:
         """Return the operation that enqueues a job, unless the queue or its dead letters contain this id.
+
+        Args:
+            due_ms: When the job may run, in Unix milliseconds on the servers' clock, or 0 for immediately.
 
         Raises:
             QueueFullError: The queue has reached ``max_items``. As for ``prepare_put``, the txn does not check again.
         """
-        if self._bound is not None:
-            capacity, usage = self._bound
-            if not capacity.admission(usage, 1):
-                raise capacity.full(usage)
-            self._bound = capacity, replace(usage, items=usage.items + 1)
-        due_ms = await self._queue._store.due_ms(delay) if delay else 0
         enqueue = self._queue._enqueue(id, headers, None)
         puts = enqueue._compose(Origin(priority, self._revision, due_ms), [item])
+        if self._bound is not None:
+            capacity, usage = self._bound
+            if capacity.admission(usage, 1):
+                self._bound = capacity, replace(usage, items=usage.items + 1)
+            elif not await enqueue._find_trace():  # a duplicate needs no room, and would run if it waited for some
+                raise capacity.full(usage)
         return Txn([CreateRevision(key) == 0 for key in enqueue._traces], puts)

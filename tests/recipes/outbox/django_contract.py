@@ -8,6 +8,7 @@ import secrets
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime, timedelta
 
 import django
 import pytest
@@ -16,6 +17,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import connections, transaction
 from django.db.migrations.loader import MigrationLoader
+from django.db.models import F
 from django.db.models.signals import post_delete, post_save
 from django.test import override_settings
 from sqlalchemy import make_url
@@ -159,6 +161,16 @@ def test_handler_that_fails_before_and_after_its_commit_takes_effect_once(svc):
     with connections["default"].cursor() as cursor:
         cursor.execute("SELECT id FROM accounts")
         assert list(cursor.fetchall()) == [(2,)]
+
+
+def test_delay_counts_from_the_call_on_the_clock_of_the_database(svc):
+    outbox = Outbox(svc)
+    task = svc.task(name="mail")(lambda: None)
+    job_id = outbox.enqueue(task.options(delay=timedelta(hours=3)))
+    django.apps.apps.get_model("kvserver_outbox", "OutboxRow").objects.update(created_ms=F("created_ms") - 3_600_000)
+    svc.start()
+    until(lambda: rows() == 0)
+    assert abs(task.status(job_id).due_at - datetime.now(UTC) - timedelta(hours=2)) < timedelta(minutes=5)
 
 
 def test_row_that_commits_after_later_ones_is_not_skipped_and_delays_none(svc):

@@ -23,8 +23,7 @@ def svc() -> Service:
     return Service("shop", namespace="prod/")
 
 
-def test_message_row_has_the_released_columns(svc, monkeypatch):
-    monkeypatch.setattr(rows, "now_ms", lambda: 1234)
+def test_message_row_has_the_released_columns(svc):
     columns = message_row(svc, "orders", "sold", 7, {"tenant": "a"}).for_insert()
     envelope = columns.pop("envelope")
     assert len(columns.pop("id")) == 32
@@ -33,7 +32,6 @@ def test_message_row_has_the_released_columns(svc, monkeypatch):
         "lane": "0226f12bfcf9234c4d93746dc5296f4a",
         "payload": b"sold",
         "size": len("sold") + len(envelope),
-        "created_ms": 1234,
     }
     assert json.loads(envelope) == {
         "kind": "topic",
@@ -50,6 +48,26 @@ def test_job_row_has_the_released_columns(svc):
     row = job_row(svc, svc.task(name="mail", max_items=5)(lambda to: None), ("ada",), {}, "given")
     assert (row.id, row.destination, row.payload) == ("given", "a5a57dff62f0e8b4129d5e26fb0c5f56", b'{"to":"ada"}')
     assert Envelope.decode(row.envelope) == Envelope("task", "mail", "prod/", {}, priority=100, due_at=0, max_items=5)
+
+
+def test_added_fields_are_stored_in_the_field_that_0_8_0_does_not_read_for_their_kind(svc):
+    svc.topic("room-", prefix=True, keep_messages=None, keep_seconds=60)
+    task = svc.task(name="mail")(lambda: None)
+    limits = {"keep_messages": None, "keep_bytes": None, "keep_seconds": 60, "prefix": "room-"}
+    for row, spare, added in [
+        (message_row(svc, "room-1", "x", None, None), "max_items", {"limits": limits}),
+        (job_row(svc, task.options(delay=5), (), {}), "key", {"delay": 5}),
+        (job_row(svc, task.options(at=datetime.fromtimestamp(7, UTC)), (), {}), "key", {"at": 7}),
+    ]:
+        fields = json.loads(row.envelope)
+        assert (fields.pop(spare), fields.pop("headers")) == (added, {})
+        assert set(fields) == {"kind", "name", "namespace", "priority", "due_at"}
+        assert Envelope.decode(row.envelope).encode() == row.envelope
+
+
+def test_unknown_addition_in_the_spare_field_is_ignored():
+    text = '{"kind": "task", "name": "mail", "namespace": "", "headers": {}, "key": {"delay": 5, "colour": "red"}}'
+    assert Envelope.decode(text) == Envelope("task", "mail", "", {}, delay=5)
 
 
 def test_job_whose_time_has_passed_is_stored_without_a_due_time(svc):

@@ -13,10 +13,12 @@ from typing import Any
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, IntegrityError, connections, transaction
+from django.db.models.expressions import RawSQL
 
 from recipes.integrations._outbox.rows import Row, new_id
 from recipes.integrations._outbox.tables import (
     DATABASE_NAME_QUERIES,
+    NOW_MS_EXPRESSIONS,
     READ_COMMITTED,
     Database,
     MissingTableError,
@@ -82,7 +84,8 @@ class OutboxTables:
     def insert(self, row: Row) -> None:
         """Insert a row."""
         with _objects("OutboxRow", self._using) as objects:
-            objects.bulk_create([objects.model(**row.for_insert())])
+            now_ms = RawSQL(NOW_MS_EXPRESSIONS[connections[self._using].vendor], [])
+            objects.bulk_create([objects.model(**row.for_insert(), created_ms=now_ms)])
 
     def payload_of(self, row_id: str) -> tuple[bytes, str] | None:
         """Return the payload and the envelope of the row with this id, if it is in the table."""
@@ -128,6 +131,12 @@ class OutboxTables:
         with _own_transaction("OutboxRow", self._using) as objects:
             found = objects.order_by("seq").values_list("seq", "created_ms").first()
         return None if found is None else Oldest._make(found)
+
+    def now_ms(self) -> int:
+        connection = connections[self._using]
+        with _own_transaction("OutboxRow", self._using), connection.cursor() as cursor:
+            cursor.execute(f"SELECT {NOW_MS_EXPRESSIONS[connection.vendor]}")
+            return int(cursor.fetchone()[0])
 
     def count(self, limit: int | None) -> int:
         with _own_transaction("OutboxRow", self._using) as objects:
