@@ -13,15 +13,16 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 from sqlalchemy.util import greenlet_spawn
 
-from recipes.client.event_loops.forking import keep, register_after_fork
+from recipes.client.event_loops.forking import register_after_fork
 from recipes.integrations._outbox.outbox import check_service
 from recipes.integrations._outbox.tables import (
     DATABASE_NAME_QUERIES,
-    READ_COMMITTED,
     Database,
     MissingTableError,
     is_missing_table,
 )
+from recipes.integrations.sqlalchemy._isolation import background_mode
+from recipes.integrations.sqlalchemy._pools import replace_inherited_pool
 from recipes.service.base import BaseService
 
 _TABLE_NAME = re.compile(r"[a-z_][a-z0-9_]{0,39}")
@@ -65,37 +66,18 @@ class Binding:
                 "tests, and SQLAlchemy's default pool"
             )
         self.database = Database(_label(self.engine), greenlet_spawn if is_async else None)
-        self._has_connected = False
         register_after_fork(self)
 
     def after_fork(self) -> None:
-        """Give the child a new pool if background work has used this one, whose connections the parent keeps using."""
-        if self._has_connected:
-            self._has_connected = False
-            keep(self.engine.pool)
-            self.engine.dispose(close=False)
+        """Leave the pool's connections to the parent."""
+        replace_inherited_pool(self.engine)
 
     @contextmanager
     def own_connection(self, table: Table) -> Iterator[Connection]:
-        """Yield a connection for background work, and commit. The application's isolation level does not apply."""
-        self._has_connected = True
-        with explain_missing(table), self.engine.connect() as connection:
-            if self.engine.dialect.name == "postgresql":
-                level = "READ COMMITTED" if self._needs_transaction else "AUTOCOMMIT"  # one statement instead of three
-                connection.execution_options(isolation_level=level)
-            elif self.engine.dialect.name != "sqlite":
-                connection.exec_driver_sql(READ_COMMITTED)
+        """Yield a connection for background work, and commit. It returns to the pool as it was."""
+        with explain_missing(table), self.engine.connect() as connection, background_mode(connection):
             yield connection
             connection.commit()
-
-    @property
-    def _needs_transaction(self) -> bool:
-        """Whether even a single statement needs a transaction on PostgreSQL.
-
-        asyncpg prepares and executes it in two requests, which PgBouncer would send to different server connections.
-        A listener may choose the schema or the role with ``SET LOCAL``.
-        """
-        return self.engine.dialect.driver == "asyncpg" or bool(self.engine.dispatch.begin)
 
     @property
     def locks_scanned_rows(self) -> bool:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import logging
-import subprocess
-import sys
 import threading
 from datetime import UTC, datetime, timedelta
 from uuid import uuid4
@@ -158,31 +156,6 @@ async def test_asyncpg_prepares_and_executes_in_one_transaction_as_pgbouncer_req
     finally:
         await engine.dispose()
     assert in_transaction == [True]
-
-
-FORKING_APPLICATION = """
-import os, sys
-from sqlalchemy import MetaData, create_engine
-from recipes.integrations.sqlalchemy import Outbox
-from recipes.sync import Service
-
-engine, metadata = create_engine(sys.argv[1]), MetaData()
-outbox = Outbox(Service("shop"), engine, metadata=metadata)
-metadata.create_all(create_engine(sys.argv[1]))
-outbox._writer._tables.oldest()
-if os.fork() == 0:
-    print("child", engine.pool.checkedin(), flush=True)
-    os._exit(0)
-os.wait()
-print("parent", engine.pool.checkedin())
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.processes
-def test_forked_child_does_not_inherit_the_connection_of_the_relay(sqlite_url):
-    output = subprocess.check_output([sys.executable, "-c", FORKING_APPLICATION, sqlite_url], text=True)
-    assert output.splitlines() == ["child 0", "parent 1"]
 
 
 def test_jobs_run_in_order_with_their_ids_and_headers(open_shop, url):

@@ -26,6 +26,7 @@ from recipes.integrations._outbox.tables import (
     identity_of,
     is_missing_table,
 )
+from recipes.integrations.django.outbox._pools import replace_pool_after_fork
 
 APP_NAME = "recipes.integrations.django.outbox"
 APP_LABEL = "kvserver_outbox"
@@ -38,6 +39,7 @@ def database_of(using: str) -> Database:
     """Return how background work calls the database with this alias."""
     if not isinstance(using, str):
         raise TypeError(f'using={using!r}: expected an alias in DATABASES, such as "default"')
+    replace_pool_after_fork(using)
     return Database(f"DATABASES[{using!r}]")
 
 

@@ -1,0 +1,30 @@
+"""Keeps a forked child from using the pooled connections of its parent.
+
+Django's connections belong to a thread, so background work opens new ones in a child. The exception is PostgreSQL's
+``pool`` option, whose pool all threads share. A child inherits its connections, but not the threads that add new ones.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from recipes.client.event_loops.forking import after_fork_in_child, keep
+
+_aliases: set[str] = set()
+
+
+def replace_pool_after_fork(using: str) -> None:
+    """Let each forked child create a pool of its own for the database with this alias."""
+    _aliases.add(using)
+
+
+def _forget_pools() -> None:
+    backend = sys.modules.get("django.db.backends.postgresql.base")
+    if backend is None:
+        return
+    pools = backend.DatabaseWrapper._connection_pools  # Its close_pool() would end the parent's connections.
+    for alias in _aliases & pools.keys():
+        keep(pools.pop(alias))
+
+
+after_fork_in_child(_forget_pools)
