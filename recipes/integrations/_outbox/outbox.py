@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Protocol
 
 from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
@@ -23,23 +25,50 @@ WAKE_INTERVAL_SECONDS = 0.02
 """The shortest time between two wake-ups from one process. The commits in between share the next one."""
 
 
+class ChangingDatabase(Protocol):
+    """A database that a function of the application chooses, and may later replace."""
+
+    def refresh(self) -> None:
+        """Call the function in the caller's context, which background work does not have."""
+
+    def on_change(self, listener: Callable[[], None]) -> None:
+        """Call a listener, on any thread, whenever the function has chosen another database."""
+
+    @property
+    def is_relay_behind(self) -> bool:
+        """Whether the relay still runs on an earlier database."""
+
+    async def run_relay(self, relay: Callable[[], Awaitable[None]]) -> None:
+        """Run the relay, and restart it for each new database. Each of its runs uses only one."""
+
+
 class OutboxCore:
     """What the outboxes of SQLAlchemy and Django have in common.
 
     Args:
         name: The table's name.
         pool: The pool whose processes are candidates for the relay.
+        changing: Follows the database, unless that is fixed.
 
     Attributes:
         monitor: Knows the table's identity. A writer reads that in its own transaction while it is None.
     """
 
-    def __init__(self, service: BaseService[Any], database: Database, table: OutboxTable, name: str, pool: str) -> None:
+    def __init__(
+        self,
+        service: BaseService[Any],
+        database: Database,
+        table: OutboxTable,
+        name: str,
+        pool: str,
+        changing: ChangingDatabase | None = None,
+    ) -> None:
         runtime = service._runtime
         subject = f"outbox {name!r} in {database.label}"
         self._client = runtime.client
         self._name = name
         self._subject = subject
+        self._changing = changing
         self._relay = Relay(service, database, table, name, subject, lambda: self.monitor.note_rows())
         self.monitor = Monitor(runtime, database, table, name, subject, lambda: self._relay.is_leading)
         runtime.declare(
@@ -49,18 +78,31 @@ class OutboxCore:
                 group=database.label,
                 function=self._relay.run,
                 invoke=None,
-                run=self._relay.run,
-                relay_now=self._relay.relay_now,
+                run=self._relay.run if changing is None else partial(changing.run_relay, self._relay.run),
+                resolve=None if changing is None else changing.refresh,
+                relay_now=self._relay_now,
                 pool=pool_name(pool),
             )
         )
         self._background = BackgroundWork(runtime, database, self._run)
+        if changing is not None:
+            changing.on_change(self._forget_identity)
 
     def on_commit(self) -> None:
         """Notify the relay that this process commits rows. It never waits, and is safe on any thread."""
         self.monitor.note_commit()
         self._relay.wake()
         self._background.notify()
+
+    def _forget_identity(self) -> None:
+        self.monitor.identity = None
+
+    async def _relay_now(self) -> str:
+        if self._changing is not None:
+            self._changing.refresh()  # The harness runs in a copy of the test's context.
+            if self._changing.is_relay_behind:
+                return f"{self._subject} (its relay is changing to another database)"
+        return await self._relay.relay_now()
 
     async def _run(self, committed: asyncio.Event) -> None:
         await first_of(self._wake_other_relay(committed), self.monitor.run())

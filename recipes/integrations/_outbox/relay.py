@@ -20,7 +20,7 @@ from recipes.client.retry import Retry
 from recipes.errors import ClientError
 from recipes.integrations._outbox.held_rows import HeldRows
 from recipes.integrations._outbox.keys import OutboxKeys
-from recipes.integrations._outbox.tables import Database, DatabaseError, MissingTableError, OutboxTable
+from recipes.integrations._outbox.tables import Database, DatabaseError, MissingTableError, NoEngineError, OutboxTable
 from recipes.integrations._outbox.transfer import BATCH_ROWS_MAX, SupersededError, Transfer
 from recipes.locks.election import Election, Leadership, lead_on_host
 from recipes.service.base import BaseService
@@ -195,6 +195,8 @@ class Relay:
         if isinstance(error, MissingTableError):
             cause, _, remedy = str(error).partition(": ")
             self._failing.report(cause, remedy)
+        elif isinstance(error, NoEngineError):
+            self._failing.report(error.cause, error.remedy)
         elif now() - self._failing_since >= PROBLEM_SECONDS:
             if isinstance(error, DatabaseError):
                 remedy = "restore this process's access to the database"

@@ -58,6 +58,15 @@ class MissingTableError(DatabaseError):
     """The table has not been created. The message says how to create it."""
 
 
+class NoEngineError(DatabaseError):
+    """The function that returns the engine has none to return."""
+
+    def __init__(self, cause: str, remedy: str) -> None:
+        super().__init__(f"{cause}: {remedy}")
+        self.cause = cause
+        self.remedy = remedy
+
+
 class Oldest(NamedTuple):
     """The first row of an outbox."""
 

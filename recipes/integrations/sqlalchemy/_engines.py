@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from sqlalchemy import Connection, Engine, Table
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.ext.asyncio import AsyncEngine, async_scoped_session, async_sessionmaker
+from sqlalchemy.orm import scoped_session, sessionmaker
 from sqlalchemy.pool import SingletonThreadPool, StaticPool
 from sqlalchemy.util import greenlet_spawn
 
@@ -21,6 +22,7 @@ from recipes.integrations._outbox.tables import (
     MissingTableError,
     is_missing_table,
 )
+from recipes.integrations.sqlalchemy._engine_function import EngineFunction
 from recipes.integrations.sqlalchemy._isolation import background_mode
 from recipes.integrations.sqlalchemy._pools import replace_inherited_pool
 from recipes.service.base import BaseService
@@ -28,61 +30,99 @@ from recipes.service.base import BaseService
 _TABLE_NAME = re.compile(r"[a-z_][a-z0-9_]{0,39}")
 """It needs no quoting, and the names that are derived from it fit every database's limit."""
 
+_NOT_FUNCTIONS = (Engine, AsyncEngine, sessionmaker, async_sessionmaker, scoped_session, async_scoped_session)
+"""These may be callable, but return no engine. The constructor checks them, so that a mistake shows at import."""
+
 
 class Binding:
     """The engine of an outbox or an inbox.
 
     Args:
         owner: The name of the class, for errors.
+        engine: The engine, or a function that returns it. The constructor does not call the function.
         is_async: Whether that class is the async one.
 
     Attributes:
         owner: The name of the class.
-        engine: The blocking engine, or the one inside an async engine.
-        database: How background work calls it.
+        function: Calls the function, if one was given.
+        database: How background work calls the database.
 
     Raises:
         TypeError: The engine or the service does not fit the class.
         ValueError: The database is not supported.
     """
 
-    def __init__(self, owner: str, service: BaseService[Any], engine: Engine | AsyncEngine, *, is_async: bool) -> None:
+    def __init__(
+        self,
+        owner: str,
+        service: BaseService[Any],
+        engine: Engine | AsyncEngine | Callable[[], object],
+        *,
+        is_async: bool,
+    ) -> None:
         check_service(service)
-        if not isinstance(engine, Engine | AsyncEngine):
-            raise TypeError(f"engine: expected the result of SQLAlchemy's create_engine, not {type(engine).__name__}")
-        if isinstance(engine, AsyncEngine) != is_async:
-            other = owner.removeprefix("Async") if is_async else f"Async{owner}"
-            raise TypeError(f"{owner} does not take an {type(engine).__name__}: use {other}")
+        self.owner = owner
+        self._is_async = is_async
+        self._source: Engine | EngineFunction
+        if callable(engine) and not isinstance(engine, _NOT_FUNCTIONS):
+            self._source = EngineFunction(engine, self._check, _label)
+            label = f"the database of {self._source.name}"
+        else:
+            self._source = self._check(engine)
+            label = _label(self._source)
         if is_async and service._runtime.is_blocking:
             raise TypeError(f"{owner} needs the event loop of an async service: import Service from recipes")
-        self.owner = owner
-        self.engine = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
-        if self.engine.dialect.name not in DATABASE_NAME_QUERIES:
-            raise ValueError(f"{owner} supports PostgreSQL, MariaDB and SQLite, not {self.engine.dialect.name}")
-        is_in_memory = self.engine.dialect.name == "sqlite" and self.engine.url.database in (None, "", ":memory:")
-        if is_in_memory or isinstance(self.engine.pool, StaticPool | SingletonThreadPool):
+        self.function = self._source if isinstance(self._source, EngineFunction) else None
+        self.database = Database(label, greenlet_spawn if is_async else None)
+        register_after_fork(self)
+
+    def _check(self, engine: object) -> Engine:
+        """Validate an engine, and return the blocking one, which an async engine has inside."""
+        owner = self.owner
+        if not isinstance(engine, Engine | AsyncEngine):
+            raise TypeError(
+                f"engine: expected the result of SQLAlchemy's create_engine, not {type(engine).__name__}; pass the "
+                "engine, or a function that returns it"
+            )
+        if isinstance(engine, AsyncEngine) != self._is_async:
+            other = owner.removeprefix("Async") if self._is_async else f"Async{owner}"
+            raise TypeError(f"{owner} does not take an {type(engine).__name__}: use {other}")
+        blocking = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
+        if blocking.dialect.name not in DATABASE_NAME_QUERIES:
+            raise ValueError(f"{owner} supports PostgreSQL, MariaDB and SQLite, not {blocking.dialect.name}")
+        is_in_memory = blocking.dialect.name == "sqlite" and blocking.url.database in (None, "", ":memory:")
+        if is_in_memory or isinstance(blocking.pool, StaticPool | SingletonThreadPool):
             raise ValueError(
                 f"{owner} needs connections of its own to the database: use a SQLite file instead of memory, also in "
                 "tests, and SQLAlchemy's default pool"
             )
-        self.database = Database(_label(self.engine), greenlet_spawn if is_async else None)
-        register_after_fork(self)
+        return blocking
 
     def after_fork(self) -> None:
-        """Leave the pool's connections to the parent."""
-        replace_inherited_pool(self.engine)
+        """Leave the pool's connections to the parent. An ``EngineFunction`` does that itself."""
+        if isinstance(self._source, Engine):
+            replace_inherited_pool(self._source)
+
+    @property
+    def engine(self) -> Engine:
+        """The current blocking engine. Each call that writes reads this, which tells background work of a new one."""
+        return self._source if isinstance(self._source, Engine) else self._source.engine()
+
+    @property
+    def _background_engine(self) -> Engine:
+        return self._source if isinstance(self._source, Engine) else self._source.background_engine()
 
     @contextmanager
     def own_connection(self, table: Table) -> Iterator[Connection]:
         """Yield a connection for background work, and commit. It returns to the pool as it was."""
-        with explain_missing(table), self.engine.connect() as connection, background_mode(connection):
+        with explain_missing(table), self._background_engine.connect() as connection, background_mode(connection):
             yield connection
             connection.commit()
 
     @property
     def locks_scanned_rows(self) -> bool:
         """Whether a DELETE that scans the table waits for uncommitted rows. It must then name one row at a time."""
-        return self.engine.dialect.name in ("mysql", "mariadb")
+        return self._background_engine.dialect.name in ("mysql", "mariadb")
 
 
 def address_of(engine: Engine) -> str:

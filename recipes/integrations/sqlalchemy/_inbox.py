@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -47,7 +48,7 @@ class Inbox:
 
     Args:
         service: The service, blocking or async.
-        engine: The database that the handlers change.
+        engine: The database that the handlers change, or a function that returns it, as for :class:`Outbox`.
         metadata: The inbox adds its table to this, so that ``create_all`` and Alembic create it.
         table: The table's name. All consumer groups and tasks can share one.
         keep: How long a claim is kept. It must be longer than the ``keep`` of the handlers' dead letters, and than the
@@ -67,7 +68,7 @@ class Inbox:
     def __init__(
         self,
         service: BaseService[Any],
-        engine: Engine,
+        engine: Engine | Callable[[], Engine | None],
         *,
         metadata: MetaData,
         table: str = "recipes_inbox",
@@ -97,7 +98,7 @@ class AsyncInbox:
     def __init__(
         self,
         service: BaseService[Any],
-        engine: AsyncEngine,
+        engine: AsyncEngine | Callable[[], AsyncEngine | None],
         *,
         metadata: MetaData,
         table: str = "recipes_inbox",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, ParamSpec
 from uuid import UUID
@@ -31,7 +31,9 @@ class _Writer:
         self._binding = binding
         self.transactions = TransactionFinder(binding)
         self._tables = OutboxTables(binding, metadata, table_name(table))
-        self._core = OutboxCore(service, binding.database, self._tables, self._tables.table.fullname, pool)
+        self._core = OutboxCore(
+            service, binding.database, self._tables, self._tables.table.fullname, pool, binding.function
+        )
         self._observed: WeakSet[Connection] = WeakSet()
 
     def insert(self, row: Row, transaction: Transaction) -> None:
@@ -54,7 +56,9 @@ class Outbox:
 
     Args:
         service: The service, blocking or async.
-        engine: The database. The relay uses one connection from its pool.
+        engine: The database. The relay uses one connection from its pool. If an application factory creates the engine,
+            pass a function that returns it, such as ``lambda: db.engine``. The function is called at each use, on any
+            thread. Where it raises, the engine that it last returned applies.
         metadata: The outbox adds its two tables to this, so that ``create_all`` and Alembic create them.
         table: The name of the table for the rows. The other table's name is this one followed by ``_id``.
         pool: Only processes that run this pool are candidates for the relay.
@@ -72,7 +76,7 @@ class Outbox:
     def __init__(
         self,
         service: BaseService[Any],
-        engine: Engine,
+        engine: Engine | Callable[[], Engine | None],
         *,
         metadata: MetaData,
         table: str = "recipes_outbox",
@@ -122,7 +126,7 @@ class AsyncOutbox:
     def __init__(
         self,
         service: BaseService[Any],
-        engine: AsyncEngine,
+        engine: AsyncEngine | Callable[[], AsyncEngine | None],
         *,
         metadata: MetaData,
         table: str = "recipes_outbox",

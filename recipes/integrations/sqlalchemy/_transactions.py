@@ -48,8 +48,9 @@ class TransactionFinder:
             is_async = isinstance(transaction, AsyncSession | async_scoped_session | AsyncConnection)
             fix = f"use Async{self._binding.owner}" if is_async else "pass the one that makes your other changes"
             raise TypeError(f"session: expected a Session or a Connection, not {type(transaction).__name__}; {fix}")
+        engine = self._binding.engine  # An engine function may work only here, so each call must ask it.
         if not self._has_warned:
-            self._warn_if_other_table(transaction, table)
+            self._warn_if_other_table(engine, transaction, table)
         return transaction
 
     async def run_in(self, transaction: AsyncTransaction, operation: Callable[[Transaction], T]) -> T:
@@ -65,8 +66,8 @@ class TransactionFinder:
             )
         return await transaction.run_sync(operation)
 
-    def _warn_if_other_table(self, connection: Connection, table: Table) -> None:
-        own, used = _location(self._binding.engine, table), _location(connection, table)
+    def _warn_if_other_table(self, engine: Engine, connection: Connection, table: Table) -> None:
+        own, used = _location(engine, table), _location(connection, table)
         if used != own:
             self._has_warned = True
             logger.warning(

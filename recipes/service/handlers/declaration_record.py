@@ -32,7 +32,11 @@ _DUPLICATE_FIXES: dict[Kind, str] = {
     "broadcast": "give one of the functions another name",
     "cron": "give one of them another name=",
     "leader": "give one of them another name",
-    "relay": "create one Outbox for each table, and import it where it is needed",
+    "relay": (
+        "create one Outbox for each table, and import it where it is needed. If a factory creates the engine, create "
+        "the Outbox outside it, with a function that returns the engine. Each database needs a function with a name of "
+        "its own"
+    ),
 }
 
 
@@ -46,7 +50,7 @@ class Declaration:
         function: The function that was decorated.
         invoke: Calls the function once. None for a relay, which calls no function of the application.
         run: Handles work until it is cancelled.
-        resolve: Resolves the annotations of its arguments, or raises ``TypeError``.
+        resolve: Resolves the annotations of its arguments, or raises ``TypeError``. For a relay, finds its engine.
         concurrency: How many calls one process runs concurrently. None for a cron job whose runs may overlap.
         pool: The pool that it belongs to.
         group: A subscription's consumer group, the function's name for a broadcast, or a relay's database.
