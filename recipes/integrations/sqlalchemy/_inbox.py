@@ -7,11 +7,13 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from sqlalchemy import Engine, MetaData
+from sqlalchemy import Connection, Engine, MetaData
 from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.orm import Session, scoped_session
 
-from recipes.integrations._outbox.inbox import KEEP_CLAIMS, Claimable, InboxCore
+from recipes.integrations._outbox.inbox import KEEP_CLAIMS, Claimable, ClaimTransaction, InboxCore, item_of
 from recipes.integrations.sqlalchemy._engines import Binding, table_name
+from recipes.integrations.sqlalchemy._open_claims import open_claims_of
 from recipes.integrations.sqlalchemy._tables import InboxTable
 from recipes.integrations.sqlalchemy._transactions import (
     AsyncTransaction,
@@ -33,14 +35,27 @@ class _Claimer:
         self._core = InboxCore(service, binding.database, self._table.delete_expired, self._table.table.fullname, keep)
 
     def claim(self, item: Claimable, transaction: Transaction) -> bool:
-        columns = self._core.claim_row(item)
+        inner = item_of(item)
         connection = self.transactions.connection_of(transaction, self._table.table)
         if commits_each_statement(connection):
             raise RuntimeError(
                 "claim() needs a transaction, or the claim would stay after the handler has failed: use a connection "
                 "without AUTOCOMMIT"
             )
-        return self._table.insert(connection, columns)
+        # A scoped session depends on the thread, and a nack runs on the service's.
+        session = transaction() if isinstance(transaction, scoped_session) else transaction
+        operations = ClaimTransaction(
+            open_claims_of(connection),
+            partial(self._table.insert, connection),
+            partial(self._table.delete, connection),
+            partial(self._table.expiry_of, connection),
+            partial(_has_unsent_changes, session),
+        )
+        return self._core.claim(inner, operations)
+
+
+def _has_unsent_changes(session: Session | Connection) -> bool:
+    return isinstance(session, Session) and bool(session.new or session.dirty or session.deleted)
 
 
 class Inbox:
@@ -81,6 +96,10 @@ class Inbox:
 
         A rollback removes the claim, so the next attempt gets True again. If another transaction has an uncommitted
         claim for the same item, this call waits for its outcome.
+
+        If the handler nacks, rejects or releases the item before the commit, the claim is not committed. If it has
+        written anything between the claim and that call, the commit rolls back and raises ``RuntimeError``. After such
+        a call, this method returns False.
 
         Args:
             session: The ``Session`` or ``Connection`` of the transaction that makes the handler's changes.

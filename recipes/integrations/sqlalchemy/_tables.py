@@ -177,6 +177,14 @@ class InboxTable:
         with explain_missing(self.table):
             return _insert_if_absent(connection, self.table, columns)
 
+    def delete(self, connection: Connection, claim_id: str) -> None:
+        """Delete a claim in the caller's transaction."""
+        connection.execute(self.table.delete().where(self.table.c.id == claim_id))
+
+    def expiry_of(self, connection: Connection, claim_id: str) -> int | None:
+        """Return when a claim expires, or None if the caller's transaction sees none with this id."""
+        return connection.scalar(select(self.table.c.expires_ms).where(self.table.c.id == claim_id))
+
     def delete_expired(self, before_ms: int, limit: int) -> int:
         """Delete up to ``limit`` claims that expired before a time, and return how many there were."""
         columns = self.table.c

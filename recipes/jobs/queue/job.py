@@ -23,6 +23,7 @@ import time
 from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from functools import cached_property
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, Self, TypeVar
 
@@ -31,6 +32,7 @@ from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.loggers import get_logger
+from recipes._core._return_signal import ReturnSignal
 from recipes._core.crash_isolation import Suspicion
 from recipes._core.metadata import headers_in, time_in, to_datetime
 from recipes._core.redelivery import SHORT_ERROR_CHARS, describe_error, fits, is_store_full, is_too_large, retry_seconds
@@ -240,6 +242,15 @@ class Job(Held, Payload):
     def _is_acknowledged(self) -> bool:
         return self._settled == _ACKNOWLEDGED
 
+    @cached_property
+    def _return_signal(self) -> ReturnSignal:
+        return ReturnSignal()
+
+    def _signal_return(self) -> None:
+        """Tell the inbox that the handler has returned the job. After an ack, that has no effect."""
+        if not self._is_acknowledged:
+            self._return_signal.set()
+
     @property
     def _is_claim_deleted(self) -> bool:
         """Whether a write has shown that another client deleted the claim."""
@@ -297,6 +308,7 @@ class Job(Held, Payload):
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
         delay = duration("delay", delay, zero=True, most=DELAY_SECONDS_MAX)
+        self._signal_return()
         self._trace.failed("nack")
         await self._settle(self._record(error), delay if self._has_tries_left else None)
 
@@ -309,6 +321,7 @@ class Job(Held, Payload):
         Raises:
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
+        self._signal_return()
         self._trace.failed("reject")
         await self._settle(self._record(error), None)
 
@@ -327,6 +340,7 @@ class Job(Held, Payload):
         Raises:
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
+        self._signal_return()
         await self._defer(self.item.error, 0)
 
     async def _defer(self, error: str, delay: float) -> None:
@@ -562,6 +576,8 @@ class Job(Held, Payload):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        if error is not None:
+            self._signal_return()
         with self._trace.failed(error):
             if self._body is not None:
                 await self._body.leave(kind)

@@ -32,9 +32,19 @@ class _BatchDelivery(Delivery):
 
     Attributes:
         give_back: Returns the message to its shard, if the handler has asked for that.
+        next_of_key: The batch's next message with the same key.
     """
 
     give_back: Callable[[], None] | None = None
+    next_of_key: _BatchDelivery | None = None
+
+    def _signal_return(self, *, final: bool = False) -> None:
+        holds_key = not (final or self._is_acknowledged or self._return_signal.is_set)
+        super()._signal_return()
+        later = self.next_of_key if holds_key else None
+        while later is not None and not later._return_signal.is_held_back:
+            later._return_signal.is_held_back = True
+            later = later.next_of_key
 
     async def _fail(self, error: str, *, delay: float | None = None, final: bool = False, traceback: str = "") -> None:
         if final:
@@ -45,6 +55,7 @@ class _BatchDelivery(Delivery):
             self.give_back = partial(self._shard.failed, self.message, reason, delay=delay, traceback=traceback)
 
     async def release(self) -> None:
+        self._signal_return()
         if not self._settled:
             self._settled = True
             self.give_back = partial(self._shard.requeue, self.message)
@@ -75,9 +86,13 @@ class Batch:
     def deliveries(self) -> list[Delivery]:
         """Return a delivery for each valid message. They are created only for a handler or a hook that takes them."""
         for shard, part in self.parts.items():
-            for message in part:
+            next_of_key: dict[str, _BatchDelivery] = {}
+            for message in reversed(part):
                 if message.id not in self._deliveries:
-                    self._deliveries[message.id] = _BatchDelivery(shard, message, shard.tries(message))
+                    key = message.id[:KEY_DIGITS]
+                    delivery = _BatchDelivery(shard, message, shard.tries(message))
+                    delivery.next_of_key = next_of_key.get(key)
+                    self._deliveries[message.id] = next_of_key[key] = delivery
         if self._has_ended:  # by a timeout, while its thread was validating the messages
             self._close_deliveries()
         return [self._deliveries[message.id] for message in self.messages]

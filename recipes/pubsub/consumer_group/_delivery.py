@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.loggers import get_logger
+from recipes._core._return_signal import ReturnSignal
 from recipes._core.attempt import Attempt, Handler
 from recipes._core.handler_runner import Runner
 from recipes._core.stop_signal import AttemptStoppedError
@@ -58,11 +59,21 @@ class Delivery:
         self.group: str = shard.fields["group"]
         self._shard = shard
         self._settled = False
+        self._is_acknowledged = False  # by the handler itself
 
     @cached_property
     def _trace(self) -> AttemptTrace:
         fields = {**self._shard.fields, "message_id": self.message.id, "attempt": self.tries + 1}
         return AttemptTrace(fields, self.message)
+
+    @cached_property
+    def _return_signal(self) -> ReturnSignal:
+        return ReturnSignal()
+
+    def _signal_return(self, *, final: bool = False) -> None:
+        """Tell the inbox that the handler has returned the message. After its own ack, that has no effect."""
+        if not self._is_acknowledged:
+            self._return_signal.set()
 
     @any_thread
     def guard(self) -> Compare:
@@ -78,6 +89,7 @@ class Delivery:
         """
         if not self._settled:
             self._settled = True
+            self._is_acknowledged = True
             self._shard.done(self.message)
             await self._shard.stored()
 
@@ -91,7 +103,9 @@ class Delivery:
         Raises:
             SessionLostError: the shard was lost. See :meth:`ack` for other errors.
         """
-        await self._fail(error, delay=None if delay is None else duration("delay", delay, zero=True))
+        seconds = None if delay is None else duration("delay", delay, zero=True)
+        self._signal_return()
+        await self._fail(error, delay=seconds)
 
     async def reject(self, reason: str = "", *, error: str = "") -> None:
         """Dead-letter the message immediately, without further retries.
@@ -104,6 +118,7 @@ class Delivery:
         """
         if reason and error and reason != error:
             raise conflict("error", error, "reason", reason)
+        self._signal_return(final=True)
         await self._fail(error or reason, final=True)
 
     async def done(self) -> None:
@@ -123,6 +138,7 @@ class Delivery:
 
     async def release(self) -> None:
         """Return the message for redelivery without counting this attempt."""
+        self._signal_return()
         if not self._settled:
             self._settled = True
             self._shard.requeue(self.message)
@@ -134,6 +150,8 @@ class Delivery:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        if error is not None:
+            self._signal_return()
         with self._trace.failed(error):
             await self._exit(error)
 

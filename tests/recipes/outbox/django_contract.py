@@ -26,7 +26,7 @@ from recipes.errors import RecipeError
 from recipes.integrations.django.backend import worker_service
 from recipes.integrations.django.outbox import Inbox, Outbox
 from recipes.integrations.django.tasks_api import TaskResultDoesNotExist, backends, base, signals
-from recipes.sync import Delivery, Job, Service, Topic
+from recipes.sync import Delivery, Job, Queue, Service, Topic
 from tests.support.processes import refusing_port
 from tests.support.waiting import until
 
@@ -171,6 +171,58 @@ def test_delay_counts_from_the_call_on_the_clock_of_the_database(svc):
     svc.start()
     until(lambda: rows() == 0)
     assert abs(task.status(job_id).due_at - datetime.now(UTC) - timedelta(hours=2)) < timedelta(minutes=5)
+
+
+def test_job_that_is_nacked_in_its_transaction_takes_effect_once(svc):
+    inbox = Inbox(svc)
+    outcomes = []
+    with connections["default"].cursor() as cursor:
+        cursor.execute("CREATE TABLE refunds (attempt INTEGER)")
+
+    def refund(job: Job, cursor) -> None:
+        if job.tries == 1:  # The savepoint's write is undone, so only the claim has to go.
+            with suppress(KeyError), transaction.atomic():
+                cursor.execute("INSERT INTO refunds VALUES (1)")
+                raise KeyError
+        else:
+            cursor.execute("INSERT INTO refunds VALUES (%s)", [job.tries])
+        if job.tries < 3:
+            job.nack()
+
+    queue = Queue(svc.client, "refunds", max_tries=5)
+    queue.put("x")
+    with queue.consumer(ttl=60) as consumer:
+        for _ in range(4):
+            job = consumer.claim()
+            try:
+                with transaction.atomic(), connections["default"].cursor() as cursor:
+                    outcomes.append(inbox.claim(job))
+                    if outcomes[-1]:
+                        refund(job, cursor)
+            except RuntimeError as error:
+                outcomes.append(str(error).partition(",")[0])
+            if job.tries == 3:
+                job.nack()
+    assert outcomes == [True, True, "the transaction was rolled back", True, False]
+    with connections["default"].cursor() as cursor:
+        cursor.execute("SELECT attempt FROM refunds")
+        assert list(cursor.fetchall()) == [(3,)]
+
+
+@pytest.mark.parametrize("ending", ["rollback", "close"])
+def test_nack_after_an_aborted_transaction_does_not_affect_the_next_one(svc, ending):
+    outbox, inbox = Outbox(svc), Inbox(svc)
+    queue = Queue(svc.client, "refunds")
+    queue.put("x")
+    with queue.consumer(ttl=60) as consumer:
+        job = consumer.claim()
+        with transaction.atomic():
+            assert inbox.claim(job)
+            outbox.publish("orders", "aborted")
+            connections["default"].close() if ending == "close" else transaction.set_rollback(True)
+        job.nack()
+        with transaction.atomic():
+            assert inbox.claim(consumer.claim())
 
 
 def test_row_that_commits_after_later_ones_is_not_skipped_and_delays_none(svc):

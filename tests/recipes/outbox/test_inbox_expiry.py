@@ -83,3 +83,31 @@ def test_claim_expires_after_keep(shop, monkeypatch, clock, options, keep_ms):
 def test_keep_out_of_range_is_rejected(shop, keep):
     with pytest.raises(ValueError, match="keep"):
         Inbox(shop.svc, shop.engine, metadata=MetaData(), keep=keep)
+
+
+def test_unreachable_database_is_not_blamed_on_a_permission(open_shop, sqlite_url, clock):
+    shop = open_shop(sqlite_url, workers=False)
+    shop.svc.start()
+    claim(shop)
+    clock.next_timer()
+    with shop.failing():
+        clock.tick()
+    assert shop.problem("inbox_not_expiring").remedy.startswith("check that the database is reachable")
+
+
+@pytest.mark.slow
+def test_missing_privilege_is_a_problem_until_it_is_granted(open_shop, postgresql, clock):
+    url = postgresql.create_database()
+    admin = open_shop(url, workers=False)
+    admin.execute("DROP ROLE IF EXISTS clerk; CREATE ROLE clerk LOGIN; GRANT INSERT ON recipes_inbox TO clerk")
+    clerk_url = admin.engine.url.set(username="clerk").render_as_string()
+    shop = open_shop(clerk_url, workers=False, creates_tables=False)
+    shop.svc.start()
+    claim(shop)
+    clock.next_timer()
+    clock.tick()
+    assert shop.problem("inbox_not_expiring").remedy == "let the database user read the table and delete from it"
+    admin.execute("GRANT SELECT, DELETE ON recipes_inbox TO clerk; INSERT INTO recipes_inbox VALUES ('expired', 1)")
+    clock.tick()
+    assert "inbox_not_expiring" not in shop.problems()
+    admin.execute("DROP OWNED BY clerk")

@@ -148,7 +148,6 @@ REFUSALS = (
 
 _HAS_RETRIES = other_than("max_tries", "1")
 _IS_RETRIED = other_than("retry_on", "unlisted")
-_CLAIM_COMMITTED = {"declaration": "debounced_waiting", "inbox": INBOXES, "moment": "committed"}
 _LATE_WRITE = {"ending": "timeout", "moment": "before", "key": "same", "inbox": UNSET, "locked": UNSET}
 _THREADS = ({"function": PLAIN}, {"function": "wrapped", "service": "blocking"})
 _RETRIED_MESSAGES = (
@@ -157,25 +156,6 @@ _RETRIED_MESSAGES = (
 )
 
 FAULTS = (
-    Fault(
-        "a nack, reject or release inside the transaction commits the inbox's claim, so a redelivery has no effect",
-        oracle.ClaimWithoutEffectError,
-        (when(moment="claimed", ending=("nack", "reject", "release")),),
-    ),
-    Fault(
-        "a debounced call keeps the id of the job that it replaces, so the inbox takes it for a duplicate",
-        oracle.LostWorkError,
-        (
-            when(**_CLAIM_COMMITTED, ending=("raise", "timeout"), max_tries=_HAS_RETRIES, retry_on=_IS_RETRIED),
-            when(**_CLAIM_COMMITTED, ending=("nack", "drain"), max_tries=_HAS_RETRIES),
-            when(**_CLAIM_COMMITTED, ending="crash"),
-        ),
-    ),
-    Fault(
-        "inbox.claim raises AttributeError for the recipes.sync job or delivery of an async service's plain handler",
-        oracle.UnexpectedLogError,
-        (when(service="async", function=(*PLAIN, "wrapped"), context="sync", inbox=INBOXES),),
-    ),
     Fault(
         "a key's later messages are handled while its timed-out thread still runs, which then overwrites them",
         oracle.OrderError,

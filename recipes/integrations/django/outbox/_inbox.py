@@ -7,8 +7,9 @@ from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from recipes.integrations._outbox.inbox import KEEP_CLAIMS, Claimable, InboxCore
+from recipes.integrations._outbox.inbox import KEEP_CLAIMS, Claimable, ClaimTransaction, InboxCore, item_of
 from recipes.integrations._outbox.outbox import check_service
+from recipes.integrations.django.outbox._open_claims import open_claims_of
 from recipes.integrations.django.outbox._tables import INBOX_TABLE, InboxTable, database_of
 from recipes.service.base import BaseService
 
@@ -47,16 +48,23 @@ class Inbox:
         A rollback removes the claim, so the next attempt gets True again. If another transaction has an uncommitted
         claim for the same item, this call waits for its outcome.
 
+        If the handler nacks, rejects or releases the item before the commit, the claim is not committed. If it has
+        written anything between the claim and that call, the commit rolls back and raises ``RuntimeError``. After such
+        a call, this method returns False.
+
         Args:
             item: The handler's ``Delivery`` or ``Job``. Each consumer group and each queue has claims of its own.
 
         Raises:
             RuntimeError: The call is outside ``atomic()``.
         """
-        columns = self._core.claim_row(item)
-        if not connections[self._using].in_atomic_block:
+        inner = item_of(item)
+        connection = connections[self._using]
+        if not connection.in_atomic_block:
             raise RuntimeError(
                 "claim() needs a transaction, or the claim would stay after the handler has failed: call it inside "
                 f"transaction.atomic(using={self._using!r})"
             )
-        return self._table.insert(columns)
+        table = self._table
+        operations = ClaimTransaction(open_claims_of(connection), table.insert, table.delete, table.expiry_of)
+        return self._core.claim(inner, operations)

@@ -161,6 +161,17 @@ class InboxTable:
                 return False
         return True
 
+    def delete(self, claim_id: str) -> None:
+        """Delete a claim in the caller's transaction. The ORM's ``delete()`` would send ``post_delete``."""
+        with connections[self._using].cursor() as cursor:
+            cursor.execute(f"DELETE FROM {INBOX_TABLE} WHERE id = %s", [claim_id])
+
+    def expiry_of(self, claim_id: str) -> int | None:
+        """Return when a claim expires, or None if the caller's transaction sees none with this id."""
+        with _objects("InboxClaim", self._using) as objects:
+            expires_ms: int | None = objects.filter(id=claim_id).values_list("expires_ms", flat=True).first()
+        return expires_ms
+
     def delete_expired(self, before_ms: int, limit: int) -> int:
         """Delete up to ``limit`` claims that expired before a time, and return how many there were."""
         with _own_transaction("InboxClaim", self._using) as objects:

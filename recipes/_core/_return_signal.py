@@ -1,0 +1,35 @@
+"""Tells an inbox that a handler has returned its job or message, with a nack, a reject or a release."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+
+class ReturnSignal:
+    """Set at most once, on the item's event loop, while the handler waits for its call. Any thread may read it.
+
+    It records what the handler has asked for, even if the item was lost or had timed out by then. The timeout or the
+    loss itself does not set it, because the handler does not know of them, and still completes its transaction.
+
+    Attributes:
+        is_set: Whether the handler has returned the item.
+        is_held_back: Whether the handler has returned an earlier message of its batch with the same key. Unless the
+            handler acknowledges this message, it is then delivered again too.
+    """
+
+    __slots__ = ("_callbacks", "is_held_back", "is_set")
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self.is_held_back = False
+        self._callbacks: list[Callable[[], None]] = []
+
+    def add_callback(self, callback: Callable[[], None]) -> None:
+        """Call a function when the signal is set."""
+        self._callbacks.append(callback)
+
+    def set(self) -> None:
+        """Set the signal, and call each callback once."""
+        self.is_set = True
+        while self._callbacks:
+            self._callbacks.pop()()

@@ -1,0 +1,167 @@
+"""The claims in one connection's open transaction, and what becomes of them at its commit. No I/O.
+
+A claim commits only with a success. If the handler has returned the item, with a nack, a reject or a release, the
+outcome depends on what the transaction wrote between the claim and that call:
+
+- If it wrote nothing, the claim is deleted, and the rest commits. That may be the other messages of a batch.
+- Otherwise the commit is refused. Those writes may be the item's effect, or only a part of it. Without the claim the
+  redelivery would repeat them, and with the claim it would never complete them.
+
+A batch also returns the later messages with the same key. The handler may have applied those at any time, so every
+write up to the commit counts for them.
+
+Writes and savepoints are recognised by their SQL, which is the same for SQLAlchemy and Django.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from recipes import Delivery, Job
+from recipes._base.loggers import get_logger
+
+logger = get_logger("recipes.inbox")
+
+_COMMENTS = r"(?:\s|/\*.*?\*/|--[^\n]*\n)*+"
+_SAVEPOINT = re.compile(rf"{_COMMENTS}(SAVEPOINT|ROLLBACK\s+TO(?:\s+SAVEPOINT)?)\s+([^\s;]+)", re.I | re.S)
+_READ = re.compile(
+    rf"{_COMMENTS}\(*(SELECT|SHOW|SET|RELEASE|WITH(?!.*\b(INSERT|(?<!FOR )UPDATE|DELETE|MERGE)\b))\b", re.I | re.S
+)
+_COUNTS_ROWS = re.compile(rf"{_COMMENTS}(INSERT|UPDATE|DELETE)\b", re.I | re.S)
+
+
+@dataclass(slots=True)
+class _Claim:
+    """An uncommitted claim.
+
+    Attributes:
+        delete: Deletes its row in the transaction.
+        writes_before: The number of the transaction's writes before the claim.
+        writes_at_return: Their number when the handler returned the item, or None if it has not.
+    """
+
+    item: Delivery | Job
+    delete: Callable[[], None]
+    writes_before: int
+    writes_at_return: int | None = None
+
+    @property
+    def is_returned(self) -> bool:
+        signal = self.item._return_signal
+        return signal.is_set or (signal.is_held_back and not self.item._is_acknowledged)
+
+
+class OpenClaims:
+    """Follows a connection's transactions, each from its first claim to its end."""
+
+    def __init__(self) -> None:
+        self._claims: list[_Claim] = []
+        self._writes = 0
+        self._savepoints: dict[str, tuple[int, int]] = {}  # the numbers of claims and of writes before each
+
+    def clear(self) -> None:
+        """Forget the transaction, which has ended."""
+        self._claims = []
+        self._writes = 0
+        self._savepoints = {}
+
+    def insert(
+        self,
+        item: Delivery | Job,
+        insert: Callable[[], bool],
+        delete: Callable[[], None],
+        has_unsent_changes: Callable[[], bool],
+    ) -> bool:
+        """Insert a claim, and return whether it is new. An item that was already returned gets none.
+
+        Args:
+            insert: Inserts its row, and returns whether the item is still to be applied.
+            delete: Deletes that row.
+            has_unsent_changes: Returns whether an ORM holds changes that it will write later.
+        """
+        if item._return_signal.is_set:
+            return False
+        writes = self._writes
+        is_new = insert()
+        self._writes = writes  # A claim is not the effect of an earlier item.
+        if is_new:
+            claim = _Claim(item, delete, writes)
+            self._claims.append(claim)
+            item._return_signal.add_callback(partial(self._note_return, claim, has_unsent_changes))
+        return is_new
+
+    def _note_return(self, claim: _Claim, has_unsent_changes: Callable[[], bool]) -> None:
+        if any(claim is other for other in self._claims):
+            claim.writes_at_return = self._writes + has_unsent_changes()
+
+    def observe(self, statement: object, cursor: Any) -> None:
+        """Note a statement that the connection has executed, given the driver's cursor."""
+        if not self._claims:
+            return
+        sql = str(statement)
+        if savepoint := _SAVEPOINT.match(sql):
+            command, name = savepoint.groups()
+            if command.upper() == "SAVEPOINT":
+                self._savepoints[name] = len(self._claims), self._writes
+            else:
+                self._roll_back_to(name)
+        elif _may_have_written(sql, cursor):
+            self._writes += 1
+
+    def _roll_back_to(self, savepoint: str) -> None:
+        if savepoint not in self._savepoints:  # It is older than the first claim.
+            self.clear()
+            return
+        claims, self._writes = self._savepoints[savepoint]
+        del self._claims[claims:]
+        for claim in self._claims:
+            if claim.writes_at_return is not None:
+                claim.writes_at_return = min(claim.writes_at_return, self._writes)
+
+    def before_commit(self) -> None:
+        """Delete the claims of returned items. If this raises, the caller must roll the transaction back.
+
+        Raises:
+            RuntimeError: The transaction may contain the effect of such an item.
+        """
+        claims, writes = self._claims, self._writes
+        self.clear()
+        for claim in claims:
+            if not claim.is_returned:
+                continue
+            last_write = writes if claim.writes_at_return is None else min(claim.writes_at_return, writes)
+            if last_write == claim.writes_before:
+                claim.delete()
+            elif any(other.item._is_acknowledged for other in claims):  # A rollback would lose that item.
+                logger.warning(
+                    "the inbox's claim of %r commits although the item was returned, so its redelivery has no effect: "
+                    "the transaction wrote after the claim, and cannot be rolled back, because another of its items is "
+                    "already acknowledged; call ack() only after the commit",
+                    claim.item,
+                )
+            else:
+                raise RuntimeError(_refusal(claim))
+
+
+def _may_have_written(sql: str, cursor: Any) -> bool:
+    if _READ.match(sql):
+        return False
+    has_row_count = _COUNTS_ROWS.match(sql) and cursor.description is None  # SQLite counts RETURNING rows later.
+    return not has_row_count or cursor.rowcount != 0
+
+
+def _refusal(claim: _Claim) -> str:
+    if claim.item._return_signal.is_set:
+        cause = "and then wrote to the database before it called nack(), reject() or release()"
+        fix = "make that call before you write, or write in a savepoint and roll that back"
+    else:
+        cause = "and then wrote to the database, but also returned an earlier message with the same key"
+        fix = "after a nack() or a release(), skip the batch's later messages with that key before you claim them"
+    return (
+        f"the transaction was rolled back, because the handler claimed {claim.item!r} in the inbox {cause}. "
+        f"The redelivery would repeat those writes: {fix}"
+    )
