@@ -15,6 +15,8 @@ from typing import Any
 
 from tests.bench import pages, redis_server, report
 from tests.bench.coordination import servers
+from tests.bench.outbox import measurements
+from tests.bench.outbox.entrants import DEFAULT_PEER, ENTRANTS, RELAYS
 from tests.bench.outbox.tables import TABLES, tables
 from tests.bench.peers.options import parse_options
 from tests.support.databases import PostgreSQL
@@ -44,13 +46,10 @@ def _versions() -> str:
 
 
 def _measure(name: str, database: PostgreSQL, options: argparse.Namespace) -> Any:
-    from tests.bench.outbox import measurements  # imports the peer's libraries
-    from tests.bench.outbox.entrants import ENTRANTS, RELAYS
-
     if name == "latency":
         return {relay.name: measurements.latency(relay, database) for relay in RELAYS}
     if name == "idle":
-        return measurements.idle_queries(options.idle_seconds)
+        return measurements.idle_queries([*RELAYS, DEFAULT_PEER], options.idle_seconds)
     if name == "backlog":
         parts = []
         for part in measurements.large_backlog(database, options.rows):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -18,7 +19,8 @@ from sqlalchemy import Engine, NullPool, create_engine
 from recipes import sync
 from recipes.pubsub.keys import TopicKeys
 from tests.bench.coordination.servers import NatsProcess
-from tests.bench.outbox import on_faststream, on_recipes
+from tests.bench.outbox import on_recipes
+from tests.released.checkout import ROOT
 from tests.support.databases import PostgreSQL
 from tests.support.processes import NodeProcess, ServerProcess
 
@@ -29,12 +31,14 @@ class Entrant:
 
     Attributes:
         argument: The first argument of its module.
+        code: The directory with the library that it uses. The server is always this tree's.
     """
 
     name: str
     argument: str
+    code: Path = ROOT
 
-    module = on_recipes
+    module = "on_recipes"
     server = NodeProcess
 
     def fill(self, engine: Engine, rows: int) -> None:
@@ -48,15 +52,19 @@ class Entrant:
 
 
 class Peer(Entrant):
-    """faststream-outbox, which stores messages in NATS."""
+    """faststream-outbox, which stores messages in NATS. Its libraries are imported only when it runs."""
 
-    module = on_faststream
+    module = "on_faststream"
     server = NatsProcess
 
     def fill(self, engine: Engine, rows: int) -> None:
+        from tests.bench.outbox import on_faststream
+
         on_faststream.fill(engine, rows, on_recipes.PAYLOAD)
 
     def stored_messages(self, endpoint: str) -> int:
+        from tests.bench.outbox import on_faststream
+
         return asyncio.run(on_faststream.stored_messages(endpoint))
 
 
@@ -101,9 +109,11 @@ def deploy(
         entrant.fill(engine, rows)
         database.execute("CHECKPOINT")  # so that the backlog is not written to the disk during the run
         server = stack.enter_context(entrant.server(data_dir=Path(stack.enter_context(TemporaryDirectory()))))
-        command = [sys.executable, "-m", entrant.module.__name__, entrant.argument, server.endpoint, url]
+        program = Path(__file__).with_name(f"{entrant.module}.py")
+        command = [sys.executable, "-P", str(program), entrant.argument, server.endpoint, url]
+        environment = {**os.environ, "PYTHONPATH": str(entrant.code)}
         started = []
         for _ in range(processes):
-            started.append(stack.enter_context(subprocess.Popen(command, stdout=stdout, text=True)))
+            started.append(stack.enter_context(subprocess.Popen(command, env=environment, stdout=stdout, text=True)))
             stack.callback(started[-1].kill)
         yield Deployment(started, server, engine)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from random import Random
@@ -17,7 +17,7 @@ from recipes import sync
 from recipes.integrations._outbox.keys import OUTBOXES
 from tests.bench.load import LoadError
 from tests.bench.memory import resident_bytes
-from tests.bench.outbox.entrants import DEFAULT_PEER, RELAYS, Deployment, Entrant, deploy
+from tests.bench.outbox.entrants import RELAYS, Deployment, Entrant, deploy
 from tests.bench.outbox.on_recipes import TIMED_TOPIC, create_outbox
 from tests.bench.versions import cpu_seconds
 from tests.support.databases import PostgreSQL
@@ -54,9 +54,9 @@ def _clocks(deployment: Deployment, database: PostgreSQL) -> list[float]:
     return [time.monotonic(), *map(cpu_seconds, pids), _database_cpu_seconds(database)]
 
 
-def drain(entrant: Entrant, database: PostgreSQL, seconds: float) -> list[float]:
+def drain(entrant: Entrant, database: PostgreSQL, seconds: float, rows: int = BACKLOG_ROWS) -> list[float]:
     """Return the messages stored per second, and the cores that the program, its server and the database use."""
-    with deploy(entrant, database, BACKLOG_ROWS) as deployment:
+    with deploy(entrant, database, rows) as deployment:
 
         def sample() -> list[float]:
             return [entrant.stored_messages(deployment.server.endpoint), *_clocks(deployment, database)]
@@ -66,7 +66,7 @@ def drain(entrant: Entrant, database: PostgreSQL, seconds: float) -> list[float]
         first = sample()
         time.sleep(seconds)
         last = sample()
-    if last[0] >= BACKLOG_ROWS:
+    if last[0] >= rows:
         raise LoadError(f"{entrant.name} has drained its backlog before the end of the run: lower --seconds")
     messages, elapsed, *used = (after - before for before, after in zip(first, last, strict=True))
     return [amount / elapsed for amount in (messages, *used)]
@@ -95,7 +95,7 @@ def latency(relay: Entrant, database: PostgreSQL) -> list[float]:
     return [median(times), quantiles(times, n=10)[-1]]
 
 
-def idle_queries(seconds: float) -> dict[str, float]:
+def idle_queries(entrants: Sequence[Entrant], seconds: float) -> dict[str, float]:
     """Return the statements per second with an empty table, by entrant. They include BEGIN, COMMIT and ROLLBACK."""
     with PostgreSQL() as database, ExitStack() as stack:  # a server of its own, since counting slows it down
         database.execute("ALTER SYSTEM SET shared_preload_libraries = 'pg_stat_statements'")
@@ -103,8 +103,7 @@ def idle_queries(seconds: float) -> dict[str, float]:
         database.start()
         database.execute("CREATE EXTENSION pg_stat_statements")
         deployments = {
-            entrant: stack.enter_context(deploy(entrant, database, 1, processes=IDLE_PROCESSES))
-            for entrant in (*RELAYS, DEFAULT_PEER)
+            entrant: stack.enter_context(deploy(entrant, database, 1, processes=IDLE_PROCESSES)) for entrant in entrants
         }
         for entrant, deployment in deployments.items():
             until(lambda: entrant.stored_messages(deployment.server.endpoint))  # noqa: B023
