@@ -1,6 +1,6 @@
 """Pairwise tests of a service's handlers: every pair of features either works or is refused with a clear error.
 
-- ``table.py`` lists the axes and their values, and ``rules.py`` the combinations that cannot work.
+- ``table.py`` lists the axes and their values, and ``rules.py`` the combinations that need special treatment.
 - ``rows.py`` generates ``rows.csv``, a covering array of those values.
 - ``application.py`` and ``databases.py`` build a row's service, and ``scenario.py`` runs it against a server.
 - ``oracle.py`` compares what happened with the documented outcome.

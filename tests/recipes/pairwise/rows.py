@@ -2,7 +2,7 @@
 
 The file is checked in, because generating it takes too long for every collection of the tests. It has three parts:
 
-- Working rows match no rule, and cover every pair that such a row can have.
+- Working rows match no rule, and cover the required combinations and every pair that such a row can have.
 - Each pattern of a known fault has a row, and so has each pair that only a fault's row can have.
 - Each combination of a refusal's values has a row that is valid otherwise.
 """
@@ -10,12 +10,13 @@ The file is checked in, because generating it takes too long for every collectio
 from __future__ import annotations
 
 import csv
+import random
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import combinations, product
 from pathlib import Path
 from typing import TypeAlias
 
-from tests.recipes.pairwise.rules import FAULTS, IMPOSSIBLE, REFUSALS, Pattern, when
+from tests.recipes.pairwise.rules import FAULTS, IMPOSSIBLE, REFUSALS, REQUIRED, Pattern, when
 from tests.recipes.pairwise.table import AXES, Row
 
 FILE = Path(__file__).with_name("rows.csv")
@@ -116,8 +117,20 @@ def _extend(rows: list[Row], forbidden: Sequence[Pattern]) -> list[Row]:
     return [Row({axis: row[axis] for axis in AXES}) for row in generated if row not in rows]
 
 
+def _varied_row(wanted: Pattern, forbidden: Sequence[Pattern], rng: random.Random) -> Row:
+    """Return a row that matches a pattern. Its other values are random, so that it also covers many pairs."""
+    chosen = dict(wanted)
+    for axis in rng.sample(list(AXES), len(AXES)):
+        if axis not in chosen:
+            possible = [one for one in AXES[axis] if find_row({**chosen, axis: frozenset([one])}, forbidden)]
+            chosen[axis] = frozenset([rng.choice(possible)])
+    return Row({axis: min(chosen[axis]) for axis in AXES})
+
+
 def _working_rows() -> list[Row]:
-    rows = _extend([], (*NOT_WORKING, CRASH, DJANGO))
+    rng = random.Random(0)
+    rows = [_varied_row(one, (*NOT_WORKING, *SLOW), rng) for pattern in REQUIRED for one in combinations_of(pattern)]
+    rows += _extend(rows, (*NOT_WORKING, CRASH, DJANGO))
     rows += _extend(rows, (*NOT_WORKING, CRASH))
     return rows + _extend(rows, NOT_WORKING)
 

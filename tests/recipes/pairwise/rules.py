@@ -1,4 +1,4 @@
-"""The combinations of values that no working row has: impossible ones, refused ones, and known faults.
+"""Rules about combinations of values: impossible ones, required ones, refused ones, and known faults.
 
 When you fix a fault, delete its entry, and run ``python -m tests.recipes.pairwise.rows``.
 """
@@ -119,6 +119,17 @@ IMPOSSIBLE: tuple[Pattern, ...] = (
     when(declaration="debounced_running", ending="crash", max_tries="1", concurrency="3"),
 )
 """Combinations that cannot be written, or that have no single outcome."""
+
+_WITH_RETRIES = ("task", "subscription", "batch")
+
+REQUIRED = (
+    when(declaration=_WITH_RETRIES, ending=("raise", "timeout"), retry_on=used("retry_on"), max_tries="2"),
+    when(declaration=_WITH_RETRIES, ending=("raise", "nack", "drain"), retry_on=UNSET, max_tries="1"),
+    when(declaration=_WITH_RETRIES, ending="raise", retry_on=UNSET, max_tries=UNSET, moment="committed", inbox="async"),
+    when(declaration=GROUPS, ending="raise", key="same", concurrency="3", slots=UNSET, locked=UNSET),
+    when(function="wrapped", service=AXES["service"], around="plain"),
+)
+"""Some features show only if more than two values meet. Each combination of these patterns has a working row."""
 
 REFUSALS = (
     Refusal(when(service="blocking", function=ASYNC), "is async: use a plain def"),

@@ -38,6 +38,7 @@ async def run_row(row: Row, endpoint: str, namespace: str, directory: Path) -> N
         with pytest.MonkeyPatch.context() as patch, _logged_errors() as errors, ExitStack() as processes:
             patch.setattr("recipes.jobs.cron.cron.retry_seconds", lambda *_: application.RETRY_SECONDS)
             patch.setattr("recipes.jobs.queue.due_time.DEFERRAL_SECONDS_MIN", application.RETRY_SECONDS)
+            patch.setattr("recipes.pubsub.consumer_group.committer.STORE_SECONDS", application.RETRY_SECONDS)
             scenario = Scenario(app, kv, errors, Timeouts(patch))
             try:
                 if row["ending"] == "crash":

@@ -9,7 +9,7 @@ import pytest
 from recipes import Service
 from tests.recipes.pairwise.cases import ROWS
 from tests.recipes.pairwise.rows import NOT_WORKING, REFUSED, SLOW, combinations_of, find_row, missing_pairs
-from tests.recipes.pairwise.rules import FAULTS, IMPOSSIBLE, fault_of, matches, refusal_of, when
+from tests.recipes.pairwise.rules import FAULTS, IMPOSSIBLE, REQUIRED, fault_of, matches, refusal_of, when
 from tests.recipes.pairwise.table import AXES, DECLARATIONS, LEFT_OUT, LOCKS, OPTIONS
 
 REGENERATE = "run python -m tests.recipes.pairwise.rows"
@@ -47,6 +47,11 @@ def test_working_rows_cover_each_pair_that_can_work():
 def test_main_suite_covers_each_pair_that_needs_no_other_process():
     quick = [row for row in WORKING if not any(matches(pattern, row) for pattern in SLOW)]
     assert missing_pairs(quick, (*NOT_WORKING, *SLOW)) == [], REGENERATE
+
+
+def test_each_required_combination_has_a_working_row():
+    for wanted in (one for pattern in REQUIRED for one in combinations_of(pattern)):
+        assert any(matches(wanted, row) for row in WORKING), REGENERATE
 
 
 def test_expected_failures_cover_the_remaining_accepted_pairs():
