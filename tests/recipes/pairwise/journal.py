@@ -15,6 +15,8 @@ class Journal:
         self._file = directory / "journal.jsonl"
         self._file.touch()
         self._lock = threading.Lock()
+        self._entries: list[dict[str, Any]] = []
+        self._bytes_read = 0
 
     def add(self, event: str, **details: object) -> None:
         """Append an event."""
@@ -23,5 +25,9 @@ class Journal:
 
     def read(self, *events: str) -> list[dict[str, Any]]:
         """Return the events with these names, or all events, oldest first."""
-        *lines, _unfinished = self._file.read_text().split("\n")
-        return [entry for entry in map(json.loads, lines) if not events or entry["event"] in events]
+        with self._lock:
+            if self._file.stat().st_size > self._bytes_read:
+                *lines, _unfinished = self._file.read_bytes()[self._bytes_read :].split(b"\n")
+                self._entries += map(json.loads, lines)
+                self._bytes_read += sum(len(line) + 1 for line in lines)
+            return [entry for entry in self._entries if not events or entry["event"] in events]

@@ -148,10 +148,11 @@ class Scenario:
             await self._app.start()
 
         # A timed-out thread returns as late as it can: when all else is done, or the service says that it waits for it.
-        await self._until(self._is_settled, self._waits_for_thread)
-        self._app.resume.set()
-        await self._until(self._have_calls_ended)
+        if row.leaves_thread and not self._app.resume.is_set():
+            await self._until(self._is_settled, self._waits_for_thread)
+            self._app.resume.set()
         await self._until(self._is_settled)
+        await self._until(self._have_calls_ended)
 
     async def _begin_first_attempt(self, worker: _Worker | None) -> None:
         row = self._row
@@ -220,7 +221,7 @@ class Scenario:
             raise
 
     def _waits_for_thread(self) -> bool:
-        return self._row.has("key") and self._row.leaves_thread and bool(self._app.svc.health().problems)
+        return self._row.has("key") and bool(self._app.svc.health().problems)
 
     def _have_calls_ended(self) -> bool:
         killed = 1 if self._row["ending"] == "crash" else 0
@@ -238,10 +239,9 @@ class Scenario:
 
     async def _is_settled(self) -> bool:
         """Return whether the store has no more work for the handler, nor for ``on_dead_letter``."""
-        declaration = self._row["declaration"]
-        if declaration == "broadcast":
-            return self._have_later_items_ended()
-        if declaration in GROUPS and not await self._has_group_committed():
+        if not self._have_later_items_ended():  # This needs no request, and is all that shows a broadcast's end.
+            return False
+        if self._row["declaration"] in GROUPS and not await self._has_group_committed():
             return False
         segments = [f"/{segment}" for segment in (queue_keys.READY, queue_keys.DELAYED, queue_keys.CLAIMS)]
         for stored in await self._kv.range("", prefix=True, keys_only=True):
