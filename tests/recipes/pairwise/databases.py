@@ -118,7 +118,7 @@ class DjangoDatabase(Database):
                 DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": file, "OPTIONS": options}},
             )
             django.setup()
-        settings.DATABASES["default"]["NAME"] = file  # Each attempt opens a new connection.
+        settings.DATABASES["default"]["NAME"] = file
 
         from recipes.integrations.django.outbox import Inbox
 
@@ -129,7 +129,8 @@ class DjangoDatabase(Database):
     async def transaction(self) -> AsyncIterator[Transaction]:
         from django.db import connection, transaction
 
-        with transaction.atomic(), connection.cursor() as cursor:
+        # A thread that kept its connection would use the previous row's file.
+        with closing(connection), transaction.atomic(), connection.cursor() as cursor:
             yield Transaction(_awaitable(self._inbox.claim), _awaitable(cursor.execute))
 
 

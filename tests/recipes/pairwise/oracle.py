@@ -190,7 +190,7 @@ def _check_batches(row: Row, outcome: Outcome) -> None:
     if row["declaration"] != "batch":
         return
     first, *later = (call["items"] for call in outcome.events("begin"))
-    assert first == row.first_items
+    assert first == row.first_items, f"the first batch was {first}"
     assert all(len(items) <= len(first) for items in later), f"a batch is too large: {later}"
     if row["ending"] == "crash" and all(len(items) == 1 for items in later):
         raise BatchSizeError(f"after the crash, the batches were {later}")
@@ -207,12 +207,14 @@ def _check_exclusion(row: Row, outcome: Outcome) -> None:
 
 
 def _check_reports(row: Row, outcome: Outcome) -> None:
-    """The hooks and the callbacks are called, a failure is logged, and so at most is giving up an item."""
-    assert all(call["is_in_hook"] == row.has("around") for call in outcome.events("begin"))
+    """The hooks and the callbacks are called, and a failure is logged. Any other error is about giving up an item."""
+    assert all(call["is_in_hook"] == row.has("around") for call in outcome.events("begin")), "a hook was skipped"
     if row.has("on_dead_letter"):
-        assert {call["item"] for call in outcome.events("on_dead_letter")} == set(outcome.dead)
+        reported = {call["item"] for call in outcome.events("on_dead_letter")}
+        assert reported == set(outcome.dead), f"on_dead_letter got {reported} for the dead letters {outcome.dead}"
     if row.has("on_gap"):
-        assert len(outcome.events("on_gap")) == (fate_of(row) is Fate.DROPPED)
+        gaps = len(outcome.events("on_gap"))
+        assert gaps == (1 if fate_of(row) is Fate.DROPPED else 0), f"on_gap was called {gaps} times"
     if row["ending"] in ("raise", "timeout"):
         assert any(record.exc_info for record in outcome.errors), "the failure was not logged"
     other_errors = [record.getMessage() for record in outcome.errors if not record.exc_info]

@@ -277,7 +277,7 @@ class Scenario:
         """Check that the stopped service has left no claim, lock or membership, and no record of a finished job."""
         dead_ids = [letter.id for letter in await Queue(self._kv, NAME).dead_letters()]
         records = await self._kv.range(queue_keys.queue_base(NAME) + queue_keys.TRIES, prefix=True)
-        assert sorted(queue_keys.id_in(record.key) for record in records) == sorted(dead_ids)
+        assert sorted(queue_keys.id_in(record.key) for record in records) == sorted(dead_ids), "a record is left"
 
         async def held_keys() -> list[str]:
             return [key for key in await self._leased_keys() if "dead" not in key and queue_keys.TRIES not in key]
