@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 
-from recipes._base.lifecycle import first_of, start_detached
+from recipes._base.lifecycle import concurrently, first_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.dispatcher import UNLIMITED, Dispatcher
 from recipes._core.host import Host
 from recipes._core.session_source import SharedSession
 from recipes.client.cancellation import past_deadline, wait_for_cleanup
 from recipes.client.client import Client
-from recipes.client.lease_clock import SessionState
+from recipes.client.lease_clock import SessionState, now
 from recipes.jobs.cron.schedule import digest
 from recipes.jobs.cron.worker_list import WorkerList
 from recipes.jobs.schedules.scheduler import Scheduler
@@ -134,6 +134,7 @@ class HandlerLoops:
         return self._draining
 
     async def _wait_for_handlers(self) -> None:
+        drain_ends_at = now() + self._drain
         try:
             await first_of(self._wait_for_loops(self._drain), self._hurried.wait())
         finally:
@@ -148,6 +149,9 @@ class HandlerLoops:
         for description, task in self._tasks.items():
             if not task.done():
                 logger.warning("service %s: the %s ignores cancellation; stopping without it", self._name, description)
+        steps = [one.finish(drain_ends_at) for one in self._workload.select(self._declarations) if one.finish]
+        if steps:
+            await first_of(concurrently(*steps), self._hurried.wait())
 
     async def _wait_for_loops(self, seconds: float) -> None:
         if self._tasks:

@@ -20,6 +20,7 @@ from pathlib import Path
 from types import TracebackType
 
 from kvserver.system.processes import child_options, set_paused, stop_process
+from recipes._base.temporary_stores import temporary_store
 from recipes.client.client import Client
 from recipes.client.transport.tls import Tls
 from recipes.errors import ClientError
@@ -238,6 +239,7 @@ class EmbeddedCluster:
                 log = directory / f"{place.name}.log"
                 members.append(ClusterMember(place.name, f"127.0.0.1:{place.client_port}", command, log, self.tls))
                 self._stack.callback(members[-1].kill)
+                self._stack.enter_context(temporary_store(members[-1].endpoint))
             self.members = tuple(members)
             if not _SHARES_PORTS:
                 reserved.close()

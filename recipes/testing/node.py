@@ -11,6 +11,7 @@ from types import TracebackType
 from urllib.parse import urlsplit
 
 from kvserver.system.runtime import SystemClock
+from recipes._base.temporary_stores import temporary_store
 from recipes.client.client import Client
 from recipes.client.event_loops.resilient_loop import Resilient
 from recipes.testing.starting import start_in_thread
@@ -90,8 +91,10 @@ class EmbeddedNode:
             config = Config(data_dir=directory, listen_client_urls=("http://127.0.0.1:0",))
             # The clock's module was imported early, before a test could have frozen time.
             async with Server(config, clock=SystemClock()) as server:
-                self._ready.set_result(urlsplit(server.client_url).netloc)
-                await self._stop.wait()
+                endpoint = urlsplit(server.client_url).netloc
+                with temporary_store(endpoint):
+                    self._ready.set_result(endpoint)
+                    await self._stop.wait()
 
     def __enter__(self) -> EmbeddedNode:
         return self.start()

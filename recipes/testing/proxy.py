@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from types import TracebackType
+
+from recipes._base.temporary_stores import is_temporary, temporary_store
 
 CHUNK_BYTES = 65536
 
@@ -29,6 +31,7 @@ class FaultProxy:
         self._pairs: set[tuple[asyncio.StreamWriter, asyncio.StreamWriter]] = set()
         self._arriving: set[asyncio.StreamWriter] = set()  # clients whose upstream connection is pending
         self._tasks: set[asyncio.Task[None]] = set()
+        self._listing = ExitStack()
         self._open = True
         self._upstream = asyncio.Event()
         self._downstream = asyncio.Event()
@@ -126,11 +129,14 @@ class FaultProxy:
 
     async def __aenter__(self) -> FaultProxy:
         self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
+        if is_temporary(self._target[1]):
+            self._listing.enter_context(temporary_store(self.endpoint))
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        self._listing.close()
         self.cut()
         tasks = list(self._tasks)
         for task in tasks:

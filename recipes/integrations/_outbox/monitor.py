@@ -21,7 +21,7 @@ from recipes._core.metadata import now_ms
 from recipes._core.problems import ProblemReporter
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError
-from recipes.integrations._outbox.keys import OutboxKeys
+from recipes.integrations._outbox.key_choice import KeyChoice
 from recipes.integrations._outbox.tables import Database, DatabaseError, Oldest, OutboxTable
 from recipes.locks.election import Election
 from recipes.service.problem_record import ProblemRecord
@@ -60,6 +60,7 @@ class Monitor:
         runtime: Runtime,
         database: Database,
         table: OutboxTable,
+        keys: KeyChoice,
         name: str,
         subject: str,
         is_relay: Callable[[], bool],
@@ -68,6 +69,7 @@ class Monitor:
         self._runtime = runtime
         self._database = database
         self._table = table
+        self._keys = keys
         self._name = name
         self._subject = subject
         self._is_relay = is_relay
@@ -142,7 +144,8 @@ class Monitor:
         """Return the host and the process id of the relay, or None if there is none."""
         if self.identity is None:
             return None
-        leader = await Election(self._runtime.client, OutboxKeys.of(self._name, self.identity).election).leader()
+        keys = await self._keys.current(self.identity)
+        leader = await Election(self._runtime.client, keys.election).leader()
         return None if leader is None else leader.text
 
     async def _has_relay(self) -> bool:

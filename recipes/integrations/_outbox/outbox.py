@@ -11,7 +11,7 @@ from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
 from recipes.errors import ClientError
 from recipes.integrations._outbox.background import BackgroundWork
-from recipes.integrations._outbox.keys import OutboxKeys, outbox_base
+from recipes.integrations._outbox.keys import outbox_base
 from recipes.integrations._outbox.monitor import Monitor
 from recipes.integrations._outbox.relay import Relay
 from recipes.integrations._outbox.tables import Database, OutboxTable
@@ -66,11 +66,12 @@ class OutboxCore:
         runtime = service._runtime
         subject = f"outbox {name!r} in {database.label}"
         self._client = runtime.client
-        self._name = name
         self._subject = subject
         self._changing = changing
         self._relay = Relay(service, database, table, name, subject, lambda: self.monitor.note_rows())
-        self.monitor = Monitor(runtime, database, table, name, subject, lambda: self._relay.is_leading)
+        self.monitor = Monitor(
+            runtime, database, table, self._relay.keys, name, subject, lambda: self._relay.is_leading
+        )
         runtime.declare(
             Declaration(
                 kind="relay",
@@ -81,6 +82,7 @@ class OutboxCore:
                 run=self._relay.run if changing is None else partial(changing.run_relay, self._relay.run),
                 resolve=None if changing is None else changing.refresh,
                 relay_now=self._relay_now,
+                finish=self._relay.finish,
                 pool=pool_name(pool),
             )
         )
@@ -115,7 +117,8 @@ class OutboxCore:
             if identity is None or self._relay.is_leading:  # without an identity, no relay has ever run
                 continue
             try:
-                await self._client.put(OutboxKeys.of(self._name, identity).wake, "")
+                keys = await self._relay.keys.recent(identity)
+                await self._client.put(keys.wake, "")
             except ClientError as error:  # the relay's next poll finds the rows
                 logger.debug("%s: could not wake its relay: %s", self._subject, error)
             await asyncio.sleep(WAKE_INTERVAL_SECONDS)

@@ -17,13 +17,18 @@ from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry
+from recipes.client.txn import Compare
 from recipes.errors import ClientError
 from recipes.integrations._outbox.held_rows import HeldRows
-from recipes.integrations._outbox.keys import OutboxKeys
+from recipes.integrations._outbox.key_choice import KeyChoice
+from recipes.integrations._outbox.keys import OutboxKeys, outbox_base
+from recipes.integrations._outbox.last_pass import LastPass
+from recipes.integrations._outbox.ownership import ForeignTableError, Ownership
 from recipes.integrations._outbox.tables import Database, DatabaseError, MissingTableError, NoEngineError, OutboxTable
 from recipes.integrations._outbox.transfer import BATCH_ROWS_MAX, SupersededError, Transfer
 from recipes.locks.election import Election, Leadership, lead_on_host
 from recipes.service.base import BaseService
+from recipes.service.recipe_use import RecipeUse
 
 logger = get_logger("recipes.outbox")
 
@@ -47,6 +52,9 @@ class Relay:
         name: The table's name.
         subject: What problems and log messages call the outbox.
         on_rows: Called when the relay has found rows.
+
+    Attributes:
+        keys: Chooses the table's keys.
     """
 
     def __init__(
@@ -67,8 +75,14 @@ class Relay:
         self._on_rows = on_rows
         self._failing = ProblemReporter(self._runtime.client, logger, "outbox_relay_failing", subject)
         self._stuck = ProblemReporter(self._runtime.client, logger, "outbox_row_stuck", subject)
+        self._foreign = ProblemReporter(self._runtime.client, logger, "outbox_has_other_store", subject)
         self._failing_since = math.inf
+        self.keys = KeyChoice(self._runtime.client, table, name)
+        self._ownership = Ownership(self._runtime.client, database, table, name, subject)
+        self._has_written = False
         self._wake: Callable[[], None] | None = None
+        if "." in name:  # A role needs the keys of the name without the schema too.
+            self._runtime.uses.add(RecipeUse("election", outbox_base(name.rpartition(".")[2])))
         register_after_fork(self)
 
     def after_fork(self) -> None:
@@ -81,7 +95,8 @@ class Relay:
         return self._wake is not None
 
     def wake(self) -> None:
-        """Have the relay read the table now, if it runs in this process. Safe on any thread."""
+        """Note a commit, and have the relay read the table now if it runs in this process. Safe on any thread."""
+        self._has_written = True
         if (wake := self._wake) is not None:
             wake()
 
@@ -91,22 +106,25 @@ class Relay:
         try:
             while True:
                 try:
-                    keys = await self._database.call(self._probe)
+                    keys = await self._find_keys()
                     self._clear_failure()
                     await self._campaign(keys, retry)
-                except DatabaseError as error:
+                except (ClientError, DatabaseError) as error:
                     self._note_failure(error)
                     await retry.backoff(error)
         finally:
             self._failing_since = math.inf
             self._failing.discard()
 
-    def _probe(self) -> OutboxKeys:
-        """Return the table's keys, after checking that this process may read and delete its rows."""
+    async def _find_keys(self) -> OutboxKeys:
+        return await self.keys.current(await self._database.call(self._probe))
+
+    def _probe(self) -> str:
+        """Return the table's identity, after checking that this process may read and delete its rows."""
         identity = self._table.identity()
         self._table.oldest()
         self._table.delete([(0, "")])
-        return OutboxKeys.of(self._name, identity)
+        return identity
 
     async def _campaign(self, keys: OutboxKeys, retry: Retry) -> None:
         """Relay in each term. If the database fails, resign and raise its error."""
@@ -124,17 +142,22 @@ class Relay:
         raise failure.result()
 
     async def _lead(self, keys: OutboxKeys, leadership: Leadership, retry: Retry) -> None:
-        transfer = Transfer(self._service, self._database, self._table, keys, [leadership.guard()])
+        transfer = self._transfer(keys, leadership.guard())
+        self._ownership.begin_term()
         woken = asyncio.Event()
         self._wake = partial(post_unless_closed, asyncio.get_running_loop(), woken.set)
         try:
-            await first_of(self._relay(transfer, woken, retry), self._watch_wakeups(keys, woken))
+            await first_of(self._relay(keys, transfer, woken, retry), self._watch_wakeups(keys, woken))
         finally:
             self._wake = None
             self._stuck.discard()
+            self._foreign.discard()
             self._clear_failure()
 
-    async def _relay(self, transfer: Transfer, woken: asyncio.Event, retry: Retry) -> None:
+    def _transfer(self, keys: OutboxKeys, *guard: Compare) -> Transfer:
+        return Transfer(self._service, self._database, self._table, keys, guard, self._ownership.check)
+
+    async def _relay(self, keys: OutboxKeys, transfer: Transfer, woken: asyncio.Event, retry: Retry) -> None:
         interval = POLL_SECONDS_MIN
         while True:
             # 1. Move a batch. A commit from now on causes another read.
@@ -142,7 +165,15 @@ class Relay:
                 interval = POLL_SECONDS_MIN
             woken.clear()
             try:
+                if self._ownership.is_due:
+                    await self._keep_table(keys)
                 moved = await transfer.step()
+            except ForeignTableError as error:
+                self._clear_failure()
+                cause, _, remedy = str(error).partition(": ")
+                self._foreign.report(cause, remedy)
+                await asyncio.sleep(POLL_SECONDS_MAX)
+                continue
             except SupersededError:
                 await retry.backoff()  # if the leadership has ended, this task is cancelled
                 continue
@@ -154,6 +185,7 @@ class Relay:
 
             # 2. Report.
             self._clear_failure()
+            self._foreign.clear()
             self._report_held_rows(transfer.held)
             if moved or transfer.held:
                 self._on_rows()
@@ -166,6 +198,13 @@ class Relay:
                     async with asyncio.timeout(interval):
                         await woken.wait()
                 interval = min(interval * POLL_FACTOR, POLL_SECONDS_MAX)
+
+    async def _keep_table(self, keys: OutboxKeys) -> None:
+        """Renew the store's claim to the table. Between two batches, the relay can also hand the table over safely."""
+        if await self.keys.current(keys.identity) != keys:
+            await self._ownership.release(keys)
+            raise DatabaseError("the table is also used under another name, so its relay is elected again")
+        await self._ownership.renew(keys)
 
     async def _watch_wakeups(self, keys: OutboxKeys, woken: asyncio.Event) -> None:
         retry = Retry(logger, f"{self._subject}: the watch for commits")
@@ -180,10 +219,25 @@ class Relay:
             except ClientError as error:  # meanwhile, the polls find the rows
                 await retry.backoff(error)
 
+    async def finish(self, deadline: float) -> None:
+        """Relay the rows that are left when the service stops, until a time on the monotonic clock."""
+
+        async def open_transfer(keys: OutboxKeys) -> Transfer:
+            self._ownership.begin_term()
+            await self._ownership.renew(keys)
+            return self._transfer(keys)
+
+        last_pass = LastPass(self._runtime, self._database, self._table, self._subject, self._find_keys, open_transfer)
+        await last_pass.run(deadline, has_written=self._has_written)
+
     async def relay_now(self) -> str:
-        """Move all rows without an election, for the test harness. Return why some are left, or "" if none is."""
-        keys = await self._database.call(self._probe)
-        transfer = Transfer(self._service, self._database, self._table, keys, [])
+        """Move all rows without an election, for the test harness. Return why some are left, or "" if none is.
+
+        Raises:
+            ForeignTableError: The table has rows, and belongs to another store.
+        """
+        self._ownership.begin_term()
+        transfer = self._transfer(await self._find_keys())
         while True:
             with suppress(SupersededError):  # by the elected relay of a test with workers=True
                 if not await transfer.step():

@@ -74,11 +74,42 @@ class Oldest(NamedTuple):
     created_ms: int
 
 
+class IdRows(NamedTuple):
+    """The content of the table with an outbox's random id.
+
+    Attributes:
+        random_id: The id, which every row repeats.
+        identity: The outbox's :func:`identity_of`.
+        slots: The rows' primary keys, which record the store that the outbox belongs to.
+        now_ms: The time of the read, on the database's clock.
+    """
+
+    random_id: str
+    identity: str
+    slots: Sequence[int]
+    now_ms: int
+
+
 class OutboxTable(Protocol):
-    """The operations on an outbox's table. They block, and each ends its own transaction before it returns."""
+    """The operations on an outbox's table. They block, and each ends its own transaction before it returns.
+
+    Attributes:
+        shortest_name: The table's name, without a schema that can be omitted. Reading the identity determines that.
+    """
+
+    shortest_name: str
 
     def identity(self) -> str:
         """Return the table's :func:`identity_of`. Store its random id first, if it has none."""
+
+    def id_rows(self) -> IdRows:
+        """Like :meth:`identity`, but return all that the table of the id contains."""
+
+    def replace_slots(self, random_id: str, old: Collection[int], new: Collection[int]) -> None:
+        """Delete rows from the table of the id, and then insert those that it lacks.
+
+        It sends the ``DELETE`` even if ``old`` is empty, so that a user who may not delete adds no rows.
+        """
 
     def sizes(self, limit: int, destinations: Collection[str], lanes: Collection[str]) -> Sequence[tuple[int, int]]:
         """Return ``seq`` and ``size`` of the first rows, in order, except those of the given destinations and lanes."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Any
 
@@ -26,7 +26,7 @@ from recipes.integrations._outbox._due_times import DueTimes
 from recipes.integrations._outbox.held_rows import ForeignRowError, HeldRows
 from recipes.integrations._outbox.keys import OutboxKeys
 from recipes.integrations._outbox.rows import Envelope, Row
-from recipes.integrations._outbox.tables import Database, DatabaseError, OutboxTable
+from recipes.integrations._outbox.tables import Database, DatabaseError, IdRows, OutboxTable
 from recipes.jobs.queue._txn_writes import QueueWrites, warn_if_id_was_reused
 from recipes.jobs.queue.queue import Queue
 from recipes.pubsub._txn_writes import LimitedTopic, TopicLimits, TopicWrites
@@ -55,6 +55,7 @@ class Transfer:
 
     Args:
         guard: The conditions under which this relay may write.
+        check_owner: Raises a ``DatabaseError`` if the table belongs to another store.
 
     Attributes:
         held: The rows that cannot be stored.
@@ -67,6 +68,7 @@ class Transfer:
         table: OutboxTable,
         keys: OutboxKeys,
         guard: Sequence[Compare],
+        check_owner: Callable[[IdRows], None],
     ) -> None:
         self.held = HeldRows()
         self._service = service
@@ -75,6 +77,7 @@ class Transfer:
         self._table = table
         self._keys = keys
         self._guard = guard
+        self._check_owner = check_owner
         self._due_times = DueTimes(self._client, database, table)
         # A publisher counts its messages to decide when to trim, so it has to outlive a batch.
         self._limited_topic = lru_cache(CACHED_PUBLISHERS)(partial(LimitedTopic, self._client))
@@ -109,16 +112,20 @@ class Transfer:
             if seqs and total > BATCH_BYTES_MAX:
                 break
             seqs.append(seq)
-        if not seqs:
-            return []
+        return self._read_rows(seqs) if seqs else []
+
+    def _read_rows(self, seqs: Sequence[int]) -> list[Row]:
+        """Read rows, and then check that the table is still this relay's, however long the process was paused."""
         rows = self._table.rows(seqs)
-        if self._table.identity() != self._keys.identity:  # processes that start now would elect a second relay
+        id_rows = self._table.id_rows()
+        if id_rows.identity != self._keys.identity:  # processes that start now would elect a second relay
             raise DatabaseError("the table was emptied or replaced, so its relay is elected again")
+        self._check_owner(id_rows)
         return rows
 
     async def _retry_held_rows(self) -> None:
         for hold in self.held.due():
-            rows = await self._database.call(self._table.rows, [hold.seq])
+            rows = await self._database.call(self._read_rows, [hold.seq])
             error = await self._attempt(rows) if rows else None  # an operator may have deleted the row
             if error is None:
                 self.held.release(hold)

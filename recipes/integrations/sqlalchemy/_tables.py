@@ -26,7 +26,7 @@ from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.schema import SchemaItem
 
 from recipes.integrations._outbox.rows import DIGEST_CHARS, ID_CHARS_MAX, Row, new_id
-from recipes.integrations._outbox.tables import DATABASE_NAME_QUERIES, NOW_MS_EXPRESSIONS, Oldest, identity_of
+from recipes.integrations._outbox.tables import DATABASE_NAME_QUERIES, NOW_MS_EXPRESSIONS, IdRows, Oldest, identity_of
 from recipes.integrations.sqlalchemy._engines import Binding, explain_missing
 
 _PAYLOAD = LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mysql", "mariadb")
@@ -86,6 +86,7 @@ class OutboxTables:
             Column("slot", Integer, primary_key=True, autoincrement=False),
             Column("id", String(ID_CHARS_MAX), nullable=False),
         )
+        self.shortest_name = self.table.fullname
         columns = self.table.c
         self._inserts = {
             kind: self.table.insert().inline().values(created_ms=literal_column(now_ms))
@@ -103,22 +104,50 @@ class OutboxTables:
 
     def read_identity(self, connection: Connection) -> str | None:
         """Return the table's identity, or None if no relay has given it an id yet."""
-        with explain_missing(self._id_table):
-            random_id = connection.scalar(select(self._id_table.c.id))
-        if random_id is None:
-            return None
+        rows = self._read_id_rows(connection)
+        return None if rows is None else rows.identity
+
+    def _read_id_rows(self, connection: Connection) -> IdRows | None:
         kind = connection.dialect.name
-        return identity_of(random_id, kind, connection.execute(text(DATABASE_NAME_QUERIES[kind])).scalar_one())
+        columns = self._id_table.c
+        query = select(
+            columns.id,
+            columns.slot,
+            literal_column(f"({DATABASE_NAME_QUERIES[kind]})", Text).label("database_name"),
+            literal_column(NOW_MS_EXPRESSIONS[kind], BigInteger).label("now_ms"),
+        )
+        with explain_missing(self._id_table):
+            found = connection.execute(query.order_by(columns.slot)).all()
+        if not found:
+            return None
+        random_id, _, database_name, now_ms = found[0]
+        schema = connection.schema_for_object(self.table)
+        # On MariaDB a schema is a database, so the identity covers it. Elsewhere, a copy of the tables in another
+        # schema has the same identity, and only its name distinguishes it.
+        is_database = kind in ("mysql", "mariadb")
+        needs_schema = not is_database and schema not in (None, connection.dialect.default_schema_name)
+        self.shortest_name = self.table.fullname if needs_schema else self.table.name
+        identity = identity_of(random_id, kind, schema if is_database and schema else database_name)
+        return IdRows(random_id, identity, [row.slot for row in found], int(now_ms))
 
     # On connections of their own.
 
     def identity(self) -> str:
+        return self.id_rows().identity
+
+    def id_rows(self) -> IdRows:
         while True:
             with self._binding.own_connection(self._id_table) as connection:
-                if (identity := self.read_identity(connection)) is not None:
-                    return identity
+                if (rows := self._read_id_rows(connection)) is not None:
+                    return rows
             with self._binding.own_connection(self._id_table) as connection:
                 _insert_if_absent(connection, self._id_table, {"slot": 1, "id": new_id()})
+
+    def replace_slots(self, random_id: str, old: Collection[int], new: Collection[int]) -> None:
+        with self._binding.own_connection(self._id_table) as connection:
+            connection.execute(self._id_table.delete().where(self._id_table.c.slot.in_([0, *old])))
+            for slot in new:
+                _insert_if_absent(connection, self._id_table, {"slot": slot, "id": random_id})
 
     def sizes(self, limit: int, destinations: Collection[str], lanes: Collection[str]) -> Sequence[tuple[int, int]]:
         query = self._sizes.limit(limit)

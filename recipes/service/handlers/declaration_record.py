@@ -59,6 +59,7 @@ class Declaration:
         zone: A cron job's time zone, as it was declared.
         schedules: A task's stored schedules.
         relay_now: For the test harness: relays an outbox's rows, and returns why some are left, or "".
+        finish: Runs at a stop, after all handlers. Its argument is the end of the drain period, on the monotonic clock.
         site: Where it was declared.
         applied_wrappers: The wrappers above the declaration that workers apply too.
     """
@@ -77,6 +78,7 @@ class Declaration:
     zone: str | tzinfo | None = None
     schedules: ScheduleStore | None = None
     relay_now: Callable[[], Awaitable[str]] | None = None
+    finish: Callable[[float], Awaitable[None]] | None = None
     site: DeclarationSite = field(default_factory=DeclarationSite.current)
     applied_wrappers: list[object] = field(default_factory=list)
 

@@ -23,6 +23,7 @@ from django.test import override_settings
 from sqlalchemy import make_url
 
 from recipes.errors import RecipeError
+from recipes.integrations._outbox import ownership
 from recipes.integrations.django.backend import worker_service
 from recipes.integrations.django.outbox import Inbox, Outbox
 from recipes.integrations.django.tasks_api import TaskResultDoesNotExist, backends, base, signals
@@ -129,6 +130,23 @@ def test_committed_events_and_jobs_take_effect_once_without_model_signals(svc):
     svc.start()
     until(lambda: len(claims) == 3 and not rows())
     assert (claims, sent) == ([("1", True), ("1", True), ("ship 1", True, False)], [])
+
+
+def test_wiped_store_takes_over_the_table_once_the_record_is_stale(svc, monkeypatch):
+    monkeypatch.setattr(ownership, "is_temporary", lambda port: False)
+    monkeypatch.setattr(ownership, "FRESH_SECONDS", 3600)
+    outbox = Outbox(svc)
+    with svc:
+        outbox.publish("orders", "1")
+        until(lambda: not rows())
+    svc.client.delete("outboxes/", prefix=True)
+    outbox.publish("orders", "2")
+    svc.start()
+    until(lambda: [problem.kind for problem in svc.health().problems] == ["outbox_has_other_store"])
+    assert rows() == 1
+    with connections["default"].cursor() as cursor:
+        cursor.execute("UPDATE kvserver_outbox_id SET slot = slot - 4000 WHERE slot > 1")
+    until(lambda: not rows())
 
 
 def test_handler_that_fails_before_and_after_its_commit_takes_effect_once(svc):

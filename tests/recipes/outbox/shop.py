@@ -112,8 +112,7 @@ class Shop:
 
     def transfer(self, *guard) -> Transfer:
         """Return what a newly elected relay moves the rows with."""
-        writer = self.outbox._writer
-        return Transfer(self.svc, writer._binding.database, writer._tables, self.keys(), guard)
+        return self.relay._transfer(self.keys(), *guard)
 
     def rows(self) -> int:
         with self.engine.connect() as connection:

@@ -21,6 +21,7 @@ from recipes.integrations._outbox.tables import (
     NOW_MS_EXPRESSIONS,
     READ_COMMITTED,
     Database,
+    IdRows,
     MissingTableError,
     Oldest,
     identity_of,
@@ -79,6 +80,7 @@ class OutboxTables:
     """An outbox's rows, and the table with its random id. Its operations are those of ``OutboxTable``."""
 
     def __init__(self, using: str) -> None:
+        self.shortest_name = OUTBOX_TABLE
         self._using = using
 
     # In the caller's transaction.
@@ -97,24 +99,36 @@ class OutboxTables:
 
     def read_identity(self) -> str | None:
         """Return the table's identity, or None if no relay has given it an id yet."""
+        rows = self._read_id_rows()
+        return None if rows is None else rows.identity
+
+    def _read_id_rows(self) -> IdRows | None:
         with _objects("OutboxId", self._using) as objects:
-            random_id = objects.values_list("id", flat=True).first()
-        if random_id is None:
+            kind = connections[self._using].vendor
+            context = RawSQL(DATABASE_NAME_QUERIES[kind], []), RawSQL(NOW_MS_EXPRESSIONS[kind], [])
+            found = list(objects.order_by("slot").values_list("id", "slot", *context))
+        if not found:
             return None
-        connection = connections[self._using]
-        with connection.cursor() as cursor:
-            cursor.execute(DATABASE_NAME_QUERIES[connection.vendor])
-            return identity_of(random_id, connection.vendor, cursor.fetchone()[0])
+        random_id, _, database_name, now_ms = found[0]
+        return IdRows(random_id, identity_of(random_id, kind, database_name), [row[1] for row in found], int(now_ms))
 
     # On a thread of their own.
 
     def identity(self) -> str:
+        return self.id_rows().identity
+
+    def id_rows(self) -> IdRows:
         while True:
             with _own_transaction("OutboxId", self._using) as objects:
-                if (identity := self.read_identity()) is None:
+                if (rows := self._read_id_rows()) is None:
                     objects.bulk_create([objects.model(slot=1, id=new_id())], ignore_conflicts=True)
-            if identity is not None:
-                return identity
+            if rows is not None:
+                return rows
+
+    def replace_slots(self, random_id: str, old: Collection[int], new: Collection[int]) -> None:
+        _delete("OutboxId", self._using, "slot = %s", [[slot] for slot in old or [0]])
+        with _own_transaction("OutboxId", self._using) as objects:
+            objects.bulk_create([objects.model(slot=slot, id=random_id) for slot in new], ignore_conflicts=True)
 
     def sizes(self, limit: int, destinations: Collection[str], lanes: Collection[str]) -> Sequence[tuple[int, int]]:
         with _own_transaction("OutboxRow", self._using) as objects:

@@ -25,7 +25,7 @@ class OutboxRow(models.Model):  # type: ignore[misc]
 
 
 class OutboxId(models.Model):  # type: ignore[misc]
-    """The one row whose random id distinguishes this outbox from those in other databases."""
+    """The random id that distinguishes this outbox from those in other databases. Further slots record its store."""
 
     slot = models.IntegerField(primary_key=True)
     id = models.CharField(max_length=ID_CHARS_MAX)

@@ -1,0 +1,202 @@
+"""Keeps the relays of two stores from sharing a table's rows, as production and a laptop on one database would.
+
+The database records which store's relay serves the table, and when it last did. While that record is fresh, a relay of
+another store takes nothing. Afterwards it takes over, so a store that was moved or wiped recovers by itself. A store is
+known by a random id that it holds, since stores with the default settings all have the same cluster id.
+
+The record is in the table of the outbox's random id, whose columns are ``slot`` and ``id``. Release 0.8.0 takes the id
+from whichever row the database returns first. So every row repeats the id, and the record is in the slots:
+
+- 1 is the row that was inserted with the id;
+- a negative slot names the owner. If two stores have claimed the table concurrently, the lowest slot has won;
+- a slot above 1 is a time at which the owner's relay ran, on the database's clock.
+
+A renewal only adds a time and deletes older ones, so one that a pause has delayed cannot undo a takeover. It needs no
+transaction, and no permission to update.
+
+A relay takes only the rows of its own namespace, so it does not compete with an owner in another one. A test's
+temporary store respects the record but never writes it, or the next test's store would have to wait.
+"""
+
+from __future__ import annotations
+
+import math
+
+from recipes._base.loggers import get_logger
+from recipes._base.temporary_stores import is_temporary
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_text
+from recipes.client.lease_clock import now
+from recipes.client.txn import Get, Put, Version
+from recipes.integrations._outbox.keys import OutboxKeys
+from recipes.integrations._outbox.rows import digest, new_id
+from recipes.integrations._outbox.tables import Database, DatabaseError, IdRows, OutboxTable
+
+logger = get_logger("recipes.outbox")
+
+FRESH_SECONDS = 120.0
+"""How long a record keeps other stores away. It has to outlast a deploy, and delays the recovery of a wiped store."""
+
+RENEWALS_PER_PERIOD = 3
+"""How often a relay renews its record within ``FRESH_SECONDS``. Each renewal adds three queries to its idle polls."""
+
+_EPOCH_SECONDS = 1_577_836_800
+"""The start of 2020 in Unix time. Counted from then, the seconds fit a 32-bit column until 2088."""
+
+_STORE_BITS = 16
+_NAMESPACE_BITS = 15
+"""An owner's slot consists of two hashes, which share the 31 bits of a negative integer."""
+
+
+class ForeignTableError(DatabaseError):
+    """The relay of another store serves the table. The message says what to do about it."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            "the relay of another store serves the outbox's table, so this process relays nothing: "
+            "give each store a database of its own. If this store has replaced the other one, it takes over "
+            f"{FRESH_SECONDS:g} s after the last relay of that one has stopped, or immediately after "
+            f"DELETE FROM {name}_id WHERE slot < 0"
+        )
+
+
+class _Record:
+    """The record in the rows of the id table.
+
+    Attributes:
+        owners: The slots that name an owner.
+        owner: The one that counts, or None if no relay has recorded itself.
+        times: The slots that are times, the most recent first.
+        current_time: The slot for the time of the read.
+        age_seconds: How long ago the owner's relay last ran.
+    """
+
+    def __init__(self, rows: IdRows) -> None:
+        self.current_time = rows.now_ms // 1000 - _EPOCH_SECONDS
+        self.owners = [slot for slot in rows.slots if slot < 0]
+        self.owner = min(self.owners, default=None)
+        self.times = sorted((slot for slot in rows.slots if slot > 1), key=self._age_of)
+        self.age_seconds = self._age_of(self.times[0]) if self.times else math.inf
+
+    def _age_of(self, time: int) -> int:
+        return abs(self.current_time - time)  # A time from before the clock was set back must not stay fresh.
+
+    @property
+    def is_fresh(self) -> bool:
+        return self.owner is not None and self.age_seconds < FRESH_SECONDS
+
+
+class Ownership:
+    """One store's claim to a table, in one process.
+
+    Args:
+        name: The table's name.
+        subject: What log messages call the outbox.
+    """
+
+    def __init__(self, client: Client, database: Database, table: OutboxTable, name: str, subject: str) -> None:
+        self._client = client
+        self._database = database
+        self._table = table
+        self._name = name
+        self._subject = subject
+        self._namespace = _hash(to_text(client.namespace), _NAMESPACE_BITS)
+        self._slot: int | None = None  # It stays None for a temporary store.
+        self._renewed_at = -math.inf
+        self._replaced_owner: int | None = None
+        self._has_warned = False
+
+    @property
+    def is_due(self) -> bool:
+        """Whether :meth:`renew` has to be called before the next batch."""
+        return now() - self._renewed_at >= FRESH_SECONDS / RENEWALS_PER_PERIOD
+
+    def begin_term(self) -> None:
+        """Forget the store's id, since the store may have been replaced."""
+        self._slot = None
+        self._renewed_at = -math.inf
+
+    async def _identify_store(self, keys: OutboxKeys) -> int | None:
+        """Return the slot that names the store, or None if it is temporary. Give the store an id if it has none."""
+        if all(is_temporary(endpoint.port) for endpoint in self._client.endpoints):
+            return None
+        key = keys.store_id
+        store_id = new_id()
+        created = await self._client.txn([Version(key) == 0], [Put(key, store_id)], [Get(key)])
+        if not created:
+            (existing,) = created.range(0)
+            store_id = existing.text
+        return ~(self._namespace << _STORE_BITS | _hash(store_id, _STORE_BITS))
+
+    def check(self, rows: IdRows) -> None:
+        """Raise :class:`ForeignTableError` unless this store may take the table's rows. Warn if it takes them over."""
+        record = _Record(rows)
+        if not self._is_competitor(record.owner):
+            return
+        if record.is_fresh:
+            self._renewed_at = -math.inf
+            self._replaced_owner = None
+            raise ForeignTableError(self._name)
+        if record.owner != self._replaced_owner:
+            self._replaced_owner = record.owner
+            logger.warning(
+                "%s: this store takes over the table from another store, whose relay last ran %.0f s ago; unless "
+                "this store has replaced that one, stop this process and give it a database of its own",
+                self._subject,
+                record.age_seconds,
+            )
+
+    def _is_competitor(self, owner: int | None) -> bool:
+        return owner is not None and owner != self._slot and ~owner >> _STORE_BITS == self._namespace
+
+    async def renew(self, keys: OutboxKeys) -> None:
+        """Record that this store serves the table. If the record cannot be written, the relay works without one.
+
+        Raises:
+            ForeignTableError: Another store serves it.
+            DatabaseError: The record could not be read.
+            ClientError: The store's id could not be read.
+        """
+        if self._slot is None:
+            self._slot = await self._identify_store(keys)
+        rows = await self._database.call(self._table.id_rows)
+        self.check(rows)
+        self._renewed_at = now()
+        record = _Record(rows)
+        is_owner = record.owner == self._slot
+        is_in_other_namespace = record.is_fresh and not is_owner
+        if self._slot is None or is_in_other_namespace:
+            return
+        # The last time stays, so that the record is fresh between the two statements.
+        old = [*record.times[1:], *(owner for owner in record.owners if owner != self._slot)]
+        new = [record.current_time] if is_owner else [record.current_time, self._slot]
+        try:
+            await self._database.call(self._table.replace_slots, rows.random_id, old, new)
+        except DatabaseError as error:
+            self._report_failed_renewal(error, is_protected=record.is_fresh)
+        else:
+            self._has_warned = False
+
+    def _report_failed_renewal(self, error: DatabaseError, *, is_protected: bool) -> None:
+        if is_protected or self._has_warned:  # On SQLite, any long transaction can make one renewal fail.
+            logger.info("%s: the record of its store was not renewed: %s", self._subject, error)
+            return
+        self._has_warned = True
+        logger.warning(
+            "%s: its relay cannot record which store it serves, so the relay of another store could take its rows: "
+            "%s; the database user needs INSERT and DELETE on %s_id",
+            self._subject,
+            error,
+            self._name,
+        )
+
+    async def release(self, keys: OutboxKeys) -> None:
+        """Let a relay with other keys take over without waiting."""
+        slot = await self._identify_store(keys)
+        rows = await self._database.call(self._table.id_rows)
+        if slot in rows.slots:
+            await self._database.call(self._table.replace_slots, rows.random_id, [slot], [])
+
+
+def _hash(text: str, bits: int) -> int:
+    return int(digest(text), 16) % (1 << bits)
