@@ -212,7 +212,8 @@ class InboxTable:
 
     def expiry_of(self, connection: Connection, claim_id: str) -> int | None:
         """Return when a claim expires, or None if the caller's transaction sees none with this id."""
-        return connection.scalar(select(self.table.c.expires_ms).where(self.table.c.id == claim_id))
+        expires_ms: int | None = connection.scalar(select(self.table.c.expires_ms).where(self.table.c.id == claim_id))
+        return expires_ms
 
     def delete_expired(self, before_ms: int, limit: int) -> int:
         """Delete up to ``limit`` claims that expired before a time, and return how many there were."""
