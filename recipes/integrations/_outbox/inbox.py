@@ -23,7 +23,7 @@ from recipes.integrations._outbox.rows import digest
 from recipes.integrations._outbox.tables import Database, DatabaseError, MissingTableError
 from recipes.jobs.queue.debounce import is_debounced
 from recipes.service.base import BaseService
-from recipes.service.handlers.blocking_view import BlockingView
+from recipes.service.handlers.blocking_view import BlockingView, target_of
 
 logger = get_logger("recipes.inbox")
 
@@ -65,7 +65,7 @@ class ClaimTransaction(NamedTuple):
 
 def item_of(item: Claimable) -> Delivery | Job:
     """Return the delivery or the job behind the argument of any kind of handler."""
-    inner = item._target if isinstance(item, BlockingView) else Wrapper.unwrap(item)
+    inner = target_of(item) if isinstance(item, BlockingView) else Wrapper.unwrap(item)
     if not isinstance(inner, Delivery | Job):
         raise TypeError(
             f"claim() takes the handler's Delivery or Job, not {type(item).__name__}: add a parameter with one of "

@@ -105,3 +105,8 @@ class BlockingView:
 
     def __repr__(self) -> str:
         return repr(self._target)
+
+
+def target_of(view: BlockingView) -> object:
+    """Return the object behind a view."""
+    return view._target
