@@ -10,16 +10,26 @@ from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, MetaData, event
 from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.orm import Session, scoped_session
 
+from recipes._base.loggers import get_logger
 from recipes.integrations._outbox.outbox import OutboxCore
 from recipes.integrations._outbox.rows import Row, job_id_of, job_row, message_row
 from recipes.integrations.sqlalchemy._engines import Binding, table_name
+from recipes.integrations.sqlalchemy._lost_events import warn_if_never_committed
 from recipes.integrations.sqlalchemy._tables import OutboxTables
-from recipes.integrations.sqlalchemy._transactions import AsyncTransaction, Transaction, TransactionFinder
+from recipes.integrations.sqlalchemy._transactions import (
+    AsyncTransaction,
+    Transaction,
+    TransactionFinder,
+    commits_each_statement,
+)
 from recipes.pubsub.arguments import Publishable
 from recipes.service.base import BaseService
 from recipes.service.handlers.declaration_record import DEFAULT_POOL
 from recipes.service.tasks.task import Task
+
+logger = get_logger("recipes.outbox")
 
 P = ParamSpec("P")
 
@@ -29,19 +39,66 @@ class _Writer:
 
     def __init__(self, binding: Binding, service: BaseService[Any], metadata: MetaData, table: str, pool: str) -> None:
         self._binding = binding
+        self._service = service
         self.transactions = TransactionFinder(binding)
         self._tables = OutboxTables(binding, metadata, table_name(table))
         self._core = OutboxCore(
             service, binding.database, self._tables, self._tables.table.fullname, pool, binding.function
         )
         self._observed: WeakSet[Connection] = WeakSet()
+        self._has_warned = False
 
-    def insert(self, row: Row, transaction: Transaction) -> None:
-        connection = self.transactions.connection_of(transaction, self._tables.table)
+    def publish(
+        self,
+        transaction: Transaction,
+        topic: str,
+        value: Publishable,
+        key: str | int | UUID | None,
+        headers: Mapping[str, str] | None,
+    ) -> str:
+        return self._write(transaction, value, partial(message_row, self._service, topic, value, key, headers)).id
+
+    def enqueue(
+        self,
+        transaction: Transaction,
+        task: Task[Any, Any, Any],
+        args: tuple[object, ...],
+        kwargs: Mapping[str, object],
+    ) -> str:
+        return job_id_of(self._write(transaction, (args, kwargs), partial(job_row, self._service, task, args, kwargs)))
+
+    def _write(self, transaction: Transaction, payload: object, encode: Callable[[], Row]) -> Row:
+        session = transaction() if isinstance(transaction, scoped_session) else transaction
+        has_begun = isinstance(session, Session) and not session.in_transaction()
+        connection = self.transactions.connection_of(session, self._tables.table, payload)
+        row = encode()  # only now, because the flush has given new objects their ids
+        if commits_each_statement(connection):
+            self._warn_of_autocommit()
+            self._insert(connection, row)
+            self._core.on_commit()
+        else:
+            self._insert(connection, row)
+            self._wake_relay_on_commit(connection)
+            if isinstance(session, Session):
+                warn_if_never_committed(session, row, has_begun=has_begun)
+        return row
+
+    def _warn_of_autocommit(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "an %s was used on a connection with AUTOCOMMIT, so its row is committed immediately, and a rollback "
+                "does not remove it: use a connection without AUTOCOMMIT",
+                self._binding.owner,
+            )
+
+    def _insert(self, connection: Connection, row: Row) -> None:
         self._tables.insert(connection, row)
         monitor = self._core.monitor
         if monitor.identity is None:
             monitor.identity = self._tables.read_identity(connection)
+
+    def _wake_relay_on_commit(self, connection: Connection) -> None:
         if connection not in self._observed:
             self._observed.add(connection)
             # The event precedes the commit, and a connection has none after it. The relay allows for that.
@@ -82,7 +139,6 @@ class Outbox:
         table: str = "recipes_outbox",
         pool: str = DEFAULT_POOL,
     ) -> None:
-        self._service = service
         self._writer = _Writer(Binding("Outbox", service, engine, is_async=False), service, metadata, table, pool)
 
     def publish(
@@ -96,15 +152,16 @@ class Outbox:
     ) -> str:
         """Publish a message when the transaction commits, and return the ``publish_id`` that consumers will see.
 
-        The session's pending changes are flushed first. For the other arguments and the errors that they cause, see
-        :meth:`recipes.Topic.publish`.
+        The session's pending changes are flushed before the value is encoded, so a new object in it has its id. For
+        the other arguments and the errors that they cause, see :meth:`recipes.Topic.publish`.
 
         Args:
             session: The ``Session`` or ``Connection`` of the transaction.
+
+        Raises:
+            RuntimeError: The session's ``binds`` do not show which connection makes your changes in this database.
         """
-        row = message_row(self._service, topic, value, key, headers)
-        self._writer.insert(row, session)
-        return row.id
+        return self._writer.publish(session, topic, value, key, headers)
 
     def enqueue(self, session: Transaction, task: Task[P, Any, Any], /, *args: P.args, **kwargs: P.kwargs) -> str:
         """Enqueue a call of a task when the transaction commits, and return its job id.
@@ -115,9 +172,7 @@ class Outbox:
             session: The ``Session`` or ``Connection`` of the transaction.
             task: A task, or the result of its ``options()`` without ``debounce``. A delay counts from this call.
         """
-        row = job_row(self._service, task, args, kwargs)
-        self._writer.insert(row, session)
-        return job_id_of(row)
+        return self._writer.enqueue(session, task, args, kwargs)
 
 
 class AsyncOutbox:
@@ -132,7 +187,6 @@ class AsyncOutbox:
         table: str = "recipes_outbox",
         pool: str = DEFAULT_POOL,
     ) -> None:
-        self._service = service
         binding = Binding("AsyncOutbox", service, engine, is_async=True)
         self._writer = _Writer(binding, service, metadata, table, pool)
 
@@ -146,14 +200,12 @@ class AsyncOutbox:
         headers: Mapping[str, str] | None = None,
     ) -> str:
         """Publish a message when the transaction commits; see :meth:`Outbox.publish`."""
-        row = message_row(self._service, topic, value, key, headers)
-        await self._writer.transactions.run_in(session, partial(self._writer.insert, row))
-        return row.id
+        publish = partial(self._writer.publish, topic=topic, value=value, key=key, headers=headers)
+        return await self._writer.transactions.run_in(session, publish)
 
     async def enqueue(
         self, session: AsyncTransaction, task: Task[P, Any, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> str:
         """Enqueue a call of a task when the transaction commits; see :meth:`Outbox.enqueue`."""
-        row = job_row(self._service, task, args, kwargs)
-        await self._writer.transactions.run_in(session, partial(self._writer.insert, row))
-        return job_id_of(row)
+        enqueue = partial(self._writer.enqueue, task=task, args=args, kwargs=kwargs)
+        return await self._writer.transactions.run_in(session, enqueue)

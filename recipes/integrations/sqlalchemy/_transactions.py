@@ -1,17 +1,20 @@
-"""Finds the connection of the caller's transaction."""
+"""Finds the connection of the caller's transaction, and checks that a row on it commits only with that transaction."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import is_dataclass
 from typing import Any, TypeAlias, TypeVar
 
-from sqlalchemy import Connection, Engine, Table
-from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy import Connection, Engine, Table, inspect, text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 
 from recipes._base.loggers import get_logger
-from recipes.integrations.sqlalchemy._engines import Binding, address_of
+from recipes.integrations._outbox.storage_engine import STORAGE_ENGINE_QUERY, StorageEngineCheck
+from recipes.integrations.sqlalchemy._engines import Binding
+from recipes.integrations.sqlalchemy._session_binds import BindChooser, location_of, schema_of
+from recipes.integrations.sqlalchemy._sqlite_savepoints import keep_transaction_open
 
 logger = get_logger("recipes.outbox")
 
@@ -20,30 +23,31 @@ T = TypeVar("T")
 Transaction: TypeAlias = Session | scoped_session[Any] | Connection
 AsyncTransaction: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncConnection
 
+_STORAGE_ENGINE = text(STORAGE_ENGINE_QUERY.format(schema=":schema", table=":table"))
+
 
 class TransactionFinder:
     """Finds the connection on which an outbox or an inbox writes for its caller."""
 
     def __init__(self, binding: Binding) -> None:
         self._binding = binding
+        self._binds = BindChooser(binding)
+        self._storage_engine = StorageEngineCheck()
         self._has_warned = False
 
-    def connection_of(self, transaction: Transaction, table: Table) -> Connection:
+    def connection_of(self, transaction: Transaction, table: Table, payload: object = None) -> Connection:
         """Return the connection of the caller's transaction, once the ORM's pending changes have been sent on it.
 
         Those changes lock the application's rows. A transaction that waits for such a lock thus inserts its outbox row
         after the other has committed, which puts their events in the order of their changes.
+
+        Args:
+            payload: What the caller will encode. The mapped objects in it get the values that the database computes.
         """
         if isinstance(transaction, scoped_session):
             transaction = transaction()
         if isinstance(transaction, Session):
-            if not transaction._flushing:  # a listener for a flush cannot start another
-                transaction.flush()
-            try:
-                bind = transaction.get_bind(clause=table.insert())  # a session may route reads to a replica
-            except UnboundExecutionError:  # the session has an engine for each model, but none for this table
-                bind = self._binding.engine
-            transaction = transaction.connection(bind_arguments={"bind": bind})
+            transaction = self._connection_of_session(transaction, table, payload)
         if not isinstance(transaction, Connection):
             is_async = isinstance(transaction, AsyncSession | async_scoped_session | AsyncConnection)
             fix = f"use Async{self._binding.owner}" if is_async else "pass the one that makes your other changes"
@@ -51,6 +55,10 @@ class TransactionFinder:
         engine = self._binding.engine  # An engine function may work only here, so each call must ask it.
         if not self._has_warned:
             self._warn_if_other_table(engine, transaction, table)
+        if transaction.dialect.name in ("mysql", "mariadb"):
+            self._check_storage_engine(transaction, table)
+        elif transaction.dialect.name == "sqlite" and not _is_in_autocommit_mode(transaction):
+            keep_transaction_open(transaction)
         return transaction
 
     async def run_in(self, transaction: AsyncTransaction, operation: Callable[[Transaction], T]) -> T:
@@ -66,8 +74,16 @@ class TransactionFinder:
             )
         return await transaction.run_sync(operation)
 
+    def _connection_of_session(self, session: Session, table: Table, payload: object) -> Connection:
+        # After the flush, the session has only weak references to these objects, which the choice of the bind needs.
+        pending = [*session.new, *session.dirty, *session.deleted]
+        if not session._flushing:  # a listener for a flush cannot start another
+            session.flush()
+            _load_expired(session, pending, payload)
+        return session.connection(bind_arguments={"bind": self._binds.choose(session, table)})
+
     def _warn_if_other_table(self, engine: Engine, connection: Connection, table: Table) -> None:
-        own, used = _location(engine, table), _location(connection, table)
+        own, used = location_of(engine, table), location_of(connection, table)
         if used != own:
             self._has_warned = True
             logger.warning(
@@ -78,19 +94,55 @@ class TransactionFinder:
                 used,
             )
 
+    def _check_storage_engine(self, connection: Connection, table: Table) -> None:
+        names = {"schema": schema_of(connection, table), "table": table.name}
+        database = location_of(connection, table)
+        self._storage_engine.run(database, table.name, lambda: connection.execute(_STORAGE_ENGINE, names).first())
 
-def _location(bind: Engine | Connection, table: Table) -> str:
-    """Return the database and the schema in which an engine or a connection finds a table."""
-    schemas = bind.get_execution_options().get("schema_translate_map") or {}
-    schema = schemas.get(table.schema, table.schema)
-    return f"{address_of(bind.engine)} (schema {schema})" if schema else address_of(bind.engine)
+
+def _load_expired(session: Session, flushed: list[Any], payload: object) -> None:
+    """Load the columns of a payload's objects that the flush has expired, since pydantic would silently omit them."""
+    incomplete = {id(instance) for instance in flushed if inspect(instance).expired_attributes}
+    if not incomplete:
+        return
+    for part in _parts(payload, set()):
+        if id(part) in incomplete and inspect(part).persistent:
+            session.refresh(part, list(inspect(part).expired_attributes))
+
+
+def _parts(value: Any, seen: set[int]) -> Iterator[Any]:
+    """Yield the models and dataclasses in a value, at any depth."""
+    if id(value) in seen:
+        return
+    seen.add(id(value))
+    if is_dataclass(type(value)) or hasattr(type(value), "model_dump_json"):
+        yield value
+        members = list(getattr(value, "__dict__", {}).values())
+    elif isinstance(value, Mapping):
+        members = list(value.values())
+    elif isinstance(value, list | tuple | set | frozenset):
+        members = list(value)
+    else:
+        return
+    for member in members:
+        yield from _parts(member, seen)
 
 
 def commits_each_statement(connection: Connection) -> bool:
+    """Return whether a write on the connection would be committed immediately."""
     if not connection.in_transaction():
         connection.begin()  # as the insert would; for SQLite, the application's listener may send BEGIN now
-    pooled = connection.connection
-    if connection.dialect.name == "sqlite" and getattr(pooled.driver_connection, "in_transaction", False):
+    driver = connection.connection.driver_connection
+    if connection.dialect.name == "sqlite" and getattr(driver, "in_transaction", False):
         return False
-    assert pooled.dbapi_connection is not None
-    return connection.dialect.detect_autocommit_setting(pooled.dbapi_connection)
+    return _is_in_autocommit_mode(connection)
+
+
+def _is_in_autocommit_mode(connection: Connection) -> bool:
+    driver = connection.connection.dbapi_connection
+    assert driver is not None
+    if connection.dialect.name == "sqlite" and getattr(driver, "autocommit", None) is True:
+        return True  # SQLAlchemy does not look at this setting, which Python 3.12 added.
+    if not hasattr(connection.dialect, "detect_autocommit_setting"):  # before SQLAlchemy 2.0.43
+        return connection._is_autocommit_isolation()
+    return connection.dialect.detect_autocommit_setting(driver)

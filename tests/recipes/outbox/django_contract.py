@@ -16,6 +16,8 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
 from django.db import connections, transaction
+from django.db.migrations import Migration, RunPython
+from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.models import F
 from django.db.models.signals import post_delete, post_save
@@ -334,3 +336,49 @@ def test_transaction_on_another_database_is_warned_of(svc, caplog):
     assert "whose rollback does not undo that" in caplog.text
     svc.start()
     until(lambda: not rows())
+
+
+def test_data_migration_can_enqueue_with_the_dependency_that_the_error_names(svc):
+    outbox = Outbox(svc)
+    greet = svc.task(name="greet")(lambda: None)
+
+    def migrate(*dependencies: tuple[str, str]) -> None:
+        migration = Migration("0002_greet", "shop")
+        migration.operations = [RunPython(lambda *_: (outbox.enqueue(greet), double.enqueue(1)))]
+        executor = MigrationExecutor(connections["default"])
+        executor.loader.graph.add_node(("shop", migration.name), migration)
+        for dependency in dependencies:
+            executor.loader.graph.add_dependency(migration, ("shop", migration.name), dependency)
+        executor.migrate([("shop", migration.name)])
+
+    call_command("migrate", "kvserver_outbox", "zero", verbosity=0)
+    with pytest.raises(RecipeError, match=r"add \('kvserver_outbox', '0001_initial'\) to its dependencies"):
+        migrate()
+    migrate(("kvserver_outbox", "0001_initial"))
+    assert rows() == 2
+    django.apps.apps.get_model("kvserver_outbox", "OutboxRow").objects.all().delete()
+
+
+def test_table_without_transactions_is_warned_of(svc, caplog):
+    if connections["default"].vendor != "mysql":
+        pytest.skip("only MariaDB has storage engines")
+    with connections["default"].cursor() as cursor:
+        cursor.execute("ALTER TABLE kvserver_outbox ENGINE=MyISAM")
+        Outbox(svc).publish("orders", "1")
+        (warning,) = [message for message in caplog.messages if "storage engine MyISAM" in message]
+        cursor.execute(warning.split("'")[-2])
+        cursor.execute("DELETE FROM kvserver_outbox")
+
+
+def test_atomic_without_autocommit_is_rolled_back_or_warned_of(svc, caplog):
+    outbox = Outbox(svc)
+    transaction.set_autocommit(False)
+    try:
+        with transaction.atomic():
+            outbox.publish("orders", "1")
+    finally:
+        transaction.rollback()
+        transaction.set_autocommit(True)
+    is_sqlite = connections["default"].vendor == "sqlite"
+    assert ("turn autocommit on" in caplog.text, rows()) == (is_sqlite, int(is_sqlite))
+    django.apps.apps.get_model("kvserver_outbox", "OutboxRow").objects.all().delete()

@@ -11,6 +11,7 @@ from recipes.integrations._outbox.inbox import KEEP_CLAIMS, Claimable, ClaimTran
 from recipes.integrations._outbox.outbox import check_service
 from recipes.integrations.django.outbox._open_claims import open_claims_of
 from recipes.integrations.django.outbox._tables import INBOX_TABLE, InboxTable, database_of
+from recipes.integrations.django.outbox._transactions import TransactionCheck
 from recipes.service.base import BaseService
 
 
@@ -40,6 +41,7 @@ class Inbox:
         check_service(service)
         self._using = using
         self._table = InboxTable(using)
+        self._check = TransactionCheck(using, INBOX_TABLE)
         self._core = InboxCore(service, database_of(using), self._table.delete_expired, INBOX_TABLE, keep)
 
     def claim(self, item: Claimable) -> bool:
@@ -65,6 +67,7 @@ class Inbox:
                 "claim() needs a transaction, or the claim would stay after the handler has failed: call it inside "
                 f"transaction.atomic(using={self._using!r})"
             )
+        self._check.run()
         table = self._table
         operations = ClaimTransaction(open_claims_of(connection), table.insert, table.delete, table.expiry_of)
         return self._core.claim(inner, operations)

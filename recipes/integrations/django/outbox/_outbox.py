@@ -8,16 +8,14 @@ from uuid import UUID
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from recipes._base.loggers import get_logger
 from recipes.integrations._outbox.outbox import OutboxCore, check_service
 from recipes.integrations._outbox.rows import Row, job_id_of, job_row, message_row
 from recipes.integrations.django.outbox._tables import OUTBOX_TABLE, OutboxTables, database_of
+from recipes.integrations.django.outbox._transactions import TransactionCheck
 from recipes.pubsub.arguments import Publishable
 from recipes.service.base import BaseService
 from recipes.service.handlers.declaration_record import DEFAULT_POOL
 from recipes.service.tasks.task import Task
-
-logger = get_logger("recipes.outbox")
 
 P = ParamSpec("P")
 
@@ -50,7 +48,7 @@ class Outbox:
         self._using = using
         self._tables = OutboxTables(using)
         self._core = OutboxCore(service, database_of(using), self._tables, OUTBOX_TABLE, pool)
-        self._has_warned = False
+        self._check = TransactionCheck(using, OUTBOX_TABLE)
 
     def publish(
         self,
@@ -79,28 +77,16 @@ class Outbox:
         return job_id_of(row)
 
     def _insert(self, row: Row) -> None:
+        self._check.run()
         self._tables.insert(row)
         monitor = self._core.monitor
         if monitor.identity is None:
             monitor.identity = self._tables.read_identity()
         connection = connections[self._using]
-        if not connection.in_atomic_block:
-            self._warn_if_other_transaction()
         if has_commit_hooks(connection):
             connection.on_commit(self._core.on_commit)
         else:  # the relay's polls find the row after the caller's commit()
             self._core.on_commit()
-
-    def _warn_if_other_transaction(self) -> None:
-        others = [other.alias for other in connections.all(initialized_only=True) if other.in_atomic_block]
-        if others and not self._has_warned:
-            self._has_warned = True
-            logger.warning(
-                "the outbox in DATABASES[%r] was used inside a transaction on DATABASES[%r], whose rollback does not "
-                "undo that: use an outbox in the database that you change",
-                self._using,
-                others[0],
-            )
 
 
 def has_commit_hooks(connection: Any) -> bool:

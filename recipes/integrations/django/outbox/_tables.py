@@ -57,9 +57,12 @@ def _objects(model: str, using: str) -> Iterator[Any]:
     except DatabaseError as error:
         if not is_missing_table(error.__cause__):
             raise
+        if vendor == "sqlite" and connections[using].in_atomic_block:
+            # The transaction is intact. If it stayed marked as broken, a migration would report that instead of this.
+            transaction.set_rollback(False, using)
         raise MissingTableError(
             f"the table {model_class._meta.db_table} does not exist: run 'manage.py migrate {APP_LABEL} "
-            f"--database {using}'"
+            f"--database {using}'; in a data migration, add ('{APP_LABEL}', '0001_initial') to its dependencies"
         ) from error
 
 

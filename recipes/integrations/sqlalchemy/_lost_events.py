@@ -1,0 +1,90 @@
+"""Warns of an event that was published after the session's transaction, and that nothing commits.
+
+Such a call begins a new transaction. That is legal, since the caller may commit it later, so only its end shows the
+mistake. Two ends are reported:
+
+- The session is garbage-collected, or the process exits, while the transaction is open.
+- The session had committed before, the call began a transaction in which nothing else was written, and the session is
+  closed without an exception. In every other case, ``close()`` is an ordinary way to roll back.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from weakref import WeakKeyDictionary, WeakSet, finalize
+
+from sqlalchemy import Connection, event
+from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction, SessionTransactionOrigin
+
+from recipes._base.loggers import get_logger
+from recipes.integrations._outbox.rows import Envelope, Row
+from recipes.integrations.sqlalchemy._session_binds import binds_of
+
+logger = get_logger("recipes.outbox")
+
+_have_committed: WeakSet[Session] = WeakSet()
+_watches: WeakKeyDictionary[Session, _Watch] = WeakKeyDictionary()
+
+
+@event.listens_for(Session, "after_commit")
+def _note_commit(session: Session) -> None:
+    """Listen to all sessions, because the commit precedes the outbox's first sight of one."""
+    _have_committed.add(session)
+
+
+def warn_if_never_committed(session: Session, row: Row, *, has_begun: bool) -> None:
+    """Watch the transaction in which a row was inserted. ``has_begun`` says whether the outbox's call began it."""
+    transaction = session.get_transaction()
+    if transaction is None or transaction.origin is not SessionTransactionOrigin.AUTOBEGIN:
+        return
+    if any(isinstance(bind, Connection) for bind in (session.bind, *binds_of(session).values())):
+        return  # The owner of the connection can commit without the session.
+    if session not in _watches:
+        _watches[session] = _Watch(session)
+    _watches[session].start(session, row, follows_commit=has_begun and session in _have_committed)
+
+
+class _Watch:
+    """Follows the transactions of one session. It has no reference to the session, which must remain collectable."""
+
+    def __init__(self, session: Session) -> None:
+        self._report: finalize[[str, int], Session] | None = None
+        self._is_close_a_mistake = False
+        for name in ("after_attach", "after_flush", "after_commit", "after_rollback"):
+            event.listen(session, name, self._allow_close)
+        event.listen(session, "do_orm_execute", self._on_execute)
+        event.listen(session, "after_transaction_end", self._on_end)
+
+    def start(self, session: Session, row: Row, *, follows_commit: bool) -> None:
+        """Watch the current transaction, unless this is not its first row."""
+        if self._report is None:
+            self._report = finalize(session, _warn, row.envelope, os.getpid())
+            self._is_close_a_mistake = follows_commit
+
+    def _allow_close(self, *_: object) -> None:
+        self._is_close_a_mistake = False
+
+    def _on_execute(self, statement: ORMExecuteState) -> None:
+        if not statement.is_select:
+            self._allow_close()
+
+    def _on_end(self, _session: Session, transaction: SessionTransaction) -> None:
+        if transaction.parent is not None or self._report is None:
+            return
+        if self._is_close_a_mistake and sys.exception() is None:
+            self._report()
+        self._report.detach()
+        self._report = None
+
+
+def _warn(envelope: str, pid: int) -> None:
+    if pid != os.getpid():  # The parent of this forked process may still commit.
+        return
+    destination = Envelope.decode(envelope)
+    logger.warning(
+        "the outbox's row for the %s %r is lost, because its session began a transaction that nothing committed: "
+        "publish and enqueue inside the session's block and before its commit, or call commit() afterwards",
+        destination.kind,
+        destination.name,
+    )

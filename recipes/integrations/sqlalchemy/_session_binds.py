@@ -1,0 +1,124 @@
+"""Chooses the engine for a table that a session's ``binds`` do not name.
+
+A session has a connection, and thus a database transaction, for each of its engines, and commits them one after the
+other. That holds even for two variants of one engine. A row must therefore use the very engine of the caller's changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypeAlias
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Engine, Table, inspect
+from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.orm import Session, SessionTransaction
+
+from recipes._base.loggers import get_logger
+from recipes.integrations.sqlalchemy._engines import Binding, address_of
+
+logger = get_logger("recipes.outbox")
+
+Bind: TypeAlias = Engine | Connection
+
+
+class BindChooser:
+    """Chooses one of a session's engines for the table of an outbox or an inbox.
+
+    The candidates are the session's engines for the table's database. Among several, it takes the one of the objects
+    that the transaction has changed, or else its earlier choice, or else the one of the table's declarative base.
+    """
+
+    def __init__(self, binding: Binding) -> None:
+        self._binding = binding
+        self._chosen: WeakKeyDictionary[SessionTransaction, Bind] = WeakKeyDictionary()
+        self._has_warned = False
+
+    def choose(self, session: Session, table: Table) -> Bind:
+        """Return the engine or connection that the caller's changes use. Warn if that is not certain.
+
+        Raises:
+            RuntimeError: The table would need a connection that none of the session's models uses.
+        """
+        try:
+            default = session.get_bind(clause=table.insert())  # a session may route reads to a replica
+        except UnboundExecutionError:
+            default = None
+        binds = binds_of(session)
+        is_routed = table in binds or default not in (None, session.bind)
+        if not binds or is_routed or session.twophase:  # a two-phase commit is atomic across connections
+            return default or self._binding.engine
+
+        location = location_of(self._binding.engine, table)
+        configured = {bind for bind in (default, *binds.values()) if bind is not None}
+        candidates = {bind for bind in configured if location_of(bind, table) == location} or configured & {default}
+        transaction = session.get_transaction()
+        if changed := _changed_binds(session):
+            likely = candidates & changed
+        elif transaction is not None and transaction in self._chosen:
+            return self._chosen[transaction]
+        else:
+            likely = candidates & _binds_of_base(binds, table) or candidates
+        if len(likely) == 1:
+            (chosen,) = likely
+            if transaction is not None:
+                self._chosen[transaction] = chosen
+            return chosen
+
+        fallback = candidates.pop() if len(candidates) == 1 else default or self._binding.engine
+        if fallback not in configured:
+            raise RuntimeError(
+                f"an {self._binding.owner} for {location} cannot tell which engine of the session makes your changes "
+                f"in that database: {_advice(table)}"
+            )
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "an %s was used in a session with several engines, and its row may commit without your changes: %s",
+                self._binding.owner,
+                _advice(table),
+            )
+        return fallback
+
+
+def _advice(table: Table) -> str:
+    return (
+        f"add metadata.tables[{table.fullname!r}] to the session's binds, with the engine of the models that you "
+        "change, or pass session.connection(bind_arguments={'mapper': YourModel})"
+    )
+
+
+def binds_of(session: Session) -> Mapping[Any, Bind]:
+    """Return a session's ``binds``, which are private before SQLAlchemy 2.1."""
+    attributes = vars(session)
+    binds: Mapping[Any, Bind] = attributes.get("_Session__binds") or getattr(session, "binds", {})
+    return binds
+
+
+def _changed_binds(session: Session) -> set[Bind]:
+    """Return the binds of the objects that the current transaction has changed, as far as those still exist."""
+    states = [inspect(pending) for pending in (*session.new, *session.dirty, *session.deleted)]
+    transaction = session.get_nested_transaction() or session.get_transaction()
+    while transaction is not None:
+        states += [*transaction._new, *transaction._dirty, *transaction._deleted]  # no public API lists flushed objects
+        transaction = transaction.parent
+    return {session.get_bind(mapper) for mapper in {state.mapper for state in states}}
+
+
+def _binds_of_base(binds: Mapping[Any, Bind], table: Table) -> set[Bind]:
+    """Return the binds of the declarative base whose metadata has the table."""
+    bases = [key for key in binds if isinstance(key, type) and inspect(key, raiseerr=False) is None]
+    return {binds[base] for base in bases if vars(base).get("metadata") is table.metadata}
+
+
+def schema_of(bind: Bind, table: Table) -> str | None:
+    """Return the schema in which an engine or a connection finds a table, or None for the default one."""
+    schemas = bind.get_execution_options().get("schema_translate_map") or {}
+    schema: str | None = schemas.get(table.schema, table.schema)
+    return schema
+
+
+def location_of(bind: Bind, table: Table) -> str:
+    """Return the database and the schema in which an engine or a connection finds a table."""
+    schema = schema_of(bind, table)
+    return f"{address_of(bind.engine)} (schema {schema})" if schema else address_of(bind.engine)

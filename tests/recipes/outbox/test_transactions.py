@@ -1,0 +1,290 @@
+"""An event is in the caller's SQLAlchemy transaction, or the outbox says that it is not."""
+
+from __future__ import annotations
+
+import gc
+import json
+import runpy
+from contextlib import suppress
+from dataclasses import dataclass
+
+import pytest
+import sqlalchemy
+from sqlalchemy import Column, Integer, Table, event, literal_column, select
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import Session, registry
+
+import recipes
+from recipes.integrations.sqlalchemy import AsyncOutbox
+from recipes.sync import Topic
+from tests.recipes.outbox.shop import Shop, define_models
+from tests.support.databases import async_url
+
+
+@pytest.fixture
+def warnings(caplog):
+    """Returns the outbox's warnings so far."""
+    gc.collect(1)
+    caplog.clear()
+    return lambda: [record.getMessage() for record in caplog.records if record.name == "recipes.outbox"]
+
+
+def variant_of(shop: Shop):
+    return shop.engine.execution_options(logging_token="variant")
+
+
+def connections_that_insert(shop: Shop) -> set:
+    """Return a set that receives the connection of each later INSERT."""
+    connections = set()
+
+    @event.listens_for(shop.engine, "before_cursor_execute")
+    def note(connection, _cursor, statement: str, *_) -> None:
+        if statement.startswith("INSERT"):
+            connections.add(connection)
+
+    return connections
+
+
+def delivery_of(shop: Shop):
+    topic = Topic(shop.svc.client, "events")
+    topic.publish("x")
+    with topic.consume("billing", shards=1) as member:
+        return next(iter(member))
+
+
+@pytest.fixture
+def impatient_shop(open_shop, sqlite_url) -> Shop:
+    """A second connection fails on the first one's lock, instead of waiting for it."""
+    return open_shop(sqlite_url.replace("timeout=60", "timeout=0"))
+
+
+@pytest.mark.parametrize(
+    ("has_default", "key", "publishes_first"),
+    [
+        (False, "base", True),
+        (False, "model", True),
+        (True, "base", True),
+        (True, "base", False),
+        (True, "model", False),
+    ],
+)
+def test_event_uses_the_connection_of_the_bound_models(impatient_shop, warnings, has_default, key, publishes_first):
+    shop = impatient_shop
+    bound = shop.Account if key == "model" else shop.Account.__base__
+    used = connections_that_insert(shop)
+    with Session(shop.engine if has_default else None, binds={bound: variant_of(shop)}) as session, session.begin():
+        if publishes_first:
+            shop.outbox.publish(session, "events", "opening")
+        session.add(shop.Account(id=1))
+        shop.outbox.publish(session, "events", "opened")
+        shop.outbox.publish(session, "events", "funded")
+    assert (len(used), warnings()) == (1, [])
+
+
+def test_claim_uses_the_connection_of_the_bound_models(impatient_shop):
+    shop = impatient_shop
+    used = connections_that_insert(shop)
+    with Session(shop.engine, binds={shop.Account.__base__: variant_of(shop)}) as session, session.begin():
+        assert shop.inbox.claim(session, delivery_of(shop))
+        session.add(shop.Account(id=1))
+    assert len(used) == 1
+
+
+def test_event_stays_on_the_default_engine_if_binds_are_for_other_models(impatient_shop, warnings):
+    shop = impatient_shop
+    used = connections_that_insert(shop)
+    with Session(shop.engine, binds={define_models()[1]: variant_of(shop)}) as session, session.begin():
+        session.add(shop.Account(id=1))
+        shop.outbox.publish(session, "events", "opened")
+    assert (len(used), warnings()) == (1, [])
+
+
+def test_ambiguous_binds_are_warned_of_until_they_name_the_table(impatient_shop, warnings):
+    shop, variant = impatient_shop, variant_of(impatient_shop)
+    used = connections_that_insert(shop)
+    with Session(shop.engine, binds={shop.Account: variant, shop.table: variant}) as session, session.begin():
+        shop.outbox.publish(session, "events", "opening")
+        session.add(shop.Account(id=1))
+    assert (len(used), warnings()) == (1, [])
+    with Session(shop.engine, binds={shop.Account: variant}) as session, session.begin():
+        shop.outbox.publish(session, "events", "1")
+        shop.outbox.publish(session, "events", "2")
+    (warning,) = warnings()
+    assert "add metadata.tables['recipes_outbox'] to the session's binds" in warning
+
+
+def test_changes_that_are_bound_to_another_database_are_reported(shop, open_shop, tmp_path, warnings):
+    other = open_shop(f"sqlite:///{tmp_path / 'other.db'}")
+    with Session(binds={shop.Account: other.engine}) as session, pytest.raises(RuntimeError, match="cannot tell"):
+        shop.outbox.publish(session, "events", "opened")
+    with Session(shop.engine, binds={shop.Account: other.engine}) as session, session.begin():
+        session.add(shop.Account(id=1))
+        shop.outbox.publish(session, "events", "opened")
+    (warning,) = warnings()
+    assert "may commit without your changes" in warning
+
+
+def test_autocommit_is_warned_of_once_and_the_event_is_kept(open_shop, url, warnings):
+    shop = open_shop(url)
+    shop.publish("in a transaction")
+    assert warnings() == []
+    with Session(shop.engine.execution_options(isolation_level="AUTOCOMMIT")) as session:
+        shop.outbox.publish(session, "events", "1")
+        shop.outbox.publish(session, "events", "2")
+    (warning,) = warnings()
+    assert "use a connection without AUTOCOMMIT" in warning
+    assert shop.rows() == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("storage_engine", ["MyISAM", "Aria"])
+def test_table_without_transactions_is_warned_of_with_the_fix(open_shop, mariadb, warnings, storage_engine):
+    url = mariadb.create_database()
+    shop = open_shop(url)
+    for table in ("recipes_outbox", "recipes_inbox"):
+        shop.execute(f"ALTER TABLE {table} ENGINE={storage_engine}")
+    with shop.begin() as session:
+        shop.outbox.publish(session, "events", "1")
+        shop.outbox.publish(session, "events", "2")
+        shop.inbox.claim(session, delivery_of(shop))
+    assert [f"uses the storage engine {storage_engine}" in warning for warning in warnings()] == [True, True]
+    for warning in warnings():
+        shop.execute(warning.split("'")[-2])
+    restarted = open_shop(url)
+    with Session(restarted.engine) as session:
+        restarted.outbox.publish(session, "events", "rolled back")
+    assert (shop.rows(), len(warnings())) == (2, 2)
+
+
+@pytest.mark.parametrize("commits", [False, True])
+def test_released_savepoints_commit_only_with_their_transaction(open_shop, url, commits):
+    shop = open_shop(url)
+    with shop.engine.connect() as connection:
+        for _ in range(2):  # The connection's second transaction needs the same care.
+            with connection.begin_nested(), connection.begin_nested():
+                shop.outbox.publish(connection, "events", "first write")
+            with suppress(KeyError), connection.begin_nested():
+                shop.outbox.publish(connection, "events", "rolled back")
+                raise KeyError
+            with connection.begin_nested():
+                shop.outbox.publish(connection, "events", "later write")
+            connection.commit() if commits else connection.rollback()
+    assert shop.rows() == (4 if commits else 0)
+
+
+def test_claim_in_a_released_savepoint_is_rolled_back_with_the_changes_before_it(shop):
+    delivery = delivery_of(shop)
+    for _ in range(2):
+        with Session(shop.engine) as session:
+            with session.begin_nested():
+                session.add(shop.Account(id=1))
+                assert shop.inbox.claim(session, delivery)
+            session.rollback()
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_event_in_a_session_that_is_dropped_after_its_block_is_reported(shop, warnings):
+    with shop.begin() as session:
+        session.add(shop.Account(id=1))
+    shop.outbox.publish(session, "events", "too late")
+    del session
+    gc.collect()
+    (warning,) = warnings()
+    assert "the topic 'events' is lost" in warning
+
+
+def test_event_between_the_commit_and_the_close_is_reported(shop, warnings):
+    with Session(shop.engine) as session:
+        with session.begin():
+            session.add(shop.Account(id=1))
+        shop.outbox.enqueue(session, shop.svc.task(name="greet")(lambda: None))
+    (warning,) = warnings()
+    assert "the task 'greet' is lost" in warning
+
+
+def test_transaction_that_a_publish_begins_may_end_in_any_deliberate_way(shop, warnings):
+    def publish() -> None:
+        shop.outbox.publish(session, "events", "x")
+
+    with Session(shop.engine) as session:
+        publish()  # The session has never committed, so closing it is an ordinary rollback.
+    publish()
+    session.commit()
+    publish()
+    session.rollback()
+    with suppress(KeyError), session:
+        publish()
+        raise KeyError
+    with session:
+        publish()
+        session.add(shop.Account(id=1))
+    with session:
+        publish()
+        session.execute(shop.Account.__table__.insert().values(id=1))
+    with shop.engine.begin() as connection:
+        session = Session(connection)
+        publish()
+    session = None
+    gc.collect()
+    assert (shop.rows(), warnings()) == (2, [])
+
+
+def map_order(metadata):
+    @dataclass
+    class Order:
+        id: int | None = None
+        seats: int = 1
+        version: int = 1
+
+    columns = [Column("id", Integer, primary_key=True), Column("seats", Integer)]
+    version = Column("version", Integer, onupdate=literal_column("version + 1"))
+    registry().map_imperatively(Order, Table("orders", metadata, *columns, version))
+    return Order
+
+
+def test_payload_has_the_values_that_the_flush_assigns(shop):
+    order_class = map_order(shop.metadata)
+    shop.metadata.create_all(shop.engine)
+
+    @shop.svc.task
+    def ship(order) -> None: ...
+
+    with shop.begin() as session:
+        order = order_class()
+        session.add(order)
+        shop.outbox.publish(session, "events", order)
+        order.seats = 2
+        shop.outbox.enqueue(session, ship, order)
+        payloads = session.scalars(select(shop.table.c.payload).order_by(shop.table.c.seq)).all()
+    assert list(map(json.loads, payloads)) == [
+        {"id": 1, "seats": 1, "version": 1},
+        {"order": {"id": 1, "seats": 2, "version": 2}},
+    ]
+
+
+@pytest.mark.asyncio
+async def test_async_event_has_the_new_id_and_stays_in_the_bound_transaction(url, node, namespace, warnings):
+    svc = recipes.Service("shop", endpoints=node.endpoint, namespace=namespace)
+    engine, metadata = create_async_engine(async_url(url)), sqlalchemy.MetaData()
+    outbox, order_class = AsyncOutbox(svc, engine, metadata=metadata), map_order(metadata)
+    payloads = select(metadata.tables["recipes_outbox"].c.payload)
+    try:
+        async with engine.begin() as connection:
+            await connection.run_sync(metadata.create_all)
+        async with AsyncSession(binds={order_class: engine.execution_options(logging_token="variant")}) as session:
+            async with session.begin_nested():
+                order = order_class()
+                session.add(order)
+                await outbox.publish(session, "events", order)
+            assert json.loads(await session.scalar(payloads, bind_arguments={"mapper": order_class}))["id"] == 1
+        async with engine.connect() as connection:
+            assert (await connection.scalar(payloads), warnings()) == (None, [])
+    finally:
+        await engine.dispose()
+        await svc.client.close()
+
+
+def test_sqlalchemy_1_4_is_refused_with_the_minimum_version(monkeypatch):
+    monkeypatch.setattr(sqlalchemy, "__version__", "1.4.54")
+    with pytest.raises(ImportError, match=r"needs SQLAlchemy 2\.0\.43 or later, but 1\.4\.54 is installed"):
+        runpy.run_path(recipes.integrations.sqlalchemy.__file__)
