@@ -82,7 +82,7 @@ class OutboxCore:
                 run=self._relay.run if changing is None else partial(changing.run_relay, self._relay.run),
                 resolve=None if changing is None else changing.refresh,
                 relay_now=self._relay_now,
-                finish=self._relay.finish,
+                finish=self._finish,
                 pool=pool_name(pool),
             )
         )
@@ -98,6 +98,10 @@ class OutboxCore:
 
     def _forget_identity(self) -> None:
         self.monitor.identity = None
+
+    async def _finish(self, deadline: float) -> None:
+        last_pass = partial(self._relay.finish, deadline)
+        await (last_pass() if self._changing is None else self._changing.run_relay(last_pass))
 
     async def _relay_now(self) -> str:
         if self._changing is not None:

@@ -67,7 +67,7 @@ def test_each_run_of_a_factory_relays_its_own_database(new_engine, svc, metadata
         engines.append(new_engine(name))
         with svc:
             publish(outbox, engines[-1], name)
-            until(lambda name=name: name in stored(svc))
+        assert stored(svc)[-1] == name, "at the latest, the stop has relayed it"
     assert stored(svc) == ["first", "second"]
 
 
