@@ -1,8 +1,9 @@
 """``python -m tests.campaigns.outbox``: every committed event takes effect once, in its key's order, and no other does.
 
 Concurrent writers commit out of sequence order, and roll back, also to savepoints. Writers, relays, consumers, the
-store and the database are killed, and relays and consumers are paused beyond their leases. Half of the processes use
-the blocking classes, and half the async ones. Exits with 1 after a violation.
+store and the database are killed, and relays and consumers are paused beyond their leases. Handlers nack or time out
+after their claim, and the relay of a second store competes for the table. The processes use SQLAlchemy's blocking and
+async classes, Django, and on PostgreSQL also ``gunicorn --preload``. Exits with 1 after a violation.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.campaigns.outbox.campaign import DATABASES, Campaign
+from tests.campaigns.outbox.campaign import Campaign
+from tests.campaigns.outbox.databases import DATABASES
 from tests.campaigns.outbox.history import History
 from tests.campaigns.outbox.planted import BUGS
 from tests.campaigns.summary import print_summary

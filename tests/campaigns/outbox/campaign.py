@@ -1,4 +1,4 @@
-"""Writers, relays and consumers on one database and one store, in rounds of faults.
+"""Writers, relays and consumers on one database, in rounds of faults, while a second store competes for the table.
 
 A round injects each fault once. Those of the writers, the relays, the consumers and the servers run concurrently, each
 group in a seeded order. A fault is over when new events have taken effect, so a slow machine takes longer but checks no
@@ -9,80 +9,32 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import itertools
 import shutil
 import signal
-import sqlite3
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from random import Random
-from typing import Any, Self
+from typing import Any
 
-from sqlalchemy import NullPool, create_engine
-
-from recipes import Client, Queue, sync
-from recipes.integrations.sqlalchemy import Inbox, Outbox
+from recipes import Client, Queue
 from tests.campaigns.chaos.proxy import DROPPED, LATE, Fault, Proxy
+from tests.campaigns.outbox.databases import SQLite, create_tables
+from tests.campaigns.outbox.fleet import COMPETITOR, SLOTS, WEB, WEB_WORKERS, Fleet
 from tests.campaigns.outbox.history import History
 from tests.campaigns.outbox.observers import JOBS, OVERTAKEN, DatabaseObserver, StoreObserver
-from tests.campaigns.outbox.schema import ACCOUNTS, TASK, TTL, Settings, accounts, metadata
+from tests.campaigns.outbox.schema import HANDLER_TIMEOUT_SECONDS, PATIENCE_SECONDS, TASK, TTL, Note
 from tests.campaigns.outbox.traps import Point, Traps
-from tests.campaigns.soak.campaign import Program
-from tests.support.databases import MariaDB, PostgreSQL, async_url
+from tests.support.databases import MariaDB, PostgreSQL
 from tests.support.processes import ServerProcess
 
-PATIENCE_SECONDS = 120.0
-"""What takes longer has stalled."""
-
 POLL_SECONDS = 0.2
-
-SLOTS = list(itertools.product(("writer", "relay", "consumer"), ("blocking", "async")))
-"""The role and the style of each process."""
-
-DATABASES = ("postgresql", "mariadb", "sqlite")
 
 
 class ViolationError(Exception):
     """The history has a violation, so the campaign ends."""
-
-
-class SQLite:
-    """A SQLite file in the place of a database server. Its outage is a write lock that another program holds."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-
-    def __enter__(self) -> Self:
-        self._connection = sqlite3.connect(self._path, PATIENCE_SECONDS, isolation_level=None, check_same_thread=False)
-        self._connection.execute("PRAGMA journal_mode=WAL")  # otherwise a paused reader would block all writers
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._connection.close()
-
-    def create_database(self) -> str:
-        return f"sqlite:///{self._path}"
-
-    def kill(self) -> None:
-        self._connection.execute("BEGIN EXCLUSIVE")
-
-    def start(self) -> None:
-        self._connection.execute("ROLLBACK")
-
-
-def create_tables(url: str) -> None:
-    """Create the application's tables, with those of the outbox and the inbox."""
-    engine = create_engine(url, poolclass=NullPool)
-    service = sync.Service("bank")  # it never connects
-    Outbox(service, engine, metadata=metadata)
-    Inbox(service, engine, metadata=metadata)
-    with engine.begin() as connection:
-        metadata.create_all(connection)
-        connection.execute(accounts.insert(), [{"id": account, "version": 0} for account in ACCOUNTS])
 
 
 async def _run_together(
@@ -102,8 +54,8 @@ class Campaign:
     Args:
         directory: For the logs, the traps and SQLite's file.
         seed: Of the faults and of the transactions.
-        database: One of :data:`DATABASES`.
-        store: The server, not started yet.
+        database: One of ``DATABASES``.
+        store: The server, not started yet. The second store is another of its class.
         planted: The name of a bug, see :mod:`tests.campaigns.outbox.planted`.
         is_short: Kill each kind of process at only one point, since restarts take most of a round's time.
     """
@@ -120,55 +72,62 @@ class Campaign:
     ) -> None:
         self._is_short = is_short
         self._directory = directory
-        self._seed = seed
-        self._planted = planted
         self._rng = Random(seed)
         servers = {"postgresql": PostgreSQL, "mariadb": MariaDB, "sqlite": partial(SQLite, directory / "bank.db")}
         self._database = servers[database]()
+        self._has_web = isinstance(self._database, PostgreSQL)
         self._store = store
+        self._second_store = type(store)()
         self._proxy = Proxy([store.endpoint])
         self._kv = Client(store.endpoint, timeout=PATIENCE_SECONDS)
         self._traps = Traps(directory)
         self._history = History()
         self._in_store = StoreObserver(self._kv, self._history)
-        self._programs: dict[tuple[str, str], Program] = {}
-        self._starts = itertools.count()
+        self._fleet = Fleet(directory, seed, planted)
         self._expected_codes: set[int | None] = {None}
 
     def run(self, seconds: float) -> History:
         """Inject faults for at least so long and at least one round, let the work finish, and return the evidence."""
-        (self._directory / "notes").touch()
         with ExitStack() as stack:
             stack.enter_context(self._database)
             stack.enter_context(self._store)
             stack.callback(shutil.copy, self._store.log_path, self._directory / "store.log")
-            stack.callback(self._kill_programs)
+            stack.enter_context(self._second_store)
+            stack.callback(self._fleet.kill_all)
             self._url = self._database.create_database()
             create_tables(self._url)
             self._in_database = stack.enter_context(closing(DatabaseObserver(self._url)))
             asyncio.run(self._run(seconds))
-        self._history.counts.update(
-            {note: count for note, count in self._notes().items() if not note.startswith("ready ")}
-        )
+        for note, count in self._fleet.notes().items():
+            if not note.startswith(("ready ", "violation ", "timed out: ")):
+                self._history.counts[note] = count
         self._history.faults.update(self._proxy.injected)
         return self._history
 
     async def _run(self, seconds: float) -> None:
-        observer = self._in_store
-        async with self._kv, self._proxy:
+        async with self._kv, self._proxy, Client(self._second_store.endpoint, timeout=PATIENCE_SECONDS) as second_kv:
+            first = self._in_store
+            second = StoreObserver(second_kv, History(stored=self._history.diverted))
+            following = [first.follow_messages(), first.follow_jobs(), first.follow_batches()]
+            following += [second.follow_messages(), second.follow_jobs()]
             try:
-                following = [observer.follow_messages(), observer.follow_jobs(), observer.follow_batches()]
                 await _run_together([self._storm_and_finish(seconds)], [*following, self._supervise()])
             except* ViolationError:
-                for program in self._programs.values():
-                    program.send(signal.SIGUSR2)  # its stacks go to its log
+                self._fleet.dump_stacks()
                 await asyncio.sleep(1)
 
     async def _storm_and_finish(self, seconds: float) -> None:
-        for slot in SLOTS:
-            self._start(slot)
-        await self._until(self._are_ready, "the processes did not start")
+        for slot in [*SLOTS, WEB] if self._has_web else SLOTS:
+            may_relay = slot.role in ("relay", "web")
+            self._fleet.start(slot, self._proxy.endpoints if may_relay else self._store.endpoint, self._url)
+        await self._until(self._fleet.are_ready, "the processes did not start")
+        clients = [self._fleet.send_requests(Random(self._rng.random())) for _ in range(WEB_WORKERS) if self._has_web]
+        await _run_together([self._storm(seconds)], clients)
+        await self._finish()
+
+    async def _storm(self, seconds: float) -> None:
         await self._new_events_take_effect()
+        self._fleet.start(COMPETITOR, self._second_store.endpoint, self._url)  # The table now has its store.
         deadline = time.monotonic() + seconds
         while True:
             await _run_together([self._inject(faults) for faults in self._round()], [self._disturb_network()])
@@ -176,38 +135,21 @@ class Campaign:
                 break
         self._proxy.armed.clear()
         await self._until(lambda: not self._missing_situations(), lambda: f"never seen: {self._missing_situations()}")
-        await self._finish()
-
-    # Processes.
-
-    def _start(self, slot: tuple[str, str]) -> None:
-        role, style = slot
-        number = next(self._starts)
-        url = async_url(self._url) if style == "async" else self._url
-        endpoints = self._proxy.endpoints if role == "relay" else self._store.endpoint
-        settings = Settings(role, style, endpoints, url, str(self._directory), f"{self._seed}-{number}", self._planted)
-        module = "tests.campaigns.outbox.application"
-        self._programs[slot] = Program(f"{number}-{role}-{style}", self._directory, module, *settings)
-
-    def _kill_programs(self) -> None:
-        for program in self._programs.values():
-            program.kill()
-
-    def _notes(self) -> Counter[str]:
-        return Counter((self._directory / "notes").read_text().splitlines())
-
-    def _are_ready(self) -> bool:
-        notes = self._notes()
-        return all(f"ready {program.pid}" in notes for program in self._programs.values())
 
     async def _supervise(self) -> None:
         while True:
-            for program in self._programs.values():
-                if program.returncode not in self._expected_codes:
-                    self._history.findings.append(f"exit: {program.name} has ended with {program.returncode}")
+            self._check_processes()
             if self._history.violations():
                 raise ViolationError
             await asyncio.sleep(1)
+
+    def _check_processes(self) -> None:
+        for program in self._fleet.programs.values():
+            if program.returncode not in self._expected_codes:
+                self._history.findings.append(f"exit: {program.name} has ended with {program.returncode}")
+        for note in self._fleet.notes():
+            if note.startswith("violation "):
+                self._history.findings.append(note.removeprefix("violation "))
 
     # Waiting.
 
@@ -249,8 +191,8 @@ class Campaign:
 
     def _missing_situations(self) -> list[str]:
         """Return what has not occurred yet, and without which a clean run would prove little."""
-        seen = self._notes() + self._history.counts
-        needed = [JOBS, "rollbacks", "rollbacks to a savepoint"]
+        seen = self._fleet.notes() + self._history.counts
+        needed = [JOBS, *(note.value for note in Note if self._has_web or note not in (Note.WEB_COMMIT, Note.FORK))]
         if not isinstance(self._database, SQLite):  # which has one writer at a time
             needed.append(OVERTAKEN)
         return [situation for situation in needed if not seen[situation]]
@@ -267,7 +209,10 @@ class Campaign:
             writers += [partial(self._kill, Point.WRITER_AFTER_COMMIT)]
             relays += [partial(self._kill, Point.RELAY_BEFORE_TXN), partial(self._pause_relay, Point.RELAY_AFTER_TXN)]
             consumers += [partial(self._kill, Point.CONSUMER_BEFORE_COMMIT), self._pause_consumer]
-        groups = [writers, relays, consumers, servers]
+        if self._has_web:
+            writers += [partial(self._kill, Point.WORKER_BEFORE_COMMIT)]
+        timeouts = [partial(self._time_out, point) for point in (Point.BLOCKING_TIMEOUT, Point.ASYNC_TIMEOUT)]
+        groups = [writers, relays, consumers, timeouts, servers]
         for faults in groups:
             self._rng.shuffle(faults)
         return groups
@@ -282,31 +227,44 @@ class Campaign:
         with (self._directory / "faults.log").open("a") as log:
             print(time.strftime("%T"), fault, file=log)
 
-    async def _stop_at(self, point: Point, verb: str) -> tuple[str, str]:
-        """Wait until a process has stopped at a point, and return its slot."""
+    async def _spring(self, point: Point) -> int:
+        """Wait until a process has sprung the trap at a point, and return its id."""
         self._traps.arm(point)
-        pid = await self._until(partial(self._traps.collect, point), f"no {point} was found")
-        [slot] = [slot for slot, program in self._programs.items() if program.pid == pid]
-        self._count(f"{verb}: {slot[1]} {point}")
-        return slot
+        return await self._until(partial(self._traps.collect, point), f"no {point} was found")
+
+    async def _stop_at(self, point: Point, verb: str) -> int:
+        pid = await self._spring(point)
+        self._count(f"{verb}: {self._fleet.slot_of(pid).style} {point}")
+        return pid
 
     async def _kill(self, point: Point) -> None:
-        slot = await self._stop_at(point, "killed")
-        self._programs[slot].kill()
-        self._start(slot)
+        self._fleet.kill_and_replace(await self._stop_at(point, "killed"))
 
     async def _pause_relay(self, point: Point) -> None:
         """Resume the relay when its successor has stored its batch, and no message or job shows that any more."""
-        slot = await self._stop_at(point, "paused")
+        pid = await self._stop_at(point, "paused")
         await self._new_events_take_effect()
         await self._in_store.trim(self._in_database)
-        self._programs[slot].send(signal.SIGCONT)
+        self._fleet.signal(pid, signal.SIGCONT)
 
     async def _pause_consumer(self) -> None:
         """The message or job is redelivered while its claim is uncommitted, so the second claim has to wait."""
-        slot = await self._stop_at(Point.CONSUMER_BEFORE_COMMIT, "paused")
+        pid = await self._stop_at(Point.CONSUMER_BEFORE_COMMIT, "paused")
         await asyncio.sleep(1.5 * TTL)
-        self._programs[slot].send(signal.SIGCONT)
+        self._fleet.signal(pid, signal.SIGCONT)
+
+    async def _time_out(self, point: Point) -> None:
+        """Have a handler overrun its timeout. Repeat that if another fault has ended the attempt first."""
+        before = self._fleet.notes()[point]
+
+        async def has_timed_out() -> bool:
+            if self._fleet.notes()[point] == before:
+                await self._spring(point)
+                await asyncio.sleep(HANDLER_TIMEOUT_SECONDS + 0.5)
+            return self._fleet.notes()[point] > before
+
+        await self._until(has_timed_out, f"never seen: {point}")
+        self._count(point.value)
 
     async def _kill_store(self, seconds: float) -> None:
         self._count("killed: the store")
@@ -334,19 +292,21 @@ class Campaign:
 
     async def _finish(self) -> None:
         """Stop the writers, let the others finish their work, and stop those too."""
-        await self._until(self._are_ready, "the processes did not restart")
+        await self._until(self._fleet.are_ready, "the processes did not restart")
         self._expected_codes |= {0, -signal.SIGTERM}  # a process that has just restarted has no signal handler yet
         await self._stop(["writer"], signal.SIGUSR1)
+        await self._stop(["web", "competitor"], signal.SIGTERM)
         await self._until(self._is_drained, "the outbox, the queue or the topic was not drained")
         await self._stop(["relay", "consumer"], signal.SIGTERM)
         await self._until(lambda: not self._proxy.in_progress, "a late request was not delivered")
         await self._in_store.catch_up()
         self._history.committed = await self._in_database.committed()
         self._history.effects = await self._in_database.effects()
+        self._check_processes()
         self._history.is_complete = True
 
     async def _stop(self, roles: Sequence[str], how: signal.Signals) -> None:
-        programs = [program for (role, _), program in self._programs.items() if role in roles]
+        programs = [program for slot, program in self._fleet.programs.items() if slot.role in roles]
         for program in programs:
             program.send(how)
         await self._until(

@@ -18,6 +18,7 @@ class History:
 
     Attributes:
         stored: The messages in the order of delivery to a plain subscriber, and each job when it was enqueued.
+        diverted: The messages and jobs that have reached the second store.
         committed: The ids of the committed events. Read at the end, like ``effects``.
         effects: The events that the consumers have applied, in order.
         is_complete: Whether all work has finished, so that an event which is missing is lost.
@@ -30,6 +31,7 @@ class History:
     committed: set[str] = field(default_factory=set)
     effects: list[Event] = field(default_factory=list)
     is_complete: bool = False
+    diverted: list[Event] = field(default_factory=list)
     findings: list[str] = field(default_factory=list)
     faults: Counter[str] = field(default_factory=Counter)
     counts: Counter[str] = field(default_factory=Counter)
@@ -37,6 +39,7 @@ class History:
     def violations(self) -> list[str]:
         """Return the violations so far. Each starts with the name of its check and a colon."""
         found = list(self.findings)
+        found += (f"in the second store: {event}" for event in self.diverted)
         found += (f"stored twice: {event}" for event in _repeated(self.stored))
         found += (f"order in the store: {text}" for text in _out_of_order(self.stored))
         found += (f"applied twice: {event}" for event in _repeated(self.effects))

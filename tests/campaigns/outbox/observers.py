@@ -14,7 +14,7 @@ from recipes import Client, Queue, Topic
 from recipes.integrations._outbox.keys import OUTBOXES
 from recipes.jobs.queue.keys import DEAD, DELAYED, READY, id_in, queue_base
 from tests.campaigns.outbox.history import History
-from tests.campaigns.outbox.schema import TASK, TOPIC, Event, effects, events
+from tests.campaigns.outbox.schema import OUTBOX_TABLE, TASK, TOPIC, Event, effects, events
 
 T = TypeVar("T")
 
@@ -122,5 +122,5 @@ class DatabaseObserver:
     async def backlog(self) -> int:
         """Return the number of rows in the outbox."""
         return await self._query(
-            lambda connection: connection.scalar(select(func.count()).select_from(table("recipes_outbox")))
+            lambda connection: connection.scalar(select(func.count()).select_from(table(OUTBOX_TABLE)))
         )

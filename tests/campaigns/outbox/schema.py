@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Literal, NamedTuple
 
 from pydantic import BaseModel
@@ -9,10 +10,21 @@ from sqlalchemy import Column, Integer, MetaData, String, Table
 
 TOPIC = "events"
 TASK = "bank.audit"
+
+OUTBOX_TABLE = "kvserver_outbox"
+"""Django's name for it. All writers use this one table, so that the events of a key have one order."""
+
 ACCOUNTS = range(12)
+WEB_ACCOUNTS = range(12, 16)
+"""Those of gunicorn's workers. One that is paused as the relay keeps its row locks, which would stop the writers."""
 
 TTL = 3
 """The lease of every process, in seconds."""
+
+HANDLER_TIMEOUT_SECONDS = 4
+
+PATIENCE_SECONDS = 120.0
+"""What takes longer has stalled."""
 
 metadata = MetaData()
 
@@ -50,11 +62,28 @@ class Event(BaseModel):
     version: int | None = None
 
 
-class Settings(NamedTuple):
-    """The command line of a process."""
+class Note(StrEnum):
+    """What the processes report, and the campaign has to see before it ends."""
 
-    role: Literal["writer", "relay", "consumer"]
-    style: Literal["blocking", "async"]
+    ROLLBACK = "rollbacks"
+    SAVEPOINT_ROLLBACK = "rollbacks to a savepoint"
+    DJANGO_COMMIT = "commits by Django"
+    WEB_COMMIT = "commits by preloaded workers"
+    FORK = "forks with a connection in the pool"
+    MESSAGE_NACK = "nacks of a message after its claim"
+    JOB_NACK = "nacks of a job after its claim"
+    REFUSAL = "reports by the second store's relay that the table is taken"
+
+
+class Settings(NamedTuple):
+    """The command line of a process.
+
+    Attributes:
+        role: ``web`` writes and is a candidate for the relay. ``competitor`` is a candidate in the second store.
+    """
+
+    role: Literal["writer", "relay", "consumer", "web", "competitor"]
+    style: Literal["blocking", "async", "Django", "preloaded"]
     endpoints: str
     url: str
     directory: str

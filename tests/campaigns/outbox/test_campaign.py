@@ -44,3 +44,7 @@ def test_every_committed_event_takes_effect_once_and_in_order_under_faults(tmp_p
 def test_each_kind_of_violation_fails_its_check(stored: list[Event], effects: list[Event], checks: set[str]) -> None:
     history = History(stored, {event.id for event in CORRECT}, effects, is_complete=True)
     assert {violation.partition(":")[0] for violation in history.violations()} == checks
+
+
+def test_event_in_the_second_store_is_a_violation() -> None:
+    assert History(diverted=[JOB]).violations() == [f"in the second store: {JOB}"]
