@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from importlib import import_module
-from importlib.util import find_spec
 
 MOVED: dict[str, str] = {
     "recipes._base.functions": "recipes._base.callables",
@@ -286,10 +285,15 @@ def forward_released(package: str) -> Callable[[str], object]:
     def forward(name: str) -> object:
         if name[:1].isupper() and package in MOVED:
             return getattr(import_module(MOVED[package]), name)
+        module = f"{package}.{name}"
+        missing = f"module {package!r} has no attribute {name!r}"
         is_public = name.isidentifier() and not name.startswith("_")
-        if is_public and find_spec(f"{package}.{name}") is not None:
-            return import_module(f"{package}.{name}")
-        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        if not is_public and module not in MOVED:
+            raise AttributeError(missing)
+        try:
+            return import_module(module)
+        except ModuleNotFoundError as error:  # hasattr() and pickle expect this, also for a missing extra
+            raise AttributeError(missing) from (None if error.name == module else error)
 
     return forward
 

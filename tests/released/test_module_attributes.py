@@ -48,3 +48,16 @@ def test_modules_that_service_used_to_load_are_attributes_of_their_packages() ->
 def test_unknown_attribute_of_a_package_raises_attribute_error(name: str) -> None:
     assert not hasattr(recipes, name)
     assert not hasattr(recipes.jobs, name)
+
+
+def test_stub_of_a_module_is_returned_instead_of_the_module() -> None:
+    program = "sys.modules['recipes.testing'] = stub = object(); from recipes import testing; print(testing is stub)"
+    assert run(program) == "True\n"
+
+
+def test_module_whose_extra_is_missing_is_no_attribute() -> None:
+    assert run("sys.modules['grpc'] = None; print(hasattr(recipes.routing, 'grpc_aio'))") == "False\n"
+
+
+def test_private_module_that_has_moved_is_still_an_attribute() -> None:
+    assert run("print(hasattr(recipes, '_parts'))") == "True\n"
