@@ -100,6 +100,7 @@ class Layer:
         self.on_progress: Callable[[], None] | None = None
         self._announced: Progress | None = None
         self._seen = (0, 0)  # the active and the canary version that were last applied or rejected
+        self._before_canary: Candidate | None = None  # the last version in use that was not a canary
         self._cached: State = {}  # from before this process started
         self._was_stored = False  # distinguishes a deleted configuration from one that never existed
         self._is_provisional = True  # the store may have a better fallback than the version in use
@@ -147,6 +148,8 @@ class Layer:
                 yield fallback
             if not is_settled and self._has_default and active.raw:
                 yield NOTHING
+            if not is_settled and self._before_canary is not None:  # a plain put leaves no history
+                yield self._before_canary._replace(is_fallback=True)
         if in_use is not None and (in_use.raw != active.raw or in_use.is_fallback):
             yield in_use._replace(is_fallback=True)
 
@@ -176,6 +179,8 @@ class Layer:
         """Note the outcome of a reload, report it, and return the errors of the newly rejected versions."""
         before, self.in_use = self.in_use, choice.candidate
         self._log_change(before, choice.candidate)
+        if not choice.candidate.is_staged:
+            self._before_canary = choice.candidate
         self._seen = (stored.active.version, newest_revision(stored.rollout))
         uses_document = bool(choice.candidate.raw) and not choice.candidate.is_staged
         self._was_stored |= bool(stored.active.raw) or uses_document

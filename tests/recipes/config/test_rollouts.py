@@ -173,3 +173,16 @@ async def test_abort_falls_back_to_the_cache_file_only_if_the_process_has_used_n
         await store.abort()
         await network.settle()
         assert in_use(config) == ((DEFAULT_SIZE, 0) if is_started_first else (1, cached))
+
+
+async def test_aborted_canary_gives_way_to_a_kept_document_that_has_no_history(kv: Client, network: Network) -> None:
+    store = ConfigStore(kv, "c")
+    await kv.put("c", {"size": 1})
+    async with pool_config(network, on_deleted="keep") as config:
+        await kv.delete("c")
+        await config.wait_refused()
+        await store.stage({"size": 2}, labels=CANARY)
+        await config.wait_for(lambda pool: pool.size == 2)
+        await store.abort()
+        await network.settle()
+        assert (config.current.size, config.is_staged) == (1, False)
