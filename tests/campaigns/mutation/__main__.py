@@ -11,6 +11,7 @@ import sys
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from queue import SimpleQueue
 from random import Random
@@ -49,7 +50,8 @@ def select(filters: list[str], count: int, seed: int) -> list[Mutant]:
         raise SystemExit(f"No mutant matches {' or '.join(filters)}. The areas are: {', '.join(AREAS)}.")
     print(f"Drawing {min(count, len(population))} of {len(population)} mutants with seed {seed}.", flush=True)
     # Ranking by name keeps the sample nearly the same when some functions change.
-    return sorted(population, key=lambda mutant: Random(f"{seed} {mutant.name}").random())[:count]
+    ranked = sorted(population, key=lambda mutant: Random(f"{seed} {mutant.name}").random())
+    return list(islice(filter(Mutant.compiles, ranked), count))
 
 
 def try_all(
@@ -80,9 +82,12 @@ def report(outcomes: list[Outcome], equivalent: set[tuple[str, str]]) -> bool:
     killed = 0
     for outcome in sorted(outcomes, key=lambda outcome: outcome.mutant.name):
         mutant = outcome.mutant
-        if outcome.killer is not None:
+        if (mutant.name, mutant.change()) in equivalent:
+            if outcome.killer is not None:
+                print(f"\n{mutant.name} is listed as equivalent, but {outcome.killer} fails on it; correct one of them")
+        elif outcome.killer is not None:
             killed += 1
-        elif (mutant.name, mutant.change()) not in equivalent:
+        else:
             survivors.append(mutant)
             print(f"\n{mutant.name} (line {mutant.lines.start}) survived {outcome.tests} tests:\n{mutant.change()}")
     counted = killed + len(survivors)

@@ -6,6 +6,7 @@ decisions or are checked by the record of the public API.
 
 from __future__ import annotations
 
+import ast
 import difflib
 from collections import Counter
 from collections.abc import Iterator
@@ -106,6 +107,14 @@ class Mutant:
     def source(self) -> str:
         """Return the module with the change."""
         return self._mutated() + _UNRAISED_ERROR
+
+    def compiles(self) -> bool:
+        """Return whether it is valid Python. Cosmic Ray's negation of an assignment expression is not."""
+        try:
+            ast.parse(self._mutated())
+        except SyntaxError:
+            return False
+        return True
 
     def change(self) -> str:
         """Return the changed lines, as in a diff without indentation."""

@@ -6,12 +6,14 @@ import os
 import subprocess
 import sys
 from dataclasses import replace
+from unittest.mock import MagicMock
 
 import pytest
 
 pytest.importorskip("cosmic_ray")
 pytest.importorskip("fcntl")
 
+from tests.campaigns.mutation import trial
 from tests.campaigns.mutation.__main__ import Outcome, read_equivalent, report, select
 from tests.campaigns.mutation.areas import AREAS, ROOT
 from tests.campaigns.mutation.line_index import RecordedTest, choose_tests
@@ -99,6 +101,30 @@ def test_score_leaves_out_a_survivor_only_while_its_judged_change_is_the_same(ca
     assert "killed 1 of 2 mutants" in capsys.readouterr().out
     assert report(outcomes, {(survivor.name, survivor.change())})
     assert "killed 1 of 1 mutants" in capsys.readouterr().out
+
+
+def test_killed_mutant_that_is_listed_as_equivalent_is_reported_and_not_counted(capsys):
+    mutant = next(mutants_of(MODULE, SOURCE))
+    report([Outcome(mutant, 1, "test_gate")], {(mutant.name, mutant.change())})
+    printed = capsys.readouterr().out
+    assert "test_gate fails on it" in printed
+    assert "killed 0 of 0 mutants" in printed
+
+
+def test_test_that_fails_only_once_kills_no_mutant(monkeypatch):
+    mutant = next(mutants_of(MODULE, SOURCE))
+    flaky, killer = (RecordedTest(f"tests/recipes/locks/{name}", 1, False, {MODULE: [16]}) for name in "ab")
+    failures = [flaky.node_id, None, killer.node_id, killer.node_id]
+    monkeypatch.setattr(trial, "first_failure", lambda workspace, tests: failures.pop(0))
+    assert trial.find_killer(MagicMock(), mutant, [flaky, killer]) == killer.node_id
+
+
+def test_negated_assignment_expression_is_not_a_valid_mutant():
+    mutants = mutants_of(MODULE, "def f():\n    if found := g():\n        return\n")
+    assert [(mutant.operator, mutant.compiles()) for mutant in mutants] == [
+        ("AddNot", False),
+        ("RemoveStatement", True),
+    ]
 
 
 def test_every_judgement_of_equivalence_names_a_module_of_an_area():

@@ -25,7 +25,16 @@ def find_killer(workspace: Workspace, mutant: Mutant, tests: list[RecordedTest])
     likely = [test for test in tests if test.is_likely_to_kill(mutant)]
     others = [test for test in tests if not test.is_likely_to_kill(mutant)]
     with workspace.replaced(mutant.module, mutant.source()):
-        return first_failure(workspace, likely) or first_failure(workspace, others)
+        return _repeatable_failure(workspace, likely) or _repeatable_failure(workspace, others)
+
+
+def _repeatable_failure(workspace: Workspace, tests: list[RecordedTest]) -> str | None:
+    """Return the first test that also fails when it runs again, alone. A flaky test must not count as a kill."""
+    while failed := first_failure(workspace, tests):
+        if first_failure(workspace, [test for test in tests if test.node_id == failed]):
+            return failed
+        tests = [test for test in tests if test.node_id != failed]
+    return None
 
 
 def first_failure(workspace: Workspace, tests: list[RecordedTest]) -> str | None:
