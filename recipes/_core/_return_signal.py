@@ -13,14 +13,16 @@ class ReturnSignal:
 
     Attributes:
         is_set: Whether the handler has returned the item.
+        is_final: Whether it has rejected the item, which is then delivered again only if an operator retries it.
         is_held_back: Whether the handler has returned an earlier message of its batch with the same key. Unless the
             handler acknowledges this message, it is then delivered again too.
     """
 
-    __slots__ = ("_callbacks", "is_held_back", "is_set")
+    __slots__ = ("_callbacks", "is_final", "is_held_back", "is_set")
 
     def __init__(self) -> None:
         self.is_set = False
+        self.is_final = False
         self.is_held_back = False
         self._callbacks: list[Callable[[], None]] = []
 
@@ -28,8 +30,11 @@ class ReturnSignal:
         """Call a function when the signal is set."""
         self._callbacks.append(callback)
 
-    def set(self) -> None:
-        """Set the signal, and call each callback once."""
+    def set(self, *, final: bool) -> None:
+        """Set the signal, and call each callback once. Only the first call decides what happens to the item."""
+        if self.is_set:
+            return
+        self.is_final = final
         self.is_set = True
         while self._callbacks:
             self._callbacks.pop()()

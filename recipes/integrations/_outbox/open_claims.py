@@ -6,6 +6,7 @@ outcome depends on what the transaction wrote between the claim and that call:
 - If it wrote nothing, the claim is deleted, and the rest commits. That may be the other messages of a batch.
 - Otherwise the commit is refused. Those writes may be the item's effect, or only a part of it. Without the claim the
   redelivery would repeat them, and with the claim it would never complete them.
+- A reject causes no redelivery, so its writes commit, as they always have. The claim is deleted, with a warning.
 
 A batch also returns the later messages with the same key. The handler may have applied those at any time, so every
 write up to the commit counts for them.
@@ -136,6 +137,13 @@ class OpenClaims:
             last_write = writes if claim.writes_at_return is None else min(claim.writes_at_return, writes)
             if last_write == claim.writes_before:
                 claim.delete()
+            elif claim.item._return_signal.is_final:
+                claim.delete()
+                logger.warning(
+                    "the writes between the inbox's claim of %r and its reject() are committed without the claim, so a "
+                    "retry of its dead letter would repeat them: call reject() before you write",
+                    claim.item,
+                )
             elif any(other.item._is_acknowledged for other in claims):  # A rollback would lose that item.
                 logger.warning(
                     "the inbox's claim of %r commits although the item was returned, so its redelivery has no effect: "
@@ -156,7 +164,7 @@ def _may_have_written(sql: str, cursor: Any) -> bool:
 
 def _refusal(claim: _Claim) -> str:
     if claim.item._return_signal.is_set:
-        cause = "and then wrote to the database before it called nack(), reject() or release()"
+        cause = "and then wrote to the database before it called nack() or release()"
         fix = "make that call before you write, or write in a savepoint and roll that back"
     else:
         cause = "and then wrote to the database, but also returned an earlier message with the same key"

@@ -246,10 +246,10 @@ class Job(Held, Payload):
     def _return_signal(self) -> ReturnSignal:
         return ReturnSignal()
 
-    def _signal_return(self) -> None:
+    def _signal_return(self, *, final: bool = False) -> None:
         """Tell the inbox that the handler has returned the job. After an ack, that has no effect."""
         if not self._is_acknowledged:
-            self._return_signal.set()
+            self._return_signal.set(final=final)
 
     @property
     def _is_claim_deleted(self) -> bool:
@@ -321,7 +321,7 @@ class Job(Held, Payload):
         Raises:
             SessionLostError: the job was lost. See :meth:`ack` for other errors.
         """
-        self._signal_return()
+        self._signal_return(final=True)
         self._trace.failed("reject")
         await self._settle(self._record(error), None)
 

@@ -40,7 +40,7 @@ class _BatchDelivery(Delivery):
 
     def _signal_return(self, *, final: bool = False) -> None:
         holds_key = not (final or self._is_acknowledged or self._return_signal.is_set)
-        super()._signal_return()
+        super()._signal_return(final=final)
         later = self.next_of_key if holds_key else None
         while later is not None and not later._return_signal.is_held_back:
             later._return_signal.is_held_back = True

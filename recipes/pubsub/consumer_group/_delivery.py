@@ -73,7 +73,7 @@ class Delivery:
     def _signal_return(self, *, final: bool = False) -> None:
         """Tell the inbox that the handler has returned the message. After its own ack, that has no effect."""
         if not self._is_acknowledged:
-            self._return_signal.set()
+            self._return_signal.set(final=final)
 
     @any_thread
     def guard(self) -> Compare:

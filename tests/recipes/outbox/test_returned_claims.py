@@ -92,6 +92,16 @@ def test_commit_is_refused_after_a_write_between_claim_and_nack(shop, item, is_s
     assert (claims(shop), accounts(shop)) == (0, [])
 
 
+@both_kinds
+def test_failure_note_before_a_reject_commits_without_the_claim_and_with_a_warning(shop, item, caplog):
+    with shop.begin() as session:
+        assert shop.inbox.claim(session, item)
+        session.execute(OPEN_ACCOUNT)
+        item.reject("invalid")
+    assert (claims(shop), accounts(shop)) == (0, [1])
+    assert "call reject() before you write" in caplog.text
+
+
 @each_database
 def test_refused_commit_leaves_no_transaction_in_the_pool(shop, item):
     with shop.engine.connect() as connection:

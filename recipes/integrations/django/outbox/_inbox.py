@@ -50,9 +50,9 @@ class Inbox:
         A rollback removes the claim, so the next attempt gets True again. If another transaction has an uncommitted
         claim for the same item, this call waits for its outcome.
 
-        If the handler nacks, rejects or releases the item before the commit, the claim is not committed. If it has
-        written anything between the claim and that call, the commit rolls back and raises ``RuntimeError``. After such
-        a call, this method returns False.
+        If the handler nacks, rejects or releases the item before the commit, the claim is not committed, and this
+        method returns False from then on. If it has written anything between the claim and a nack or a release, the
+        commit rolls back and raises ``RuntimeError``.
 
         Args:
             item: The handler's ``Delivery`` or ``Job``. Each consumer group and each queue has claims of its own.
