@@ -88,6 +88,7 @@ def test_running_relay_campaigns_for_a_new_database_and_warns(new_engine, svc, m
     assert warning.index("first.db") < warning.index("second.db")
 
 
+@pytest.mark.slow
 def test_relay_gets_the_engine_from_the_context_of_the_start(new_engine, open_shop, svc, metadata):
     current = ContextVar[Engine]("engine")
     Outbox(svc, current.get, metadata=metadata)
@@ -135,6 +136,7 @@ def test_unusable_engine_is_refused_by_the_start_and_by_a_publish(new_engine, sv
             publish(Outbox(Service("other"), function, metadata=metadata), engine, "x")
 
 
+@pytest.mark.slow
 def test_cached_function_may_create_the_engine(new_engine, svc, metadata):
     get_engine = cache(partial(new_engine, "shop"))
     outbox = Outbox(svc, get_engine, metadata=metadata)
@@ -159,6 +161,7 @@ def test_outbox_inside_a_factory_is_advised_to_take_a_function(new_engine, metad
         Outbox(svc, new_engine("shop"), metadata=metadata)
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_async_outbox_uses_the_engine_that_a_resource_creates(node, namespace, metadata, sqlite_url):
     svc = recipes.Service("shop", endpoints=node.endpoint, namespace=namespace, ttl=60)
