@@ -22,7 +22,7 @@ from tests.campaigns.outbox.schema import ACCOUNTS, HANDLER_TIMEOUT_SECONDS, TAS
 from tests.campaigns.outbox.traps import Point, Traps
 
 CONCURRENT_TRANSACTIONS = 3
-THINK_SECONDS_MAX = 1.0
+THINK_SECONDS_MAX = 1.4
 
 HOLD_SECONDS = (0, 0, 0.05, 0.3)
 """How long a transaction stays open after its inserts, so that later rows are committed first."""

@@ -57,7 +57,8 @@ class Campaign:
         database: One of ``DATABASES``.
         store: The server, not started yet. The second store is another of its class.
         planted: The name of a bug, see :mod:`tests.campaigns.outbox.planted`.
-        is_short: Kill each kind of process at only one point, since restarts take most of a round's time.
+        is_short: Kill each kind of process at only one point, since restarts take most of a round's time. Only one
+            handler times out.
     """
 
     def __init__(
@@ -204,14 +205,15 @@ class Campaign:
         writers = [partial(self._kill, Point.WRITER_BEFORE_COMMIT)]
         relays = [partial(self._kill, Point.RELAY_AFTER_TXN), partial(self._pause_relay, Point.RELAY_BEFORE_TXN)]
         consumers = [partial(self._kill, Point.CONSUMER_AFTER_COMMIT)]
+        timeouts = [partial(self._time_out, Point.BLOCKING_TIMEOUT)]
         servers = [partial(kill, self._rng.uniform(0, 1.5 * TTL)) for kill in (self._kill_store, self._kill_database)]
         if not self._is_short:
             writers += [partial(self._kill, Point.WRITER_AFTER_COMMIT)]
             relays += [partial(self._kill, Point.RELAY_BEFORE_TXN), partial(self._pause_relay, Point.RELAY_AFTER_TXN)]
             consumers += [partial(self._kill, Point.CONSUMER_BEFORE_COMMIT), self._pause_consumer]
+            timeouts += [partial(self._time_out, Point.ASYNC_TIMEOUT)]
         if self._has_web:
             writers += [partial(self._kill, Point.WORKER_BEFORE_COMMIT)]
-        timeouts = [partial(self._time_out, point) for point in (Point.BLOCKING_TIMEOUT, Point.ASYNC_TIMEOUT)]
         groups = [writers, relays, consumers, timeouts, servers]
         for faults in groups:
             self._rng.shuffle(faults)
