@@ -706,6 +706,35 @@
 - heading: "## An outbox is not relayed"
   fixes:
     - messages:
+        - "…: this store takes over the table from another store"
+      fix: |
+        That is expected after a store was replaced or wiped. Otherwise this process is taking the events of another
+        deployment: stop it, and give it a database of its own. See
+        [One store for each table](outbox.md#one-store-for-each-table).
+    - messages:
+        - "…: its relay cannot record which store it serves"
+      fix: |
+        The rows are still relayed. Grant the relay's database user `INSERT` and `DELETE` on the table in the message.
+    - messages:
+        - "…: the service stops with rows left in the table"
+      fix: |
+        Nothing is lost, and the next relay moves the rows. Remove the cause in the message, or raise the service's
+        `drain` if that period was too short. See [Stopping](outbox.md#stopping).
+    - messages:
+        - the table is also used under another name
+      fix: |
+        Processes with and without the table's schema now elect one relay. Nothing needs to be done.
+    - messages:
+        - the engine function …
+      fix: |
+        The outbox or inbox has no engine in this process. Run the application's factory before you start the service, and
+        with Flask, start it inside `with app.app_context()`. See [Application factories](outbox.md#application-factories).
+    - messages:
+        - the running relay leaves … and its remaining rows
+      fix: |
+        The engine function has returned another database. That is harmless in a test that replaces its database. If the
+        application uses both, [create an outbox for each](outbox.md#application-factories).
+    - messages:
         - the database has not responded for … s
       fix: |
         The relay has resigned, and its rows wait in the table. Look for a lock on the outbox's table, an exhausted
@@ -713,6 +742,13 @@
   self_explanatory:
     - the outbox in DATABASES[…] was used inside a transaction on DATABASES[…]
     - an … for … was used in a transaction on …
+    - the inbox's claim of … commits although the item was returned
+    - the writes between the inbox's claim of
+    - an … was used in a session with several engines
+    - an … was used on a connection with AUTOCOMMIT
+    - the table … in … uses the storage engine …
+    - the outbox's row for the … … is lost
+    - autocommit is off on the SQLite database
     - the table was emptied or replaced
 
 - heading: "## A job runs twice"
