@@ -4,8 +4,11 @@ Such a call begins a new transaction. That is legal, since the caller may commit
 mistake. Two ends are reported:
 
 - The session is garbage-collected, or the process exits, while the transaction is open.
-- The session had committed before, the call began a transaction in which nothing else was written, and the session is
+- The session had committed before, the call began a transaction in which the ORM changed no object, and the session is
   closed without an exception. In every other case, ``close()`` is an ordinary way to roll back.
+
+A listener for ``do_orm_execute`` would also show other writes, but with SQLAlchemy 2.0 it makes the application's
+queries fail if they combine ``yield_per`` and ``selectinload``.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import sys
 from weakref import WeakKeyDictionary, WeakSet, finalize
 
 from sqlalchemy import Connection, event
-from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction, SessionTransactionOrigin
+from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from recipes._base.loggers import get_logger
 from recipes.integrations._outbox.rows import Envelope, Row
@@ -53,7 +56,6 @@ class _Watch:
         self._is_close_a_mistake = False
         for name in ("after_attach", "after_flush", "after_commit", "after_rollback"):
             event.listen(session, name, self._allow_close)
-        event.listen(session, "do_orm_execute", self._on_execute)
         event.listen(session, "after_transaction_end", self._on_end)
 
     def start(self, session: Session, row: Row, *, follows_commit: bool) -> None:
@@ -64,10 +66,6 @@ class _Watch:
 
     def _allow_close(self, *_: object) -> None:
         self._is_close_a_mistake = False
-
-    def _on_execute(self, statement: ORMExecuteState) -> None:
-        if not statement.is_select:
-            self._allow_close()
 
     def _on_end(self, _session: Session, transaction: SessionTransaction) -> None:
         if transaction.parent is not None or self._report is None:

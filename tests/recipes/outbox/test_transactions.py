@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 import pytest
 import sqlalchemy
-from sqlalchemy import Column, Integer, Table, event, literal_column, select
+from sqlalchemy import Column, ForeignKey, Integer, Table, event, literal_column, select
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session, registry
+from sqlalchemy.orm import Session, mapped_column, registry, relationship, selectinload
 
 import recipes
 from recipes.integrations.sqlalchemy import AsyncOutbox
@@ -220,13 +220,30 @@ def test_transaction_that_a_publish_begins_may_end_in_any_deliberate_way(shop, w
         session.add(shop.Account(id=1))
     with session:
         publish()
-        session.execute(shop.Account.__table__.insert().values(id=1))
+        session.add(shop.Account(id=1))
+        session.flush()
     with shop.engine.begin() as connection:
         session = Session(connection)
         publish()
     session = None
     gc.collect()
     assert (shop.rows(), warnings()) == (2, [])
+
+
+def test_session_can_stream_objects_with_their_relationships_after_a_publish(shop):
+    class Card(shop.Account.__base__):
+        __tablename__ = "cards"
+        id = mapped_column(ForeignKey("accounts.id"), primary_key=True)
+        account = relationship(shop.Account)
+
+    shop.metadata.create_all(shop.engine)
+    with Session(shop.engine) as session:
+        session.add(Card(account=shop.Account(id=1)))
+        shop.outbox.publish(session, "events", "issued")
+        session.commit()
+        session.expunge_all()
+        cards = select(Card).options(selectinload(Card.account)).execution_options(yield_per=10)
+        assert [card.account.id for card in session.scalars(cards)] == [1]
 
 
 def map_order(metadata):
