@@ -26,14 +26,20 @@ from recipes.integrations.sqlalchemy._session_binds import binds_of
 
 logger = get_logger("recipes.outbox")
 
-_have_committed: WeakSet[Session] = WeakSet()
+_unchanged_since_commit: WeakSet[Session] = WeakSet()
 _watches: WeakKeyDictionary[Session, _Watch] = WeakKeyDictionary()
 
 
 @event.listens_for(Session, "after_commit")
 def _note_commit(session: Session) -> None:
     """Listen to all sessions, because the commit precedes the outbox's first sight of one."""
-    _have_committed.add(session)
+    _unchanged_since_commit.add(session)
+
+
+@event.listens_for(Session, "after_flush")
+def _note_flush(session: Session, _context: object) -> None:
+    """Listen to all sessions, because a listener of the application that publishes cannot add one for its own event."""
+    _unchanged_since_commit.discard(session)
 
 
 def warn_if_never_committed(session: Session, row: Row, *, has_begun: bool) -> None:
@@ -45,7 +51,7 @@ def warn_if_never_committed(session: Session, row: Row, *, has_begun: bool) -> N
         return  # The owner of the connection can commit without the session.
     if session not in _watches:
         _watches[session] = _Watch(session)
-    _watches[session].start(session, row, follows_commit=has_begun and session in _have_committed)
+    _watches[session].start(session, row, follows_commit=has_begun and session in _unchanged_since_commit)
 
 
 class _Watch:
@@ -54,7 +60,7 @@ class _Watch:
     def __init__(self, session: Session) -> None:
         self._report: finalize[[str, int], Session] | None = None
         self._is_close_a_mistake = False
-        for name in ("after_attach", "after_flush", "after_commit", "after_rollback"):
+        for name in ("after_attach", "after_commit", "after_rollback"):
             event.listen(session, name, self._allow_close)
         event.listen(session, "after_transaction_end", self._on_end)
 
@@ -67,10 +73,10 @@ class _Watch:
     def _allow_close(self, *_: object) -> None:
         self._is_close_a_mistake = False
 
-    def _on_end(self, _session: Session, transaction: SessionTransaction) -> None:
+    def _on_end(self, session: Session, transaction: SessionTransaction) -> None:
         if transaction.parent is not None or self._report is None:
             return
-        if self._is_close_a_mistake and sys.exception() is None:
+        if self._is_close_a_mistake and session in _unchanged_since_commit and sys.exception() is None:
             self._report()
         self._report.detach()
         self._report = None

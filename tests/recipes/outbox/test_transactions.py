@@ -246,6 +246,14 @@ def test_session_can_stream_objects_with_their_relationships_after_a_publish(sho
         assert [card.account.id for card in session.scalars(cards)] == [1]
 
 
+def test_listener_of_one_session_can_publish_after_its_flush(shop, warnings):
+    with Session(shop.engine) as session:
+        event.listen(session, "after_flush", lambda *_: shop.outbox.publish(session, "events", "opened"))
+        session.add(shop.Account(id=1))
+        session.commit()
+    assert (shop.rows(), warnings()) == (1, [])
+
+
 def map_order(metadata):
     @dataclass
     class Order:
