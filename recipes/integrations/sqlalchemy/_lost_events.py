@@ -1,11 +1,11 @@
 """Warns of an event that was published after the session's transaction, and that nothing commits.
 
-Such a call begins a new transaction. That is legal, since the caller may commit it later, so only its end shows the
-mistake. Two ends are reported:
+Such a call is in a new transaction, which it or a read of an expired attribute has begun. That is legal, since the
+caller may commit it later, so only its end shows the mistake. Two ends are reported:
 
 - The session is garbage-collected, or the process exits, while the transaction is open.
-- The session had committed before, the call began a transaction in which the ORM changed no object, and the session is
-  closed without an exception. In every other case, ``close()`` is an ordinary way to roll back.
+- The session had committed before, has changed no object since, and is closed without an exception. In every other
+  case, ``close()`` is an ordinary way to roll back.
 
 A listener for ``do_orm_execute`` would also show other writes, but with SQLAlchemy 2.0 it makes the application's
 queries fail if they combine ``yield_per`` and ``selectinload``.
@@ -33,7 +33,8 @@ _watches: WeakKeyDictionary[Session, _Watch] = WeakKeyDictionary()
 @event.listens_for(Session, "after_commit")
 def _note_commit(session: Session) -> None:
     """Listen to all sessions, because the commit precedes the outbox's first sight of one."""
-    _unchanged_since_commit.add(session)
+    if not session.in_nested_transaction():  # The release of a savepoint has this event too.
+        _unchanged_since_commit.add(session)
 
 
 @event.listens_for(Session, "after_flush")
@@ -42,8 +43,8 @@ def _note_flush(session: Session, _context: object) -> None:
     _unchanged_since_commit.discard(session)
 
 
-def warn_if_never_committed(session: Session, row: Row, *, has_begun: bool) -> None:
-    """Watch the transaction in which a row was inserted. ``has_begun`` says whether the outbox's call began it."""
+def warn_if_never_committed(session: Session, row: Row) -> None:
+    """Watch the transaction in which a row was inserted."""
     transaction = session.get_transaction()
     if transaction is None or transaction.origin is not SessionTransactionOrigin.AUTOBEGIN:
         return
@@ -51,7 +52,7 @@ def warn_if_never_committed(session: Session, row: Row, *, has_begun: bool) -> N
         return  # The owner of the connection can commit without the session.
     if session not in _watches:
         _watches[session] = _Watch(session)
-    _watches[session].start(session, row, follows_commit=has_begun and session in _unchanged_since_commit)
+    _watches[session].start(session, row)
 
 
 class _Watch:
@@ -64,11 +65,11 @@ class _Watch:
             event.listen(session, name, self._allow_close)
         event.listen(session, "after_transaction_end", self._on_end)
 
-    def start(self, session: Session, row: Row, *, follows_commit: bool) -> None:
+    def start(self, session: Session, row: Row) -> None:
         """Watch the current transaction, unless this is not its first row."""
         if self._report is None:
             self._report = finalize(session, _warn, row.envelope, os.getpid())
-            self._is_close_a_mistake = follows_commit
+            self._is_close_a_mistake = True
 
     def _allow_close(self, *_: object) -> None:
         self._is_close_a_mistake = False

@@ -69,7 +69,6 @@ class _Writer:
 
     def _write(self, transaction: Transaction, payload: object, encode: Callable[[], Row]) -> Row:
         session = transaction() if isinstance(transaction, scoped_session) else transaction
-        has_begun = isinstance(session, Session) and not session.in_transaction()
         connection = self.transactions.connection_of(session, self._tables.table, payload)
         row = encode()  # only now, because the flush has given new objects their ids
         if commits_each_statement(connection):
@@ -80,7 +79,7 @@ class _Writer:
             self._insert(connection, row)
             self._wake_relay_on_commit(connection)
             if isinstance(session, Session):
-                warn_if_never_committed(session, row, has_begun=has_begun)
+                warn_if_never_committed(session, row)
         return row
 
     def _warn_of_autocommit(self) -> None:

@@ -202,6 +202,21 @@ def test_event_between_the_commit_and_the_close_is_reported(shop, warnings):
     assert "the task 'greet' is lost" in warning
 
 
+def test_event_with_an_attribute_that_was_read_after_the_commit_is_reported(shop, warnings):
+    with Session(shop.engine) as session:
+        with session.begin_nested():
+            session.add(shop.Account(id=1))
+        shop.outbox.publish(session, "events", "rolled back with its account")
+    assert warnings() == []
+    with Session(shop.engine) as session:
+        account = shop.Account(id=2)
+        session.add(account)
+        session.commit()
+        shop.outbox.publish(session, "events", "opened", key=account.id)
+    (warning,) = warnings()
+    assert "the topic 'events' is lost" in warning
+
+
 def test_transaction_that_a_publish_begins_may_end_in_any_deliberate_way(shop, warnings):
     def publish() -> None:
         shop.outbox.publish(session, "events", "x")
