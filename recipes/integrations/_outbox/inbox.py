@@ -113,7 +113,7 @@ class InboxCore:
             job_claim_id, claim_id = claim_id, digest(claim_id, called_ms, item.value.hex())
             insert = partial(self._insert_call, claim_id, job_claim_id, called_ms, transaction)
         delete = partial(transaction.delete, claim_id)
-        return transaction.open_claims.insert(item, insert, delete, transaction.has_unsent_changes)
+        return transaction.open_claims.insert(claim_id, item, insert, delete, transaction.has_unsent_changes)
 
     def _id_of(self, item: Delivery | Job) -> str:
         """Return a digest, which fits every index."""

@@ -45,6 +45,7 @@ class _Claim:
         writes_at_return: Their number when the handler returned the item, or None if it has not.
     """
 
+    id: str
     item: Delivery | Job
     delete: Callable[[], None]
     writes_before: int
@@ -54,6 +55,11 @@ class _Claim:
     def is_returned(self) -> bool:
         signal = self.item._return_signal
         return signal.is_set or (signal.is_held_back and not self.item._is_acknowledged)
+
+    def has_effect(self, writes: int) -> bool:
+        """Return whether a returned item may have been applied, given the number of the transaction's writes."""
+        last_write = writes if self.writes_at_return is None else min(self.writes_at_return, writes)
+        return last_write != self.writes_before
 
 
 class OpenClaims:
@@ -72,6 +78,7 @@ class OpenClaims:
 
     def insert(
         self,
+        claim_id: str,
         item: Delivery | Job,
         insert: Callable[[], bool],
         delete: Callable[[], None],
@@ -87,13 +94,23 @@ class OpenClaims:
         if item._return_signal.is_set:
             return False
         writes = self._writes
-        is_new = insert()
+        is_new = insert() or self._can_take_over(claim_id, item)
         self._writes = writes  # A claim is not the effect of an earlier item.
         if is_new:
-            claim = _Claim(item, delete, writes)
+            claim = _Claim(claim_id, item, delete, writes)
             self._claims.append(claim)
             item._return_signal.add_callback(partial(self._note_return, claim, has_unsent_changes))
         return is_new
+
+    def _can_take_over(self, claim_id: str, item: Delivery | Job) -> bool:
+        """Return whether this is the redelivery of an item whose claim the commit would delete."""
+        earlier = self._latest_claims().get(claim_id)
+        if earlier is None or earlier.item is item:
+            return False
+        return earlier.is_returned and not earlier.has_effect(self._writes)
+
+    def _latest_claims(self) -> dict[str, _Claim]:
+        return {claim.id: claim for claim in self._claims}
 
     def _note_return(self, claim: _Claim, has_unsent_changes: Callable[[], bool]) -> None:
         if any(claim is other for other in self._claims):
@@ -129,13 +146,12 @@ class OpenClaims:
         Raises:
             RuntimeError: The transaction may contain the effect of such an item.
         """
-        claims, writes = self._claims, self._writes
+        claims, writes = self._latest_claims().values(), self._writes
         self.clear()
         for claim in claims:
             if not claim.is_returned:
                 continue
-            last_write = writes if claim.writes_at_return is None else min(claim.writes_at_return, writes)
-            if last_write == claim.writes_before:
+            if not claim.has_effect(writes):
                 claim.delete()
             elif claim.item._return_signal.is_final:
                 claim.delete()

@@ -164,6 +164,20 @@ def test_nack_after_an_ack_keeps_the_claim(shop, item):
     assert (claims(shop), accounts(shop)) == (1, [1])
 
 
+def test_redelivery_in_the_transaction_of_the_nack_is_applied_once(shop):
+    queue = Queue(shop.svc.client, "mail")
+    queue.put("x")
+    with queue.consumer(ttl=60) as consumer, shop.begin() as session:
+        first = consumer.claim()
+        assert shop.inbox.claim(session, first)
+        first.nack()
+        second = consumer.claim()
+        assert shop.inbox.claim(session, second)
+        session.execute(OPEN_ACCOUNT)
+        assert not shop.inbox.claim(session, second)
+    assert (claims(shop), accounts(shop)) == (1, [1])
+
+
 def test_item_that_was_nacked_first_is_not_claimed(shop, item):
     item.nack()
     with shop.begin() as session:
