@@ -65,7 +65,7 @@ class Binding:
         self._is_async = is_async
         self._source: Engine | EngineFunction
         if callable(engine) and not isinstance(engine, _NOT_FUNCTIONS):
-            self._source = EngineFunction(engine, self._check, _label)
+            self._source = EngineFunction(engine, self._check_result, _label)
             label = f"the database of {self._source.name}"
         else:
             self._source = self._check(engine)
@@ -75,6 +75,10 @@ class Binding:
         self.function = self._source if isinstance(self._source, EngineFunction) else None
         self.database = Database(label, greenlet_spawn if is_async else None)
         register_after_fork(self)
+
+    def _check_result(self, result: object) -> Engine:
+        """A test that rolls back its changes replaces Flask-SQLAlchemy's ``db.engine`` with a connection."""
+        return self._check(result.engine if isinstance(result, Connection) else result)
 
     def _check(self, engine: object) -> Engine:
         """Validate an engine, and return the blocking one, which an async engine has inside."""

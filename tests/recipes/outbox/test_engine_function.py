@@ -137,6 +137,13 @@ def test_unusable_engine_is_refused_by_the_start_and_by_a_publish(new_engine, sv
 
 
 @pytest.mark.slow
+def test_function_may_return_the_connection_of_a_test_that_rolls_back(new_engine, svc, metadata):
+    outbox = Outbox(svc, lambda: connection, metadata=metadata)
+    with new_engine("shop").connect() as connection:
+        outbox.publish(connection, "events", "x")
+        assert connection.scalar(select(func.count()).select_from(metadata.tables["recipes_outbox"])) == 1
+
+
 def test_cached_function_may_create_the_engine(new_engine, svc, metadata):
     get_engine = cache(partial(new_engine, "shop"))
     outbox = Outbox(svc, get_engine, metadata=metadata)
