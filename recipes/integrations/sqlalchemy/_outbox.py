@@ -156,9 +156,6 @@ class Outbox:
 
         Args:
             session: The ``Session`` or ``Connection`` of the transaction.
-
-        Raises:
-            RuntimeError: The session's ``binds`` do not show which connection makes your changes in this database.
         """
         return self._writer.publish(session, topic, value, key, headers)
 

@@ -35,11 +35,7 @@ class BindChooser:
         self._has_warned = False
 
     def choose(self, session: Session, table: Table) -> Bind:
-        """Return the engine or connection that the caller's changes use. Warn if that is not certain.
-
-        Raises:
-            RuntimeError: The table would need a connection that none of the session's models uses.
-        """
+        """Return the engine or connection that the caller's changes use. Warn if that is not certain."""
         try:
             default = session.get_bind(clause=table.insert())  # a session may route reads to a replica
         except UnboundExecutionError:
@@ -65,12 +61,6 @@ class BindChooser:
                 self._chosen[transaction] = chosen
             return chosen
 
-        fallback = candidates.pop() if len(candidates) == 1 else default or self._binding.engine
-        if fallback not in configured:
-            raise RuntimeError(
-                f"an {self._binding.owner} for {location} cannot tell which engine of the session makes your changes "
-                f"in that database: {_advice(table)}"
-            )
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
@@ -78,7 +68,7 @@ class BindChooser:
                 self._binding.owner,
                 _advice(table),
             )
-        return fallback
+        return candidates.pop() if len(candidates) == 1 else default or self._binding.engine
 
 
 def _advice(table: Table) -> str:

@@ -115,13 +115,19 @@ def test_ambiguous_binds_are_warned_of_until_they_name_the_table(impatient_shop,
 
 def test_changes_that_are_bound_to_another_database_are_reported(shop, open_shop, tmp_path, warnings):
     other = open_shop(f"sqlite:///{tmp_path / 'other.db'}")
-    with Session(binds={shop.Account: other.engine}) as session, pytest.raises(RuntimeError, match="cannot tell"):
-        shop.outbox.publish(session, "events", "opened")
     with Session(shop.engine, binds={shop.Account: other.engine}) as session, session.begin():
         session.add(shop.Account(id=1))
         shop.outbox.publish(session, "events", "opened")
     (warning,) = warnings()
     assert "may commit without your changes" in warning
+
+
+def test_binds_without_an_engine_for_the_table_are_warned_of_and_the_event_is_kept(shop, open_shop, tmp_path, warnings):
+    other = open_shop(f"sqlite:///{tmp_path / 'other.db'}")
+    with Session(binds={shop.Account: other.engine}) as session, session.begin():
+        shop.outbox.publish(session, "events", "opened")
+    (warning,) = warnings()
+    assert ("may commit without your changes" in warning, shop.rows()) == (True, 1)
 
 
 def test_autocommit_is_warned_of_once_and_the_event_is_kept(open_shop, url, warnings):
