@@ -1,11 +1,14 @@
 """Warns of an event that was published after the session's transaction, and that nothing commits.
 
-Such a call begins a new transaction. That is legal, since the caller may commit it later, so only its end shows the
-mistake. Two ends are reported:
+Such a call is in a new transaction, which it or a read of an expired attribute has begun. That is legal, since the
+caller may commit it later, so only its end shows the mistake. Two ends are reported:
 
 - The session is garbage-collected, or the process exits, while the transaction is open.
-- The session had committed before, the call began a transaction in which nothing else was written, and the session is
-  closed without an exception. In every other case, ``close()`` is an ordinary way to roll back.
+- The session had committed before, has changed no object since, and is closed without an exception. In every other
+  case, ``close()`` is an ordinary way to roll back.
+
+A listener for ``do_orm_execute`` would also show other writes, but with SQLAlchemy 2.0 it makes the application's
+queries fail if they combine ``yield_per`` and ``selectinload``.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import sys
 from weakref import WeakKeyDictionary, WeakSet, finalize
 
 from sqlalchemy import Connection, event
-from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction, SessionTransactionOrigin
+from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from recipes._base.loggers import get_logger
 from recipes.integrations._outbox.rows import Envelope, Row
@@ -23,18 +26,25 @@ from recipes.integrations.sqlalchemy._session_binds import binds_of
 
 logger = get_logger("recipes.outbox")
 
-_have_committed: WeakSet[Session] = WeakSet()
+_unchanged_since_commit: WeakSet[Session] = WeakSet()
 _watches: WeakKeyDictionary[Session, _Watch] = WeakKeyDictionary()
 
 
 @event.listens_for(Session, "after_commit")
 def _note_commit(session: Session) -> None:
     """Listen to all sessions, because the commit precedes the outbox's first sight of one."""
-    _have_committed.add(session)
+    if not session.in_nested_transaction():  # The release of a savepoint has this event too.
+        _unchanged_since_commit.add(session)
 
 
-def warn_if_never_committed(session: Session, row: Row, *, has_begun: bool) -> None:
-    """Watch the transaction in which a row was inserted. ``has_begun`` says whether the outbox's call began it."""
+@event.listens_for(Session, "after_flush")
+def _note_flush(session: Session, _context: object) -> None:
+    """Listen to all sessions, because a listener of the application that publishes cannot add one for its own event."""
+    _unchanged_since_commit.discard(session)
+
+
+def warn_if_never_committed(session: Session, row: Row) -> None:
+    """Watch the transaction in which a row was inserted."""
     transaction = session.get_transaction()
     if transaction is None or transaction.origin is not SessionTransactionOrigin.AUTOBEGIN:
         return
@@ -42,7 +52,7 @@ def warn_if_never_committed(session: Session, row: Row, *, has_begun: bool) -> N
         return  # The owner of the connection can commit without the session.
     if session not in _watches:
         _watches[session] = _Watch(session)
-    _watches[session].start(session, row, follows_commit=has_begun and session in _have_committed)
+    _watches[session].start(session, row)
 
 
 class _Watch:
@@ -51,28 +61,23 @@ class _Watch:
     def __init__(self, session: Session) -> None:
         self._report: finalize[[str, int], Session] | None = None
         self._is_close_a_mistake = False
-        for name in ("after_attach", "after_flush", "after_commit", "after_rollback"):
+        for name in ("after_attach", "after_commit", "after_rollback"):
             event.listen(session, name, self._allow_close)
-        event.listen(session, "do_orm_execute", self._on_execute)
         event.listen(session, "after_transaction_end", self._on_end)
 
-    def start(self, session: Session, row: Row, *, follows_commit: bool) -> None:
+    def start(self, session: Session, row: Row) -> None:
         """Watch the current transaction, unless this is not its first row."""
         if self._report is None:
             self._report = finalize(session, _warn, row.envelope, os.getpid())
-            self._is_close_a_mistake = follows_commit
+            self._is_close_a_mistake = True
 
     def _allow_close(self, *_: object) -> None:
         self._is_close_a_mistake = False
 
-    def _on_execute(self, statement: ORMExecuteState) -> None:
-        if not statement.is_select:
-            self._allow_close()
-
-    def _on_end(self, _session: Session, transaction: SessionTransaction) -> None:
+    def _on_end(self, session: Session, transaction: SessionTransaction) -> None:
         if transaction.parent is not None or self._report is None:
             return
-        if self._is_close_a_mistake and sys.exception() is None:
+        if self._is_close_a_mistake and session in _unchanged_since_commit and sys.exception() is None:
             self._report()
         self._report.detach()
         self._report = None

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 import pytest
 import sqlalchemy
-from sqlalchemy import Column, Integer, Table, event, literal_column, select
+from sqlalchemy import Column, ForeignKey, Integer, Table, event, literal_column, select
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import Session, registry
+from sqlalchemy.orm import Session, mapped_column, registry, relationship, selectinload
 
 import recipes
 from recipes.integrations.sqlalchemy import AsyncOutbox
@@ -115,13 +115,19 @@ def test_ambiguous_binds_are_warned_of_until_they_name_the_table(impatient_shop,
 
 def test_changes_that_are_bound_to_another_database_are_reported(shop, open_shop, tmp_path, warnings):
     other = open_shop(f"sqlite:///{tmp_path / 'other.db'}")
-    with Session(binds={shop.Account: other.engine}) as session, pytest.raises(RuntimeError, match="cannot tell"):
-        shop.outbox.publish(session, "events", "opened")
     with Session(shop.engine, binds={shop.Account: other.engine}) as session, session.begin():
         session.add(shop.Account(id=1))
         shop.outbox.publish(session, "events", "opened")
     (warning,) = warnings()
     assert "may commit without your changes" in warning
+
+
+def test_binds_without_an_engine_for_the_table_are_warned_of_and_the_event_is_kept(shop, open_shop, tmp_path, warnings):
+    other = open_shop(f"sqlite:///{tmp_path / 'other.db'}")
+    with Session(binds={shop.Account: other.engine}) as session, session.begin():
+        shop.outbox.publish(session, "events", "opened")
+    (warning,) = warnings()
+    assert ("may commit without your changes" in warning, shop.rows()) == (True, 1)
 
 
 def test_autocommit_is_warned_of_once_and_the_event_is_kept(open_shop, url, warnings):
@@ -202,6 +208,21 @@ def test_event_between_the_commit_and_the_close_is_reported(shop, warnings):
     assert "the task 'greet' is lost" in warning
 
 
+def test_event_with_an_attribute_that_was_read_after_the_commit_is_reported(shop, warnings):
+    with Session(shop.engine) as session:
+        with session.begin_nested():
+            session.add(shop.Account(id=1))
+        shop.outbox.publish(session, "events", "rolled back with its account")
+    assert warnings() == []
+    with Session(shop.engine) as session:
+        account = shop.Account(id=2)
+        session.add(account)
+        session.commit()
+        shop.outbox.publish(session, "events", "opened", key=account.id)
+    (warning,) = warnings()
+    assert "the topic 'events' is lost" in warning
+
+
 def test_transaction_that_a_publish_begins_may_end_in_any_deliberate_way(shop, warnings):
     def publish() -> None:
         shop.outbox.publish(session, "events", "x")
@@ -220,13 +241,38 @@ def test_transaction_that_a_publish_begins_may_end_in_any_deliberate_way(shop, w
         session.add(shop.Account(id=1))
     with session:
         publish()
-        session.execute(shop.Account.__table__.insert().values(id=1))
+        session.add(shop.Account(id=1))
+        session.flush()
     with shop.engine.begin() as connection:
         session = Session(connection)
         publish()
     session = None
     gc.collect()
     assert (shop.rows(), warnings()) == (2, [])
+
+
+def test_session_can_stream_objects_with_their_relationships_after_a_publish(shop):
+    class Card(shop.Account.__base__):
+        __tablename__ = "cards"
+        id = mapped_column(ForeignKey("accounts.id"), primary_key=True)
+        account = relationship(shop.Account)
+
+    shop.metadata.create_all(shop.engine)
+    with Session(shop.engine) as session:
+        session.add(Card(account=shop.Account(id=1)))
+        shop.outbox.publish(session, "events", "issued")
+        session.commit()
+        session.expunge_all()
+        cards = select(Card).options(selectinload(Card.account)).execution_options(yield_per=10)
+        assert [card.account.id for card in session.scalars(cards)] == [1]
+
+
+def test_listener_of_one_session_can_publish_after_its_flush(shop, warnings):
+    with Session(shop.engine) as session:
+        event.listen(session, "after_flush", lambda *_: shop.outbox.publish(session, "events", "opened"))
+        session.add(shop.Account(id=1))
+        session.commit()
+    assert (shop.rows(), warnings()) == (1, [])
 
 
 def map_order(metadata):
