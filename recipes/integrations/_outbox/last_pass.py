@@ -15,7 +15,7 @@ from recipes._base.loggers import get_logger
 from recipes.client.lease_clock import SessionState, now
 from recipes.errors import ClientError
 from recipes.integrations._outbox.keys import OutboxKeys
-from recipes.integrations._outbox.tables import Database, DatabaseError, OutboxTable
+from recipes.integrations._outbox.tables import Database, DatabaseError, MissingTableError, OutboxTable
 from recipes.integrations._outbox.transfer import SupersededError, Transfer
 from recipes.service.runtime import Runtime
 
@@ -62,12 +62,14 @@ class LastPass:
         cause = "the stop was cut short"
         try:
             cause = await self._relay(deadline)
+        except MissingTableError:  # A test may drop its tables before it stops the service.
+            cause = ""
         except (ClientError, DatabaseError) as error:
             cause = str(error)
         except TimeoutError:
             cause = f"the store or the database has not responded for {STEP_SECONDS_MAX:g} s"
         finally:
-            if self._left is None and not has_written:
+            if cause and self._left is None and not has_written:
                 logger.info("%s: its rows were not counted at the stop: %s", self._subject, cause)
             elif cause:
                 logger.warning(

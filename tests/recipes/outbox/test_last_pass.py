@@ -93,6 +93,14 @@ def test_stop_warns_if_the_drain_period_is_over(open_shop, sqlite_url, caplog):
 
 
 @pytest.mark.usefixtures("_never_elected")
+def test_stop_does_not_warn_about_a_table_that_was_dropped(shop, caplog):
+    shop.publish("1")
+    with shop.svc:
+        shop.metadata.drop_all(shop.engine)
+    assert stop_warnings(caplog) == []
+
+
+@pytest.mark.usefixtures("_never_elected")
 @pytest.mark.parametrize("has_written", [False, True])
 def test_stop_without_a_database_warns_only_if_the_process_has_written(shop, caplog, has_written):
     if has_written:
