@@ -8,6 +8,7 @@ from typing import Any
 from sqlalchemy import (
     BigInteger,
     Column,
+    ColumnElement,
     Connection,
     Index,
     Integer,
@@ -104,10 +105,11 @@ class OutboxTables:
 
     def read_identity(self, connection: Connection) -> str | None:
         """Return the table's identity, or None if no relay has given it an id yet."""
-        rows = self._read_id_rows(connection)
+        # A serializable read on MariaDB locks its rows, and the relay has to replace the others.
+        rows = self._read_id_rows(connection, self._id_table.c.slot == 1)
         return None if rows is None else rows.identity
 
-    def _read_id_rows(self, connection: Connection) -> IdRows | None:
+    def _read_id_rows(self, connection: Connection, *conditions: ColumnElement[bool]) -> IdRows | None:
         kind = connection.dialect.name
         columns = self._id_table.c
         query = select(
@@ -117,7 +119,7 @@ class OutboxTables:
             literal_column(NOW_MS_EXPRESSIONS[kind], BigInteger).label("now_ms"),
         )
         with explain_missing(self._id_table):
-            found = connection.execute(query.order_by(columns.slot)).all()
+            found = connection.execute(query.where(*conditions).order_by(columns.slot)).all()
         if not found:
             return None
         random_id, _, database_name, now_ms = found[0]
@@ -145,7 +147,8 @@ class OutboxTables:
 
     def replace_slots(self, random_id: str, old: Collection[int], new: Collection[int]) -> None:
         with self._binding.own_connection(self._id_table) as connection:
-            connection.execute(self._id_table.delete().where(self._id_table.c.slot.in_([0, *old])))
+            for slot in old or [0]:  # one at a time, since a scan would wait for a writer's lock on the first row
+                connection.execute(self._id_table.delete().where(self._id_table.c.slot == slot))
             for slot in new:
                 _insert_if_absent(connection, self._id_table, {"slot": slot, "id": random_id})
 

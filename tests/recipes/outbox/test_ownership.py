@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator
 
 import pytest
-from sqlalchemy import make_url, text
+from sqlalchemy import create_engine, make_url, text
 
 from recipes.errors import RecipeError
 from recipes.integrations._outbox import ownership
@@ -127,6 +127,20 @@ def test_idle_relay_renews_its_record_and_deletes_the_old_times(open_shop, url, 
     for _ in range(2):
         shop.execute("DELETE FROM recipes_outbox_id WHERE slot > 1")
         until(lambda: max(id_rows(shop))[0] > 1)
+
+
+@pytest.mark.slow
+def test_renewal_does_not_wait_for_a_serializable_writer(open_shop, mariadb, monkeypatch):
+    monkeypatch.setattr(ownership, "RENEWALS_PER_PERIOD", 1e9)
+    url = mariadb.create_database()
+    shop, writer = open_shop(url), open_shop(create_engine(url, isolation_level="SERIALIZABLE"))
+    serve_once(shop)
+    age_record(shop)
+    aged = max(id_rows(shop))
+    with writer.begin() as session:
+        writer.outbox.publish(session, "events", "uncommitted")
+        shop.svc.start()
+        until(lambda: aged not in id_rows(shop))
 
 
 def test_namespaces_that_share_a_table_do_not_compete(open_shop, sqlite_url, namespace):

@@ -102,14 +102,15 @@ class OutboxTables:
 
     def read_identity(self) -> str | None:
         """Return the table's identity, or None if no relay has given it an id yet."""
-        rows = self._read_id_rows()
+        # A serializable read on MariaDB locks its rows, and the relay has to replace the others.
+        rows = self._read_id_rows(slot=1)
         return None if rows is None else rows.identity
 
-    def _read_id_rows(self) -> IdRows | None:
+    def _read_id_rows(self, **conditions: int) -> IdRows | None:
         with _objects("OutboxId", self._using) as objects:
             kind = connections[self._using].vendor
             context = RawSQL(DATABASE_NAME_QUERIES[kind], []), RawSQL(NOW_MS_EXPRESSIONS[kind], [])
-            found = list(objects.order_by("slot").values_list("id", "slot", *context))
+            found = list(objects.filter(**conditions).order_by("slot").values_list("id", "slot", *context))
         if not found:
             return None
         random_id, _, database_name, now_ms = found[0]
