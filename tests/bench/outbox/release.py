@@ -1,7 +1,7 @@
 """``python -m tests.bench.outbox.release``: the relay's drain rate and idle queries beside the last release's.
 
 Both versions use this tree's server, and the same rows. They take turns in the drain, whose ratio is the median of the
-rounds' ratios. Then both idle concurrently. It takes under two minutes, and exits with 1 if a ratio misses its limit.
+rounds' ratios. Then both idle concurrently. It takes four minutes, and exits with 1 if a ratio misses its limit.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def compare_idle(seconds: float) -> dict[str, list[float]]:
 def main() -> int:
     """Measure and print the table."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.outbox.release", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3, help="runs of the drain on each version")
+    parser.add_argument("--rounds", type=int, default=10, help="runs of the drain, each of which varies by a fifth")
     parser.add_argument("--seconds", type=float, default=2.0, help="the duration of one run of the drain")
     parser.add_argument("--rows", type=int, default=30_000, help="the backlog of one run of the drain")
     parser.add_argument("--idle-seconds", type=float, default=45.0, help="longer than the relay's periodic writes")
