@@ -725,7 +725,8 @@
       fix: |
         Processes with and without the table's schema now elect one relay. Nothing needs to be done.
     - messages:
-        - the engine function …
+        - the engine function … raised
+        - the engine function … returned None
       fix: |
         The outbox or inbox has no engine in this process. Run the application's factory before you start the service, and
         with Flask, start it inside `with app.app_context()`. See [Application factories](outbox.md#application-factories).

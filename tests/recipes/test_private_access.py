@@ -29,8 +29,8 @@ READERS = {
 }
 """The other packages that may read an attribute. Its underscore only hides it from applications."""
 
-FOREIGN = {"_callbacks", "_exit", "_fields", "_replace", "_transport"}
-"""Attributes of the standard library and of httpx whose names a class of ours happens to use too."""
+FOREIGN = {"_callbacks", "_deleted", "_dirty", "_exit", "_fields", "_new", "_replace", "_transport"}
+"""Attributes of the standard library, httpx and SQLAlchemy whose names a class of ours happens to use too."""
 
 
 def is_own(access: ast.Attribute) -> bool:
