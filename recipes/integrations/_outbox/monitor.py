@@ -80,6 +80,11 @@ class Monitor:
         self._commit_at = -math.inf
         self._measured_at = 0.0
 
+    @property
+    def has_seen_commit(self) -> bool:
+        """Whether this process has ever committed rows."""
+        return self._commit_at > -math.inf
+
     def note_commit(self) -> None:
         """Note that this process has committed rows, or is about to. Safe on any thread."""
         self._commit_at = now()

@@ -100,7 +100,7 @@ class OutboxCore:
         self.monitor.identity = None
 
     async def _finish(self, deadline: float) -> None:
-        last_pass = partial(self._relay.finish, deadline)
+        last_pass = partial(self._relay.finish, deadline, has_written=self.monitor.has_seen_commit)
         await (last_pass() if self._changing is None else self._changing.run_relay(last_pass))
 
     async def _relay_now(self) -> str:

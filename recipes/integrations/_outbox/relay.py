@@ -79,7 +79,6 @@ class Relay:
         self._failing_since = math.inf
         self.keys = KeyChoice(self._runtime.client, table, name)
         self._ownership = Ownership(self._runtime.client, database, table, name, subject)
-        self._has_written = False
         self._wake: Callable[[], None] | None = None
         if "." in name:  # A role needs the keys of the name without the schema too.
             self._runtime.uses.add(RecipeUse("election", outbox_base(name.rpartition(".")[2])))
@@ -95,8 +94,7 @@ class Relay:
         return self._wake is not None
 
     def wake(self) -> None:
-        """Note a commit, and have the relay read the table now if it runs in this process. Safe on any thread."""
-        self._has_written = True
+        """Have the relay read the table now, if it runs in this process. Safe on any thread."""
         if (wake := self._wake) is not None:
             wake()
 
@@ -219,7 +217,7 @@ class Relay:
             except ClientError as error:  # meanwhile, the polls find the rows
                 await retry.backoff(error)
 
-    async def finish(self, deadline: float) -> None:
+    async def finish(self, deadline: float, *, has_written: bool) -> None:
         """Relay the rows that are left when the service stops, until a time on the monotonic clock."""
 
         async def open_transfer(keys: OutboxKeys) -> Transfer:
@@ -228,7 +226,7 @@ class Relay:
             return self._transfer(keys)
 
         last_pass = LastPass(self._runtime, self._database, self._table, self._subject, self._find_keys, open_transfer)
-        await last_pass.run(deadline, has_written=self._has_written)
+        await last_pass.run(deadline, has_written=has_written)
 
     async def relay_now(self) -> str:
         """Move all rows without an election, for the test harness. Return why some are left, or "" if none is.
