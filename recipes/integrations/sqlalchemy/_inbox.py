@@ -9,7 +9,7 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine, MetaData
 from sqlalchemy.ext.asyncio import AsyncEngine
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.orm import Session
 
 from recipes.integrations._outbox.inbox import KEEP_CLAIMS, Claimable, ClaimTransaction, InboxCore, item_of
 from recipes.integrations.sqlalchemy._engines import Binding, table_name
@@ -20,6 +20,7 @@ from recipes.integrations.sqlalchemy._transactions import (
     Transaction,
     TransactionFinder,
     commits_each_statement,
+    unscoped,
 )
 from recipes.service.base import BaseService
 
@@ -43,7 +44,7 @@ class _Claimer:
                 "without AUTOCOMMIT"
             )
         # A scoped session depends on the thread, and a nack runs on the service's.
-        session = transaction() if isinstance(transaction, scoped_session) else transaction
+        session = unscoped(transaction)
         operations = ClaimTransaction(
             open_claims_of(connection),
             partial(self._table.insert, connection),

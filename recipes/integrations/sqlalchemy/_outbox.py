@@ -10,7 +10,7 @@ from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, MetaData, event
 from sqlalchemy.ext.asyncio import AsyncEngine
-from sqlalchemy.orm import Session, scoped_session
+from sqlalchemy.orm import Session
 
 from recipes._base.loggers import get_logger
 from recipes.integrations._outbox.outbox import OutboxCore
@@ -23,6 +23,7 @@ from recipes.integrations.sqlalchemy._transactions import (
     Transaction,
     TransactionFinder,
     commits_each_statement,
+    unscoped,
 )
 from recipes.pubsub.arguments import Publishable
 from recipes.service.base import BaseService
@@ -68,7 +69,7 @@ class _Writer:
         return job_id_of(self._write(transaction, (args, kwargs), partial(job_row, self._service, task, args, kwargs)))
 
     def _write(self, transaction: Transaction, payload: object, encode: Callable[[], Row]) -> Row:
-        session = transaction() if isinstance(transaction, scoped_session) else transaction
+        session = unscoped(transaction)
         connection = self.transactions.connection_of(session, self._tables.table, payload)
         row = encode()  # only now, because the flush has given new objects their ids
         if commits_each_statement(connection):

@@ -26,6 +26,11 @@ AsyncTransaction: TypeAlias = AsyncSession | async_scoped_session[Any] | AsyncCo
 _STORAGE_ENGINE = text(STORAGE_ENGINE_QUERY.format(schema=":schema", table=":table"))
 
 
+def unscoped(transaction: Transaction) -> Session | Connection:
+    """Return the calling thread's session for a scoped session, and any other transaction as it is."""
+    return transaction() if isinstance(transaction, scoped_session) else transaction
+
+
 class TransactionFinder:
     """Finds the connection on which an outbox or an inbox writes for its caller."""
 
@@ -44,8 +49,7 @@ class TransactionFinder:
         Args:
             payload: What the caller will encode. The mapped objects in it get the values that the database computes.
         """
-        if isinstance(transaction, scoped_session):
-            transaction = transaction()
+        transaction = unscoped(transaction)
         if isinstance(transaction, Session):
             transaction = self._connection_of_session(transaction, table, payload)
         if not isinstance(transaction, Connection):
