@@ -1302,6 +1302,11 @@
         Whatever the [broadcasts](pubsub.md#broadcasts) maintain in this process may be stale; pass `on_gap=` to
         rebuild it.
     - messages:
+        - "topic …: replay=True has no effect on a broadcast"
+      fix: |
+        Remove `replay=True`. Load the process's initial state from its source, or read the retained messages with
+        `Topic.subscribe(replay=True)`.
+    - messages:
         - topic names have no wildcards or placeholders
       fix: |
         Use [a prefix](pubsub.md#topic-prefixes). If the name has braces, check for a missing `f` before the string.

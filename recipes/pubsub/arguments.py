@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from enum import Enum
 from functools import lru_cache
-from typing import TypeAlias
+from typing import TypeAlias, cast
 from uuid import UUID
 
 from recipes._base.arguments import Undeclared, plain_name
@@ -19,6 +19,17 @@ Publishable: TypeAlias = Storable | Enum | UUID
 
 DEFAULT_TRIES: int = Undeclared(5)
 """The default of ``max_tries`` and of its alias ``tries``."""
+
+
+class _UndeclaredFlag(Undeclared):
+    """A default that signatures and messages show as a ``bool``, which cannot be subclassed."""
+
+    def __repr__(self) -> str:
+        return repr(bool(self))
+
+
+DEFAULT_REPLAY = cast(bool, _UndeclaredFlag(True))
+"""The default of a subscription's ``replay``. Compare with ``is`` to distinguish it from an explicit True."""
 
 _WILDCARD = re.compile(r"[*>]|\{.*\}|\.#$")
 

@@ -22,7 +22,7 @@ from recipes._base.lazy_module import LazyModule
 from recipes.client.event_loops.concurrency import prepare_for_late_patch
 from recipes.primitives.partitioner.partitioner import PARTITIONS_MAX
 from recipes.primitives.rate_limiter.limit import Limit, OnOutage
-from recipes.pubsub.arguments import Publishable, to_payload, topic_name
+from recipes.pubsub.arguments import DEFAULT_REPLAY, Publishable, to_payload, topic_name
 from recipes.pubsub.retention_policy import MESSAGES_KEPT, RetentionPolicy
 from recipes.pubsub.subscriber import Resync
 from recipes.pubsub.topic import SHARDS
@@ -283,7 +283,7 @@ class BaseService(Generic[Enqueued]):
         concurrency: int = 1,
         timeout: float | timedelta | None = None,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
-        replay: bool = True,
+        replay: bool = DEFAULT_REPLAY,
         on_dead_letter: Callable[[hints.DeadLetter], object] | None = None,
         pool: str = DEFAULT_POOL,
         broadcast: bool = False,
@@ -325,6 +325,7 @@ class BaseService(Generic[Enqueued]):
             batch: Pass a list of up to this many waiting messages, as ``list[Model]`` or ``list[Delivery]``. A batch
                 never waits to fill. One that fails is split, and only a message that fails alone uses an attempt.
         """
+        from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
         from recipes.service.declarations.broadcasts import broadcast_decorator
         from recipes.service.declarations.subscriptions import declare_subscription
 
@@ -346,7 +347,7 @@ class BaseService(Generic[Enqueued]):
             }
             if unusable := ", ".join(f"{option}=" for option, given in is_given.items() if given):
                 raise TypeError(f"a broadcast reaches every process once, without a consumer group: remove {unusable}")
-            return broadcast_decorator(self._runtime, topic, on_gap, timeout, is_prefix=prefix)
+            return broadcast_decorator(self._runtime, topic, on_gap, timeout, is_prefix=prefix, replay=replay)
         if prefix:
             raise TypeError(
                 "prefix=True needs broadcast=True, because a consumer group reads one topic; to share the work "
@@ -354,11 +355,7 @@ class BaseService(Generic[Enqueued]):
             )
         if on_gap is not None:
             raise TypeError("on_gap= needs broadcast=True; the messages that a consumer group loses are logged")
-        return partial(
-            declare_subscription,
-            self._runtime,
-            self._topics,
-            topic=topic,
+        options = SubscriptionOptions(
             group=self.name if group is None else group,
             max_tries=max_tries,
             retry_delay=retry_delay,
@@ -372,6 +369,7 @@ class BaseService(Generic[Enqueued]):
             match=match,
             batch=batch,
         )
+        return partial(declare_subscription, self._runtime, self._topics, topic, options)
 
     def cron(
         self,

@@ -143,7 +143,7 @@ class Runtime:
         self.workload = workload
         self.is_blocking = is_blocking
         self.expose = expose
-        self.group_overrides: Mapping[str, object] = {}
+        self.group_overrides: Mapping[str, Any] = {}
         self.uses: set[RecipeUse] = set()
         self.declarations = Declarations(name)
         self.broadcasts: dict[str, Broadcast] = {}

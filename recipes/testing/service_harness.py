@@ -284,7 +284,7 @@ class ServiceHarness:
         keys = TopicKeys(subscription.name)
         layout = await read_layout(self._client, keys, subscription.group)
         shards = [ShardProgress(0)] if layout is None else layout.shards
-        is_endless = isinstance(subscription, Subscription) and subscription.options["max_tries"] is None
+        is_endless = isinstance(subscription, Subscription) and subscription.options.max_tries is None
         stuck_keys = given_up.keys_in(subscription, shards) if is_endless else set()
         revived = keys.dead_letters(subscription.group)[2]
         waiting = [item.key.removeprefix(revived) for item in await self._client.range(revived, prefix=True)]

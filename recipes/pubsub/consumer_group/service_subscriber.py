@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from datetime import timedelta
 
 from recipes._core.host import Host
 from recipes.client.client import Client
 from recipes.pubsub.consumer_group._ready_shards import NextAttempt
+from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber
 from recipes.pubsub.consumer_group.shard_count import DeclaredShardCount
@@ -18,11 +19,28 @@ class ServiceSubscriber(GroupSubscriber):
     """A member that joins with any stored number of shards. If ``declares_shards``, the group converts to its own."""
 
     def __init__(
-        self, client: Client, keys: TopicKeys, group: str, *, declares_shards: bool, batch: int = 1, **options: Any
+        self,
+        client: Client,
+        keys: TopicKeys,
+        options: SubscriptionOptions,
+        *,
+        shards: int,
+        declares_shards: bool,
+        ttl: int | timedelta,
     ) -> None:
         self._declares_shards = declares_shards
-        super().__init__(client, keys, group, **options)
-        self._batch = batch
+        super().__init__(
+            client,
+            keys,
+            options.group,
+            shards=shards,
+            replay=options.replay,
+            max_tries=options.max_tries,
+            ttl=ttl,
+            retry_delay=options.retry_delay,
+            keep=options.keep,
+        )
+        self._batch = options.batch or 1
 
     async def create_group(self) -> None:
         """Create the group without joining it, unless it exists."""

@@ -8,6 +8,8 @@ from datetime import timedelta
 from typing import Any
 
 from recipes._base.callables import check_function, function_name, perform
+from recipes._base.loggers import get_logger
+from recipes.pubsub.arguments import DEFAULT_REPLAY
 from recipes.pubsub.subscriber import Resync
 from recipes.service.declarations.handler_invocation import Invoker
 from recipes.service.handlers.declaration_record import Declaration
@@ -15,6 +17,8 @@ from recipes.service.handlers.handler_signature import F, HandlerSignature
 from recipes.service.runtime import Runtime
 from recipes.service.topics.broadcast import Broadcast
 from recipes.service.topics.subscription import MessageParser
+
+logger = get_logger("recipes.service.topics.broadcast")
 
 
 def broadcast_decorator(
@@ -24,8 +28,15 @@ def broadcast_decorator(
     timeout: float | timedelta | None,
     *,
     is_prefix: bool,
+    replay: bool,
 ) -> Callable[[F], F]:
     """Return a decorator that declares a broadcast subscription."""
+    if replay and replay is not DEFAULT_REPLAY:
+        logger.warning(
+            "topic %r: replay=True has no effect on a broadcast, which gets only the messages published after the "
+            "start; remove it, and read earlier messages with Topic.subscribe(replay=True)",
+            topic,
+        )
     report_gap = _gap_handler(runtime, on_gap, topic)
 
     def decorate(function: F) -> F:

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import replace
-from datetime import timedelta
+from dataclasses import fields, replace
 from functools import partial
-from typing import Any
 
 from recipes._base.arguments import in_seconds, whole_number
 from recipes._core.attempt import Handler
 from recipes.jobs.queue.retry_filter import RetryFilter
 from recipes.pubsub.consumer_group._batch import Batch
 from recipes.pubsub.consumer_group._ready_shards import NextAttempt, in_batches, one_by_one
-from recipes.pubsub.consumer_group.dead_letters import DeadLetter
+from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
 from recipes.pubsub.consumer_group.service_subscriber import ServiceSubscriber
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import SHARDS
@@ -27,39 +25,34 @@ from recipes.service.topics._subscription_record import Subscription
 from recipes.service.topics.registry import TopicRegistry
 from recipes.service.topics.subscription import MessageParser, settle_invalid_batch, settle_without_retry
 
+PER_HANDLER_OPTIONS = ("timeout", "retry_on")
+"""The options in which the handlers that share a member may differ."""
+
 
 def declare_subscription(
-    runtime: Runtime,
-    topics: TopicRegistry,
-    function: F,
-    *,
-    topic: str,
-    group: str,
-    concurrency: int,
-    timeout: float | timedelta | None,
-    on_dead_letter: Callable[[DeadLetter], object] | None,
-    pool: str,
-    retry_on: type[Exception] | tuple[type[Exception], ...] | None,
-    match: str | None,
-    batch: int | None,
-    **group_options: Any,
+    runtime: Runtime, topics: TopicRegistry, topic: str, options: SubscriptionOptions, function: F
 ) -> F:
     """Declare a subscription. Its topic's shards may be declared later, until the start."""
+    match = options.match
+    batch = options.batch
     signature = HandlerSignature(function, "subscribe")
     _check_match(runtime, signature, match, batch)
     invoke = Invoker(runtime, function, signature, "subscription", topic)
     parser = MessageParser(signature, is_batch=batch is not None)
-    seconds = Handler.checked(function, timeout).timeout
-    is_retried = RetryFilter(Exception if retry_on is None else retry_on)
-    whole_number("concurrency", concurrency)
-    hook = dead_letter_hook(runtime, on_dead_letter, topic)
+    seconds = Handler.checked(function, options.timeout).timeout
+    is_retried = RetryFilter(Exception if options.retry_on is None else options.retry_on)
+    concurrency = whole_number("concurrency", options.concurrency)
+    hook = dead_letter_hook(runtime, options.on_dead_letter, topic)
 
     def join() -> ServiceSubscriber:
-        chosen: dict[str, Any] = {"ttl": runtime.ttl, "batch": batch or 1, **group_options, **runtime.group_overrides}
         shards = topics.shards_of(topic)
-        keys = TopicKeys(topic)
         return ServiceSubscriber(
-            runtime.client, keys, group, shards=shards or SHARDS, declares_shards=shards is not None, **chosen
+            runtime.client,
+            TopicKeys(topic),
+            replace(options, **runtime.group_overrides),
+            shards=shards or SHARDS,
+            declares_shards=shards is not None,
+            ttl=runtime.ttl,
         )
 
     def run(next_attempt: NextAttempt) -> Awaitable[None]:
@@ -75,18 +68,17 @@ def declare_subscription(
         next_attempt = in_batches(batch_handler, whole_number("batch", batch), is_retried)
 
     join()  # validates the arguments now
-    shared = {"match": match, "concurrency": concurrency, "on_dead_letter": on_dead_letter, "pool": pool}
     record = Subscription(
         kind="subscription",
         name=topic,
-        group=group,
+        group=options.group,
         function=function,
         invoke=invoke,
         run=partial(run, next_attempt),
         resolve=parser.resolve,
         concurrency=concurrency,
-        pool=pool_name(pool),
-        options={**shared, **{name: in_seconds(value) for name, value in group_options.items()}},
+        pool=pool_name(options.pool),
+        options=options,
         create_group=lambda: join().create_group(),
     )
     if match is None:
@@ -141,10 +133,12 @@ def _declare_kind(
         runtime.declare(record)
 
 
-def _check_agreement(record: Subscription, earlier: Mapping[str, object]) -> None:
-    for name, value in record.options.items():
-        if value != earlier[name]:
+def _check_agreement(record: Subscription, earlier: SubscriptionOptions) -> None:
+    for name in (option.name for option in fields(earlier) if option.name not in PER_HANDLER_OPTIONS):
+        expected = in_seconds(getattr(earlier, name))
+        value = in_seconds(getattr(record.options, name))
+        if value != expected:
             raise ValueError(
                 f"the handlers of the {record.description} share one member, so they need the same {name}=; one has "
-                f"{earlier[name]!r} and another {value!r}"
+                f"{expected!r} and another {value!r}"
             )

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
 from recipes._base.loggers import get_logger
 from recipes.errors import ClientError
+from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
 from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.topics._kinds import KindHandler
 
@@ -23,13 +24,13 @@ class Subscription(Declaration):
     """A member of a consumer group. With ``match=`` it has several handlers, and the last one's record stands for all.
 
     Attributes:
-        options: The arguments that apply to the whole group, by name.
+        options: The decorator's arguments.
         create_group: Creates the group, unless it exists.
         kind_handler: This record's own handler, if it has ``match=``.
         siblings: The records of the earlier handlers that share the member.
     """
 
-    options: Mapping[str, object]
+    options: SubscriptionOptions
     create_group: Callable[[], Awaitable[None]]
     kind_handler: KindHandler | None = None
     siblings: tuple[Subscription, ...] = ()
@@ -49,7 +50,7 @@ async def create_groups(declarations: Iterable[Declaration]) -> None:
         except ClientError as error:  # the member tries again when it joins, and reports what fails then
             logger.debug("the group of the %s is not created yet: %s", subscription.description, error)
 
-    wanted = [one for one in declarations if isinstance(one, Subscription) and not one.options["replay"]]
+    wanted = [one for one in declarations if isinstance(one, Subscription) and not one.options.replay]
     with suppress(TimeoutError):
         async with asyncio.timeout(START_SECONDS):
             await asyncio.gather(*map(create, wanted))

@@ -10,8 +10,6 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
 
-import pytest
-
 from recipes import Service
 from tests.recipes.pairwise import oracle
 from tests.recipes.pairwise.table import (
@@ -154,7 +152,6 @@ REFUSALS = (
         Refusal(when(declaration="broadcast", **{option: used(option)}), f"remove {option}=")
         for option in ("retry_on", "concurrency", "on_dead_letter", "keep", "pool", "group")
     ),
-    Refusal(when(declaration="broadcast", replay="True"), "replay"),
 )
 
 _HAS_RETRIES = other_than("max_tries", "1")
@@ -181,11 +178,6 @@ FAULTS = (
         "after one crash, a batch handler with max_tries=1 gets one message per call",
         oracle.BatchSizeError,
         (when(declaration="batch", ending="crash", max_tries="1"),),
-    ),
-    Fault(
-        "broadcast=True with replay=True is accepted, and replays nothing",
-        pytest.fail.Exception,
-        (when(declaration="broadcast", replay="True"),),
     ),
 )
 
