@@ -1302,6 +1302,18 @@
         Whatever the [broadcasts](pubsub.md#broadcasts) maintain in this process may be stale; pass `on_gap=` to
         rebuild it.
     - messages:
+        - "…: this member has no handler for …, but member … has"
+        - "…: the last member with a handler for … has left"
+      fix: |
+        The members of a group [declare different kinds](pubsub.md#add-or-remove-a-kind-in-a-rolling-deploy). Finish the
+        deploy, and then retry the group's dead letters. The second warning is expected if the deploy removes the kind.
+        Otherwise restore the handler, and replay the ignored messages with `kvctl topics seek`.
+    - messages:
+        - "…: member … does not record its kinds"
+      fix: |
+        Upgrade every member of the group before you publish a new [kind](pubsub.md#kinds). If the deploy adds no kind, or
+        the member comes from `Topic.consume`, there is nothing to do.
+    - messages:
         - "topic …: replay=True has no effect on a broadcast"
       fix: |
         Remove `replay=True`. Load the process's initial state from its source, or read the retained messages with

@@ -14,6 +14,7 @@ COUNT = "count"
 ASSIGNMENT = "assignment"
 LEADER = "leader"
 MEMBERS = "members/"
+MEMBER_METADATA = "metadata/"
 PARTITION_CLAIMS = "claims/"
 
 PARTITIONER_PATTERNS = {

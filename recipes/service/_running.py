@@ -3,7 +3,7 @@
 from recipes.service.handler_loops import HandlerLoops
 from recipes.service.problem_record import ProblemRecord
 from recipes.service.startup_report import report_late, report_shutdown_limits, report_start, report_unregistered
-from recipes.service.topics._subscription_record import create_groups
+from recipes.service.topics._subscription_record import create_groups, wait_for_kinds
 from recipes.service.topics.broadcast import BroadcastLoops
 
 __all__ = [
@@ -15,4 +15,5 @@ __all__ = [
     "report_shutdown_limits",
     "report_start",
     "report_unregistered",
+    "wait_for_kinds",
 ]

@@ -321,7 +321,7 @@ class BaseService(Generic[Enqueued]):
                 timeout is a ``TimeoutError``. A message whose process died is always redelivered.
             match: The field that names a message's kind, such as ``"kind"``. The function gets the kinds that its
                 model declares there, with a ``Literal`` or an enum. Several functions may then share the topic and the
-                group, and a key's order holds across them. Other kinds are acknowledged without a call.
+                group, and a key's order holds across them. A kind that no live member declares is ignored.
             batch: Pass a list of up to this many waiting messages, as ``list[Model]`` or ``list[Delivery]``. A batch
                 never waits to fill. One that fails is split, and only a message that fails alone uses an attempt.
         """

@@ -363,11 +363,13 @@ class Runtime:
                 run.loops.start()
             shared = self.host.shared_session if run.loops is not None and run.loops.has_handlers else None
             run.reader_records = [config_internals.reader_record(one, self.name, shared) for one in self.configs]
-        if shared is not None:
-            await first_of(self._wait_for_session(shared, deadline), run.hurried.wait(), run.ended.wait())
+        if shared is not None and workload is not None:
+            await first_of(self._wait_for_handlers(shared, workload, deadline), run.hurried.wait(), run.ended.wait())
 
-    async def _wait_for_session(self, shared: SharedSession, deadline: float) -> None:
-        """Wait briefly for the handlers' lease, so that ``health().ok`` is true when the start returns."""
+    async def _wait_for_handlers(self, shared: SharedSession, workload: Workload, deadline: float) -> None:
+        """Wait briefly for the handlers' lease, so that ``health().ok`` is true after the start, and for new kinds."""
+        # Both steps share a round trip, because the lease was requested when the service was opened.
+        await running.wait_for_kinds(workload.select(self.declarations))
         with suppress(TimeoutError):
             async with asyncio.timeout(max(deadline - now(), SESSION_SECONDS_MIN)):
                 await self._request_lease(shared)

@@ -8,15 +8,18 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from typing import Literal
 
 import pytest
+from pydantic import BaseModel
 
 from recipes.primitives.partitioner.rebalancing import Assignment
-from recipes.sync import Client, Topic
+from recipes.service.topics import _subscription_record
+from recipes.sync import Client, Service, Topic
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_commands import kvctl
-from tests.released.checkout import FOURTH, LATEST, LATEST_VERSION, ROOT, SEVENTH, checkout
-from tests.support.waiting import until
+from tests.released.checkout import EIGHTH, FOURTH, LATEST, LATEST_VERSION, ROOT, SEVENTH, checkout
+from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -43,10 +46,34 @@ async def main():
 asyncio.run(main())
 """
 
+KINDS_PROGRAM = f"""
+import sys
+from typing import Literal
+from pydantic import BaseModel
+from recipes.sync import Service
+
+class Placed(BaseModel):
+    kind: Literal["placed"]
+
+svc = Service("shop", endpoints=sys.argv[1], ttl=600)
+svc.topic("orders", shards={SHARDS})
+
+@svc.subscribe("orders", match="kind")
+def placed(event: Placed):
+    svc.client.put("handled/old", event.kind)
+
+with svc:
+    sys.stdin.read()
+"""
+
+
+class PlacedOrRefunded(BaseModel):
+    kind: Literal["placed", "refunded"]
+
 
 @contextmanager
-def instance(packages: Path, endpoint: str) -> Iterator[subprocess.Popen[bytes]]:
-    command = [sys.executable, "-P", "-c", PROGRAM, endpoint]
+def instance(packages: Path, endpoint: str, program: str = PROGRAM) -> Iterator[subprocess.Popen[bytes]]:
+    command = [sys.executable, "-P", "-c", program, endpoint]
     with subprocess.Popen(command, env={**os.environ, "PYTHONPATH": str(packages)}, stdin=subprocess.PIPE) as process:
         try:
             yield process
@@ -105,3 +132,40 @@ def test_pause_names_only_the_members_that_ignore_it(release: str, ignores_pause
         assert "paused" in output
         assert (f":{old.pid}-" in output) == ignores_pause
         assert f":{current.pid}-" not in output
+
+
+def test_member_with_kinds_shares_a_group_with_0_8_0_and_warns_that_it_would_ignore_a_new_kind(
+    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_subscription_record, "START_SECONDS", SECONDS_MAX)
+    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
+    with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv, ExitStack() as stack:
+        svc = Service("shop", endpoints=node.endpoint, ttl=600)
+        handled = []
+
+        @svc.subscribe("orders", match="kind", max_tries=1)
+        def handle(event: PlacedOrRefunded) -> None:
+            handled.append(event.kind)
+
+        def has_owners(count: int) -> bool:
+            claims = kv.range(BASE + "claims/", prefix=True)
+            return len(claims) == SHARDS and len({claim.text for claim in claims}) == count
+
+        def publish_to_each_shard(kind: str) -> None:
+            for key in KEYS:
+                svc.publish("orders", {"kind": kind}, key=key)
+
+        old = stack.enter_context(instance(checkout(EIGHTH), node.endpoint, KINDS_PROGRAM))
+        until(lambda: has_owners(1))
+        with svc:
+            [warning] = [text for text in caplog.messages if "does not record its kinds" in text]
+            assert f":{old.pid}-" in warning
+            until(lambda: has_owners(2))
+            publish_to_each_shard("audited")
+            publish_to_each_shard("placed")
+            until(lambda: handled and kv.get("handled/old"))
+
+            old.communicate(timeout=60)
+            publish_to_each_shard("refunded")
+            until(lambda: handled == ["placed", "refunded", "refunded"])
+        assert Topic(kv, "orders").consume("shop").dead_letters() == []

@@ -20,9 +20,9 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.retry import is_transient
 from recipes.client.session import Attempts, Session
-from recipes.client.txn import Compare, Get, Put
+from recipes.client.txn import Compare, Delete, Get, Put
 from recipes.errors import ClientError, SessionLostError
-from recipes.primitives.keys import LEADER, MEMBERS, partitioner_base
+from recipes.primitives.keys import LEADER, MEMBER_METADATA, MEMBERS, partitioner_base
 from recipes.primitives.partitioner.candidate import Candidate
 from recipes.primitives.partitioner.partition_count import PartitionCount
 from recipes.primitives.partitioner.rebalancing import Assignor
@@ -31,15 +31,22 @@ logger = get_logger("recipes.partitioner")
 
 
 class _MemberKey(LeasedKey):
-    """The key that tells the assignor that a member is alive."""
+    """The key that tells the assignor that a member is alive, and the member's metadata.
 
-    def __init__(self, client: Client, prefix: str, member: str, session: Session) -> None:
-        super().__init__(client, to_bytes(prefix), session, "")
-        self.key = to_bytes(prefix + member)
+    The metadata needs a key of its own, because earlier releases compare the values of the member keys.
+    """
 
-    async def write(self, value: str, guards: list[Compare]) -> None:
+    def __init__(self, client: Client, base: str, member: str, session: Session) -> None:
+        super().__init__(client, to_bytes(base + MEMBERS), session, "")
+        self.key = to_bytes(base + MEMBERS + member)
+        self._metadata_key = base + MEMBER_METADATA + member
+
+    async def write(self, value: str, metadata: str | None, guards: list[Compare]) -> None:
         """Write the key if the guards hold, and watch for its deletion."""
-        result = await self._client.txn(when=guards, then=[Put(self.key, value, lease=self._session), Get(self.key)])
+        operations: list[Put | Get] = [Put(self.key, value, lease=self._session), Get(self.key)]
+        if metadata is not None:
+            operations.append(Put(self._metadata_key, metadata, lease=self._session))
+        result = await self._client.txn(when=guards, then=operations)
         if not result:
             raise SessionLostError(
                 f"{self.key.decode()} was not written: the member's candidacy or the group has changed"
@@ -54,7 +61,7 @@ class _MemberKey(LeasedKey):
         attempts = Attempts(lease, self.key)
         while lease.state is not SessionState.LOST and not self._client._core.channel.closed:
             try:
-                await self._client.delete(self.key, timeout=attempts.timeout)
+                await self._client.txn(then=[Delete(self.key), Delete(self._metadata_key)], timeout=attempts.timeout)
             except ClientError as error:
                 if not is_transient(error):
                     logger.warning("could not remove %s, closing its session: %s", self.key, error)
@@ -104,9 +111,9 @@ class Membership:
         self._candidate.on_deleted(self._deleted.set)
         entering = self._candidate.enter(self._client._core.config.timeout_seconds)
         same_count = await concurrently(self._count.agree(), entering, *(step() for step in prerequisites))
-        self._key = _MemberKey(self._client, self._base + MEMBERS, self._member, session)
+        self._key = _MemberKey(self._client, self._base, self._member, session)
         self._key.on_deleted(self._deleted.set)
-        writing = self._key.write(self._count.declaration, [self._candidate.guard(), same_count])
+        writing = self._key.write(self._count.declaration, self._count.metadata, [self._candidate.guard(), same_count])
         await concurrently(writing, self._candidate.read_neighbours())
         self._session = session
         if was_deleted:  # only now is it certain that the keys did not end with the lease

@@ -39,6 +39,7 @@ class PartitionCount:
         name: The group's name.
         partitions: The group's number of partitions, as far as this member knows.
         declaration: The value of this member's key.
+        metadata: The value of this member's metadata key, or None if it has none.
         subject: What messages call the group.
         unit: What messages call a partition.
         logger: Logs each new assignment.
@@ -52,6 +53,7 @@ class PartitionCount:
         self.subject = f"group {name!r}"
         self.partitions = partitions
         self.declaration = ""
+        self.metadata: str | None = None
         self._client = client
         self._key = partitioner_base(name) + COUNT
 

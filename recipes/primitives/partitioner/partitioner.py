@@ -3,6 +3,7 @@
 Keys, under ``partitions/<name>/``:
 
 - ``members/<member>``: a live member, leased;
+- ``metadata/<member>``: what the member tells the others, if anything; written and deleted with its member key;
 - ``leader/..``: the leader election (:mod:`recipes.locks.election`); the leader rebalances;
 - ``assignment``: the desired owners and the generation (:mod:`recipes.primitives.partitioner.rebalancing`), written by
   the leader, or by one of the next two candidates if the leader is unresponsive;

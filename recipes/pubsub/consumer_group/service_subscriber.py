@@ -16,7 +16,10 @@ from recipes.pubsub.keys import TopicKeys
 
 
 class ServiceSubscriber(GroupSubscriber):
-    """A member that joins with any stored number of shards. If ``declares_shards``, the group converts to its own."""
+    """A member that joins with any stored number of shards. If ``declares_shards``, the group converts to its own.
+
+    Its ``metadata`` is stored for the other members to read, for as long as it is in the group.
+    """
 
     def __init__(
         self,
@@ -27,8 +30,10 @@ class ServiceSubscriber(GroupSubscriber):
         shards: int,
         declares_shards: bool,
         ttl: int | timedelta,
+        metadata: str,
     ) -> None:
         self._declares_shards = declares_shards
+        self._metadata = metadata
         super().__init__(
             client,
             keys,
@@ -59,4 +64,11 @@ class ServiceSubscriber(GroupSubscriber):
         await self._run_on(host, next_attempt, concurrency, drain, self._hook(on_dead_letter, timeout))
 
     def _new_count(self) -> DeclaredShardCount:
-        return DeclaredShardCount(self._client, self._keys, self.group, self._shards, is_declared=self._declares_shards)
+        return DeclaredShardCount(
+            self._client,
+            self._keys,
+            self.group,
+            self._shards,
+            is_declared=self._declares_shards,
+            metadata=self._metadata,
+        )

@@ -84,9 +84,19 @@ class FixedShardCount(PartitionCount):
 class DeclaredShardCount(FixedShardCount):
     """The number of shards of a service's member. Unless ``is_declared``, it applies only to a new group."""
 
-    def __init__(self, client: Client, keys: TopicKeys, group: str, shards: int, *, is_declared: bool) -> None:
+    def __init__(
+        self,
+        client: Client,
+        keys: TopicKeys,
+        group: str,
+        shards: int,
+        *,
+        is_declared: bool,
+        metadata: str | None = None,
+    ) -> None:
         super().__init__(client, keys, group, shards)
         self.declaration = str(shards) if is_declared else UNDECLARED
+        self.metadata = metadata
         self._members = keys.partitions(group) + MEMBERS
         self._waiting = ProblemReporter(client, logger, "resharding_blocked", self.subject)
         self._failed = ProblemReporter(client, logger, "resharding_blocked", self.subject)

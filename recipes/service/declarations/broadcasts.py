@@ -18,7 +18,7 @@ from recipes.service.runtime import Runtime
 from recipes.service.topics.broadcast import Broadcast
 from recipes.service.topics.subscription import MessageParser
 
-logger = get_logger("recipes.service.topics.broadcast")
+logger = get_logger("recipes.service.broadcast")
 
 
 def broadcast_decorator(

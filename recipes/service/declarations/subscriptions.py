@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import fields, replace
-from functools import partial
+from functools import cache, partial
 
 from recipes._base.arguments import in_seconds, whole_number
 from recipes._core.attempt import Handler
@@ -20,8 +20,10 @@ from recipes.service.declarations.handler_invocation import Invoker, dead_letter
 from recipes.service.handlers.handler_signature import F, HandlerSignature, UnresolvedAnnotationError
 from recipes.service.handlers.workload import pool_name
 from recipes.service.runtime import Runtime
+from recipes.service.topics._group_kinds import EVERY_KIND, GroupKinds, Kinds
 from recipes.service.topics._kinds import KindHandler, KindRouter
 from recipes.service.topics._subscription_record import Subscription
+from recipes.service.topics._unmatched_messages import UnmatchedMessages
 from recipes.service.topics.registry import TopicRegistry
 from recipes.service.topics.subscription import MessageParser, settle_invalid_batch, settle_without_retry
 
@@ -44,7 +46,7 @@ def declare_subscription(
     concurrency = whole_number("concurrency", options.concurrency)
     hook = dead_letter_hook(runtime, options.on_dead_letter, topic)
 
-    def join() -> ServiceSubscriber:
+    def join(kinds: Kinds = EVERY_KIND) -> ServiceSubscriber:
         shards = topics.shards_of(topic)
         return ServiceSubscriber(
             runtime.client,
@@ -53,10 +55,11 @@ def declare_subscription(
             shards=shards or SHARDS,
             declares_shards=shards is not None,
             ttl=runtime.ttl,
+            metadata=kinds.encode(),
         )
 
-    def run(next_attempt: NextAttempt) -> Awaitable[None]:
-        return join().run_on(runtime.host, next_attempt, concurrency, runtime.drain_seconds, hook, seconds)
+    def run(next_attempt: NextAttempt, kinds: Kinds) -> Awaitable[None]:
+        return join(kinds).run_on(runtime.host, next_attempt, concurrency, runtime.drain_seconds, hook, seconds)
 
     if batch is None:
         call = invoke.handler(lambda delivery: parser.parse(delivery.message))
@@ -74,7 +77,7 @@ def declare_subscription(
         group=options.group,
         function=function,
         invoke=invoke,
-        run=partial(run, next_attempt),
+        run=partial(run, next_attempt, EVERY_KIND),
         resolve=parser.resolve,
         concurrency=concurrency,
         pool=pool_name(options.pool),
@@ -108,7 +111,7 @@ def _check_match(runtime: Runtime, signature: HandlerSignature, match: str | Non
 
 
 def _declare_kind(
-    runtime: Runtime, field: str, record: Subscription, run: Callable[[NextAttempt], Awaitable[None]]
+    runtime: Runtime, field: str, record: Subscription, run: Callable[[NextAttempt, Kinds], Awaitable[None]]
 ) -> None:
     """Add a handler to those that share a member."""
     last = runtime.declarations.get(record.description)
@@ -119,14 +122,26 @@ def _declare_kind(
         _check_agreement(record, siblings[-1].options)
     handlers = [one.kind_handler for one in (*siblings, record) if one.kind_handler is not None]
 
+    @cache
     def resolve() -> KindRouter:
         for handler in handlers:
             handler.parser.resolve()
         return KindRouter(field, handlers)
 
+    def group_kinds() -> GroupKinds:
+        return GroupKinds(runtime.client, record.name, record.group)
+
+    def run_router() -> Awaitable[None]:
+        router = resolve()
+        unmatched = UnmatchedMessages(router.kinds, group_kinds())
+        return run(one_by_one(partial(router.handler_for, unmatched.handler)), router.kinds)
+
+    def wait_for_kinds() -> Awaitable[None]:
+        return group_kinds().wait_until_declared(resolve().kinds)
+
     with suppress(UnresolvedAnnotationError):
         resolve()
-    record = replace(record, siblings=siblings, resolve=resolve, run=lambda: run(one_by_one(resolve().handler_for)))
+    record = replace(record, siblings=siblings, resolve=resolve, run=run_router, wait_for_kinds=wait_for_kinds)
     if shares:
         runtime.declarations.replace(record)
     else:

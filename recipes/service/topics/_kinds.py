@@ -2,23 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
-from recipes._base.instruments import instruments
-from recipes._base.loggers import get_logger
 from recipes._core.attempt import Handler
 from recipes.pubsub.consumer_group._delivery import Delivery
-from recipes.service.topics.ambiguous_unions import Schema, union_members
+from recipes.service.topics._group_kinds import Kinds
+from recipes.service.topics._kind_fields import KindField, kind_fields
 from recipes.service.topics.subscription import MessageParser
-
-if TYPE_CHECKING:
-    from pydantic import TypeAdapter
-
-logger = get_logger("recipes.service.topics.subscription")
-
-LOGGED_KINDS_MAX = 100
-"""How many ignored kinds a member names in its log, each once."""
 
 
 class KindHandler(NamedTuple):
@@ -32,6 +23,9 @@ class KindHandler(NamedTuple):
 class KindRouter:
     """The handler of each kind.
 
+    Attributes:
+        kinds: What the handlers declare.
+
     Raises:
         TypeError: A handler's annotation declares no kind, or cannot be resolved.
         ValueError: Two handlers declare the same kind.
@@ -40,72 +34,57 @@ class KindRouter:
     def __init__(self, field: str, handlers: Sequence[KindHandler]) -> None:
         self._field = field
         self._handlers: dict[object, KindHandler] = {}
-        self._logged: set[object] = set()
-        for one in handlers:
-            for kind in _declared_kinds(field, one):
-                if (other := self._handlers.setdefault(kind, one)) is not one:
-                    raise ValueError(
-                        f"{one.label} and {other.label} both handle {field}={kind!r}: call one from the other, or "
-                        "give one of them another group="
-                    )
+        declared = [_declared_fields(field, handler) for handler in handlers]
+        aliases: set[str] = set()
+        for handler, fields in zip(handlers, declared, strict=True):
+            for one in fields:
+                aliases |= {one.read_as, one.published_as}
+                for kind in one.kinds:
+                    self._add(kind, handler)
+        usable = [name for name in aliases - {field} if all(_preserves_kind(name, fields) for fields in declared)]
+        self.kinds = Kinds((field, *sorted(usable)), frozenset(self._handlers))
 
-    def handler_for(self, delivery: Delivery) -> Handler[Delivery]:
-        """Return the handler of a message's kind, or one that ignores or rejects the message."""
-        kind = self._kind_of(delivery)
+    def _add(self, kind: object, handler: KindHandler) -> None:
+        if (other := self._handlers.setdefault(kind, handler)) is not handler:
+            raise ValueError(
+                f"{handler.label} and {other.label} both handle {self._field}={kind!r}: call one from the other, or "
+                "give one of them another group="
+            )
+
+    def handler_for(self, unmatched: Handler[Delivery], delivery: Delivery) -> Handler[Delivery]:
+        """Return the handler of a message's kind, or else ``unmatched``. A message without a kind is rejected."""
+        kind = self.kinds.kind_of(delivery.message)
         if kind is None:
             return Handler(self._reject)
         chosen = self._handlers.get(kind)
-        return Handler(self._ignore) if chosen is None else chosen.handler
-
-    def _kind_of(self, delivery: Delivery) -> object:
-        import pydantic_core
-
-        try:
-            kind = pydantic_core.from_json(delivery.message.value)[self._field]
-        except (ValueError, LookupError, TypeError):  # not JSON, or not an object with the field
-            return None
-        return None if isinstance(kind, list | dict) else kind
+        return unmatched if chosen is None else chosen.handler
 
     async def _reject(self, delivery: Delivery) -> None:
         await delivery.reject(f"invalid message: expected a JSON object with a string or a number in {self._field!r}")
 
-    async def _ignore(self, delivery: Delivery) -> None:
-        topic = delivery.message.topic
-        if (metrics := instruments()) is not None:
-            labels = {"messaging.destination.name": topic, "messaging.consumer.group.name": delivery.group}
-            metrics.ignored_messages.add(1, labels)
-        if len(self._logged) < LOGGED_KINDS_MAX and (kind := repr(self._kind_of(delivery))[:80]) not in self._logged:
-            self._logged.add(kind)
-            logger.info("group %r of topic %r ignores messages with %s=%s", delivery.group, topic, self._field, kind)
 
-
-def _declared_kinds(field: str, handler: KindHandler) -> Iterator[object]:
-    """Yield the values that the handler's model allows in the field, or that the models of its union allow."""
+def _declared_fields(field: str, handler: KindHandler) -> list[KindField]:
+    """Return the kind's field in each of the handler's models."""
     adapter = handler.parser.payload_adapter()
-    schema = {} if adapter is None else _json_schema(adapter)
-    definitions = schema.get("$defs", {})
-    for member in union_members(schema, definitions):
-        for model in member.get("oneOf", [member]):  # a union with a discriminator
-            for alternative in union_members(model, definitions):
-                allowed = union_members(alternative.get("properties", {}).get(field, {}), definitions)
-                kinds = [
-                    kind for one in allowed for kind in ([one["const"]] if "const" in one else one.get("enum", ()))
-                ]
-                if not kinds:
-                    raise TypeError(
-                        f"{handler.label}: match={field!r} needs a model with a Literal or an enum in that field of "
-                        f"its JSON, such as {field}: Literal['placed'] = 'placed'"
-                    )
-                yield from kinds
+    fields = []
+    for declared in [None] if adapter is None else kind_fields(adapter, field):
+        if declared is None or not declared.kinds:
+            raise TypeError(
+                f"{handler.label}: match={field!r} needs a model with a Literal or an enum in that field of "
+                f"its JSON, such as {field}: Literal['placed'] = 'placed'"
+            )
+        fields.append(declared)
+    if not _preserves_kind(field, fields):
+        raise TypeError(
+            f"{handler.label}: match={field!r} names a field that its models publish but do not read, so one kind "
+            f"would be parsed as another; declare the field with Field(alias={field!r})"
+        )
+    return fields
 
 
-def _json_schema(adapter: TypeAdapter[Any]) -> Schema:
-    from pydantic.json_schema import GenerateJsonSchema
+def _preserves_kind(name: str, fields: Sequence[KindField]) -> bool:
+    """Return whether a handler's models parse a message as the kind that it has under this name.
 
-    class Lenient(GenerateJsonSchema):
-        """Other fields may have types without a schema."""
-
-        def handle_invalid_for_json_schema(self, schema: object, error_info: str) -> dict[str, Any]:
-            return {}
-
-    return adapter.json_schema(schema_generator=Lenient)
+    A model that does not read the name uses its default, which is certain to be right only if there is one kind.
+    """
+    return all(one.read_as == name for one in fields) or sum(len(one.kinds) for one in fields) == 1

@@ -16,7 +16,7 @@ from recipes.service.topics._kinds import KindHandler
 logger = get_logger("recipes.service.topics.subscription")
 
 START_SECONDS = 2.0
-"""How long a start waits for the groups with ``replay=False``. During an outage, they are created when it ends."""
+"""How long a start waits for the groups with ``replay=False``, and for new kinds. An outage postpones both."""
 
 
 @dataclass(frozen=True, slots=True, eq=False, kw_only=True)
@@ -26,12 +26,14 @@ class Subscription(Declaration):
     Attributes:
         options: The decorator's arguments.
         create_group: Creates the group, unless it exists.
+        wait_for_kinds: Waits until no other member would ignore its kinds, if it has ``match=``.
         kind_handler: This record's own handler, if it has ``match=``.
         siblings: The records of the earlier handlers that share the member.
     """
 
     options: SubscriptionOptions
     create_group: Callable[[], Awaitable[None]]
+    wait_for_kinds: Callable[[], Awaitable[None]] | None = None
     kind_handler: KindHandler | None = None
     siblings: tuple[Subscription, ...] = ()
 
@@ -43,14 +45,25 @@ def with_siblings(declarations: Iterable[Declaration]) -> list[Declaration]:
 
 async def create_groups(declarations: Iterable[Declaration]) -> None:
     """Create the groups that start at the next message, so that they get everything published after the start."""
+    await _wait_briefly(
+        [one.create_group for one in declarations if isinstance(one, Subscription) and not one.options.replay]
+    )
 
-    async def create(subscription: Subscription) -> None:
+
+async def wait_for_kinds(declarations: Iterable[Declaration]) -> None:
+    """Wait for the members that add a kind to their groups, so that the kind can be published right after the start."""
+    await _wait_briefly(
+        [one.wait_for_kinds for one in declarations if isinstance(one, Subscription) and one.wait_for_kinds]
+    )
+
+
+async def _wait_briefly(steps: Iterable[Callable[[], Awaitable[None]]]) -> None:
+    async def attempt(step: Callable[[], Awaitable[None]]) -> None:
         try:
-            await subscription.create_group()
-        except ClientError as error:  # the member tries again when it joins, and reports what fails then
-            logger.debug("the group of the %s is not created yet: %s", subscription.description, error)
+            await step()
+        except ClientError as error:  # the member keeps trying to join, and reports what fails then
+            logger.debug("the start does not wait for a consumer group: %s", error)
 
-    wanted = [one for one in declarations if isinstance(one, Subscription) and not one.options.replay]
     with suppress(TimeoutError):
         async with asyncio.timeout(START_SECONDS):
-            await asyncio.gather(*map(create, wanted))
+            await asyncio.gather(*map(attempt, steps))

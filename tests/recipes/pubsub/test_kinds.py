@@ -104,3 +104,58 @@ svc.subscribe("orders", match="kind", on_dead_letter=hook)(on_paid)
         exec(compile(source, tmp_path / "handlers.py", "exec"), {**globals(), "svc": svc})
     [record] = svc._runtime.declarations
     assert [one.function for one in (*record.siblings, record)] == [on_placed, on_paid]
+
+
+class PublishedAsType(BaseModel):
+    kind: Literal["placed"] = Field("placed", serialization_alias="type")
+
+
+class ReadAsType(BaseModel):
+    kind: Literal["audited"] = Field("audited", validation_alias="type")
+
+
+@dataclass
+class RequiredAsType:
+    kind: Annotated[Literal["paid"], Field(serialization_alias="type")]
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("name", ["type", "kind"])
+async def test_match_accepts_the_name_that_is_read_and_the_name_that_is_published(name, endpoint, namespace):
+    svc = Service("billing", endpoints=endpoint, namespace=namespace, ttl=600)
+    svc.topic("orders", shards=1)
+    outcomes = []
+
+    subscribe = svc.subscribe("orders", match=name, on_dead_letter=outcomes.append)
+
+    @subscribe
+    async def placed(event: PublishedAsType) -> None:
+        outcomes.append(event)
+
+    @subscribe
+    async def audited(event: ReadAsType) -> None:
+        outcomes.append(event)
+
+    @subscribe
+    async def paid(event: RequiredAsType) -> None:
+        outcomes.append(event)
+
+    events = [PublishedAsType(), ReadAsType(), RequiredAsType("paid")]
+    async with svc:
+        for event in events:
+            await svc.publish("orders", event, key=7)
+        await eventually(lambda: len(outcomes) == len(events))
+    assert outcomes == events
+
+
+def test_handler_with_several_kinds_must_read_the_name_that_it_matches():
+    class Aliased(BaseModel):
+        kind: Literal["placed"] = Field("placed", alias="type")
+
+    def ambiguous(event: PublishedAsType | ReadAsType) -> None: ...
+    def corrected(event: Aliased | ReadAsType) -> None: ...
+
+    subscribe = Service("billing").subscribe("orders", match="type")
+    with pytest.raises(TypeError, match=r"declare the field with Field\(alias='type'\)"):
+        subscribe(ambiguous)
+    subscribe(corrected)

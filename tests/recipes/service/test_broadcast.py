@@ -184,3 +184,11 @@ def test_subscribe_rejects_options_that_do_not_match_its_broadcast_mode():
         svc.subscribe("cache", broadcast=True)(takes_a_delivery)
     with pytest.raises(TypeError, match="at most one parameter"):
         svc.subscribe("cache", broadcast=True, on_gap=lambda one, two: None)
+
+
+@pytest.mark.parametrize(("options", "warns"), [({"replay": True}, True), ({"replay": False}, False), ({}, False)])
+def test_broadcast_warns_only_about_an_explicit_request_to_replay(options, warns, caplog):
+    @Service("shop").subscribe("cache", broadcast=True, **options)
+    def invalidate(key: str): ...
+
+    assert ("replay=True has no effect on a broadcast" in caplog.text) == warns

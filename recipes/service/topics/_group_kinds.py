@@ -1,0 +1,139 @@
+"""The kinds that the live members of a consumer group declare. They differ while a deploy adds or removes a kind.
+
+Each member of a service stores its kinds as its partitioner's metadata, which exists for as long as its member key.
+Nothing watches these records. A member reads them at its start, and before it ignores a message.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+from dataclasses import dataclass
+
+from recipes._base.loggers import get_logger
+from recipes.client.client import Client
+from recipes.client.lease_clock import now
+from recipes.client.txn import Get
+from recipes.primitives.keys import MEMBER_METADATA, MEMBERS
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.subscriber import Message
+
+logger = get_logger("recipes.service.topics.subscription")
+
+CACHE_SECONDS = 1.0
+"""How long one read applies to the messages that were published before it."""
+
+JOIN_POLL_SECONDS = 0.02
+"""How often a starting member that adds a kind checks whether it has joined."""
+
+
+@dataclass(frozen=True, slots=True)
+class Kinds:
+    """The messages that one member handles.
+
+    Attributes:
+        names: The names that the kind's field can have in JSON. Without any, the member handles every message.
+        values: The kinds.
+    """
+
+    names: tuple[str, ...] = ()
+    values: frozenset[object] = frozenset()
+
+    def kind_of(self, message: Message) -> object:
+        """Return a message's kind, declared or not, or None if it has none."""
+        import pydantic_core
+
+        try:
+            payload = pydantic_core.from_json(message.value)
+        except ValueError:
+            return None
+        if isinstance(payload, dict):
+            for name in self.names:
+                if name in payload:
+                    return None if isinstance(payload[name], list | dict) else payload[name]
+        return None
+
+    def accepts(self, message: Message) -> bool:
+        """Return whether the member has a handler for a message."""
+        return not self.names or self.kind_of(message) in self.values
+
+    def includes(self, other: Kinds) -> bool:
+        """Return whether the member handles every message that another one does."""
+        return not self.names or (self.names == other.names and self.values >= other.values)
+
+    def encode(self) -> str:
+        """Return the stored form.
+
+        >>> Kinds(("kind",), frozenset({"placed", "paid"})).encode()
+        '{"match": ["kind"], "kinds": ["paid", "placed"]}'
+        """
+        return json.dumps({"match": self.names, "kinds": sorted(self.values, key=repr)})
+
+    @classmethod
+    def decode(cls, value: bytes) -> Kinds:
+        """Parse the stored form. An invalid record stands for every kind, so that it cannot cause a loss."""
+        try:
+            record = json.loads(value)
+            return cls(tuple(map(str, record["match"])), frozenset(record["kinds"]))
+        except (ValueError, KeyError, TypeError):
+            return EVERY_KIND
+
+
+EVERY_KIND = Kinds()
+"""The kinds of a member without ``match=``."""
+
+
+class GroupKinds:
+    """A cached read of the members' kinds."""
+
+    def __init__(self, client: Client, topic: str, group: str) -> None:
+        self.subject = f"group {group!r} of topic {topic!r}"
+        self._client = client
+        self._base = TopicKeys(topic).partitions(group)
+        self._reading = asyncio.Lock()
+        self._members: dict[Kinds, str] = {}  # one member for each distinct record
+        self._revision = 0
+        self._expires_at = -math.inf
+
+    def is_current_for(self, message: Message) -> bool:
+        """Return whether the last read is recent, and was made after the message was published."""
+        return message.offset <= self._revision and now() < self._expires_at
+
+    async def refresh_for(self, message: Message) -> None:
+        """Read the records, unless a concurrent call has done so. Raises ``ClientError`` if that fails."""
+        async with self._reading:
+            if not self.is_current_for(message):
+                await self._read()
+
+    def member_for(self, message: Message) -> str | None:
+        """Return the name of a member that has a handler for a message, according to the last read."""
+        return next((member for kinds, member in self._members.items() if kinds.accepts(message)), None)
+
+    async def wait_until_declared(self, own: Kinds) -> None:
+        """Wait until no member would ignore the kinds of this process's member, which is joining meanwhile.
+
+        Only the first member with a new kind needs more than one read. Raises ``ClientError`` if a read fails.
+        """
+        if outdated := await self._read():
+            logger.warning(
+                "%s: member %s does not record its kinds, so it may run release 0.8.0, which acknowledges every kind "
+                "that it has no handler for; do not publish a new kind until such members have stopped",
+                self.subject,
+                min(outdated),
+            )
+        while self._members and not any(kinds.includes(own) for kinds in self._members):
+            await asyncio.sleep(JOIN_POLL_SECONDS)
+            await self._read()
+
+    async def _read(self) -> set[str]:
+        """Update the cache. Return the names of the members that have no record."""
+        metadata = self._base + MEMBER_METADATA
+        members = self._base + MEMBERS
+        found = await self._client.txn(then=[Get(metadata, prefix=True), Get(members, prefix=True, keys_only=True)])
+        records = {item.key.removeprefix(metadata): item.value for item in found.range(0)}
+        distinct = {value: member for member, value in records.items()}
+        self._members = {Kinds.decode(value): member for value, member in distinct.items()}
+        self._revision = found.revision
+        self._expires_at = now() + CACHE_SECONDS
+        return {item.key.removeprefix(members) for item in found.range(1)} - records.keys()

@@ -1,0 +1,72 @@
+"""Finds the field that ``match=`` names in a handler's models, from their JSON schema. No I/O.
+
+With aliases, a field has up to three names: the one that its model reads, its serialization alias, and its name in
+Python. A publish uses the serialization alias if the value can be read back that way, and otherwise the name in Python.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from recipes.service.topics.ambiguous_unions import Schema, union_members
+
+if TYPE_CHECKING:
+    from pydantic import TypeAdapter
+
+_ALIAS = "x-serialization-alias"
+
+
+class KindField(NamedTuple):
+    """A field of one model: the names under which it is read and published, and the constants that it allows."""
+
+    read_as: str
+    published_as: str
+    kinds: list[object]
+
+
+def kind_fields(adapter: TypeAdapter[Any], name: str) -> Iterator[KindField | None]:
+    """Yield the field with this name of a model, or of each model of a union. Yield None for a model without it."""
+    aliased = _json_schema(adapter, by_alias=True)
+    plain = _json_schema(adapter, by_alias=False)
+    definitions = aliased.get("$defs", {})
+    for properties, python_names in zip(_properties(aliased), _properties(plain), strict=True):
+        # Fields that share an alias have one property, so they cannot be paired with their names in Python.
+        default_names = python_names if len(python_names) == len(properties) else properties
+        fields = [
+            KindField(read_as, schema.get(_ALIAS, default_name), _constants(schema, definitions))
+            for (read_as, schema), default_name in zip(properties.items(), default_names, strict=True)
+            if name in (read_as, schema.get(_ALIAS, default_name))
+        ]
+        yield max(fields, key=lambda field: field.read_as == name, default=None)
+
+
+def _properties(schema: Schema) -> Iterator[Schema]:
+    """Yield the properties of a model, or of each model of a union."""
+    definitions = schema.get("$defs", {})
+    for member in union_members(schema, definitions):
+        for model in member.get("oneOf", [member]):  # a union with a discriminator
+            for alternative in union_members(model, definitions):
+                yield alternative.get("properties", {})
+
+
+def _constants(field: Schema, definitions: Schema) -> list[object]:
+    allowed = union_members(field, definitions)
+    return [kind for one in allowed for kind in ([one["const"]] if "const" in one else one.get("enum", ()))]
+
+
+def _json_schema(adapter: TypeAdapter[Any], *, by_alias: bool) -> Schema:
+    from pydantic.json_schema import GenerateJsonSchema
+
+    class Generator(GenerateJsonSchema):
+        """Adds each field's serialization alias, and accepts other fields whose types have no schema."""
+
+        def generate_inner(self, schema: Any) -> dict[str, Any]:
+            generated = super().generate_inner(schema)
+            alias = schema.get("serialization_alias")
+            return generated if alias is None else {**generated, _ALIAS: alias}
+
+        def handle_invalid_for_json_schema(self, schema: object, error_info: str) -> dict[str, Any]:
+            return {}
+
+    return adapter.json_schema(by_alias=by_alias, schema_generator=Generator)

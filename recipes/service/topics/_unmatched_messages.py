@@ -1,0 +1,93 @@
+"""What a member does with a message of a kind for which it has no handler.
+
+If no live member declares the kind, the message is acknowledged. Otherwise its attempt fails. The ordinary retries then
+keep its key's order until the shard moves to a member with a handler, or until the message is dead-lettered.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from recipes._base.instruments import instruments
+from recipes._base.loggers import get_logger
+from recipes._core.attempt import Handler
+from recipes.client.retry import Retry
+from recipes.errors import ClientError
+from recipes.pubsub.consumer_group._delivery import Delivery
+from recipes.service.topics._group_kinds import GroupKinds, Kinds
+
+logger = get_logger("recipes.service.topics.subscription")
+
+LOGGED_KINDS_MAX = 100
+"""How many kinds without a handler a member names in its log, each once."""
+
+
+class UnmatchedMessages:
+    """Settles the messages that match none of a member's kinds.
+
+    Attributes:
+        handler: The handler for such a message.
+    """
+
+    def __init__(self, own: Kinds, group: GroupKinds) -> None:
+        self.handler = Handler(self._settle, prepare=self._prepare)
+        self._own = own
+        self._group = group
+        self._retry = Retry(logger, group.subject, level=logging.WARNING)
+        self._ignored: set[str] = set()
+        self._retried: set[str] = set()
+
+    def _prepare(self, delivery: Delivery) -> Callable[[], Awaitable[bool]] | None:
+        return None if self._group.is_current_for(delivery.message) else partial(self._refresh, delivery)
+
+    async def _refresh(self, delivery: Delivery) -> bool:
+        """Return whether the members' kinds were read. If not, the message is redelivered without using an attempt."""
+        try:
+            await self._group.refresh_for(delivery.message)
+        except ClientError as error:
+            await self._retry.backoff(error)
+            await delivery.release()
+            return False
+        self._retry.reset()
+        return True
+
+    async def _settle(self, delivery: Delivery) -> None:
+        kind = f"{self._own.names[0]}={self._own.kind_of(delivery.message)!r:.80}"
+        member = self._group.member_for(delivery.message)
+        if member is None:
+            self._ignore(delivery, kind)
+            return
+        if _add_new(self._retried, kind):
+            logger.warning(
+                "%s: this member has no handler for %s, but member %s has; such messages are retried until their shard "
+                "moves, so finish the deploy, and then retry any dead letters",
+                self._group.subject,
+                kind,
+                member,
+            )
+        await delivery.nack(f"the shard's owner has no handler for {kind}, but member {member} has")
+
+    def _ignore(self, delivery: Delivery, kind: str) -> None:
+        if (metrics := instruments()) is not None:
+            topic = delivery.message.topic
+            labels = {"messaging.destination.name": topic, "messaging.consumer.group.name": delivery.group}
+            metrics.ignored_messages.add(1, labels)
+        if kind in self._retried:
+            self._retried.remove(kind)
+            logger.warning(
+                "%s: the last member with a handler for %s has left, so such messages are now ignored",
+                self._group.subject,
+                kind,
+            )
+        elif _add_new(self._ignored, kind):
+            logger.info("%s ignores messages with %s", self._group.subject, kind)
+
+
+def _add_new(logged: set[str], kind: str) -> bool:
+    """Add a kind to a bounded set, and return whether it was added."""
+    if kind in logged or len(logged) >= LOGGED_KINDS_MAX:
+        return False
+    logged.add(kind)
+    return True

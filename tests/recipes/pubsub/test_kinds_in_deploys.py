@@ -1,0 +1,180 @@
+"""The members of a group declare different kinds. The group has one shard, which stays with its first member."""
+
+import asyncio
+from contextlib import AsyncExitStack
+from typing import Literal
+
+import pytest
+import pytest_asyncio
+from pydantic import BaseModel
+
+from recipes import Service, Topic
+from recipes.errors import UnavailableError
+from recipes.primitives.partitioner.membership import Membership
+from recipes.service.topics import _group_kinds, _subscription_record
+from recipes.service.topics._group_kinds import GroupKinds
+from tests.support.waiting import SECONDS_MAX, eventually
+
+pytestmark = pytest.mark.asyncio
+
+BASE = "partitions/orders@billing/"
+RETRY_WARNING = "this member has no handler for kind='refunded'"
+
+
+class Old(BaseModel):
+    kind: Literal["placed"]
+
+
+class New(BaseModel):
+    kind: Literal["placed", "refunded"]
+
+
+class Group:
+    """Starts members, and records the kinds that they handle."""
+
+    def __init__(self, kv, endpoint, namespace, stack):
+        self.topic = Topic(kv, "orders")
+        self.admin = self.topic.consume("billing")
+        self.handled = []
+        self._connection = {"endpoints": endpoint, "namespace": namespace}
+        self._stack = stack
+
+    async def start(self, model, *, match="kind", max_tries=None):
+        svc = Service("billing", ttl=600, **self._connection)
+        svc.topic("orders", shards=1)
+
+        @svc.subscribe("orders", match=match, max_tries=max_tries, retry_delay=0, keep=None)
+        def handle(event: model) -> None:
+            self.handled.append(event.kind)
+
+        return await self._stack.enter_async_context(svc)
+
+    async def start_owner(self, **options):
+        """Start an old member, and wait until it has ignored a refund, so that it has cached the group's kinds."""
+        await self.publish("refunded", "placed")
+        svc = await self.start(Old, **options)
+        await self.expect("placed")
+        return svc
+
+    async def publish(self, *kinds):
+        for kind in kinds:
+            await self.topic.publish({"kind": kind}, key=7)
+
+    async def expect(self, *kinds):
+        await eventually(lambda: kinds[-1] in self.handled)
+        assert self.handled == list(kinds)
+        self.handled.clear()
+
+
+@pytest_asyncio.fixture
+async def group(kv, endpoint, namespace, monkeypatch):
+    monkeypatch.setattr(_subscription_record, "START_SECONDS", SECONDS_MAX)
+    monkeypatch.setattr(_group_kinds, "CACHE_SECONDS", 600)
+    async with AsyncExitStack() as stack:
+        yield Group(kv, endpoint, namespace, stack)
+
+
+@pytest.fixture
+def reads(monkeypatch):
+    """Has an entry for each completed read of a group's kinds."""
+    results = []
+    read = GroupKinds._read
+
+    async def counted(self):
+        results.append(await read(self))
+        return results[-1]
+
+    monkeypatch.setattr(GroupKinds, "_read", counted)
+    return results
+
+
+@pytest.mark.parametrize("match", ["kind", None])
+async def test_new_kind_keeps_its_place_in_its_keys_order_until_the_shard_moves(group, kv, match, caplog):
+    async def has_two_members():
+        return (await kv.range(BASE + "members/", prefix=True)).count == 2
+
+    old = await group.start_owner()
+    await group.start(New, match=match)
+    await eventually(has_two_members)
+    await group.publish("refunded", "placed")
+    await eventually(lambda: RETRY_WARNING in caplog.text or group.handled)
+    await old.stop()
+    await group.expect("refunded", "placed")
+    assert caplog.text.count(RETRY_WARNING) == 1
+    assert "does not record its kinds" not in caplog.text
+
+
+async def test_new_kind_is_dead_lettered_after_its_last_attempt_and_an_undeclared_kind_is_ignored(group):
+    old = await group.start_owner(max_tries=2)
+    await group.start(New)
+    await group.publish("audited", "refunded", "placed")
+    await group.expect("placed")
+    await old.stop()
+    [letter] = await group.admin.dead_letters()
+    assert "no handler for kind='refunded', but member" in letter.error
+    await group.admin.retry()
+    await group.expect("refunded")
+
+
+async def test_removed_kind_is_ignored_once_its_last_member_has_left(group, monkeypatch, caplog):
+    monkeypatch.setattr(_group_kinds, "CACHE_SECONDS", 0)
+    await group.start_owner()
+    leaving = await group.start(New)
+    await group.publish("refunded", "placed")
+    await eventually(lambda: RETRY_WARNING in caplog.text or group.handled)
+    await leaving.drain()  # its lease stays alive
+    await group.expect("placed")
+    assert "the last member with a handler for kind='refunded' has left" in caplog.text
+
+
+@pytest.mark.parametrize(("model", "waits"), [(New, True), (Old, False)])
+async def test_start_waits_for_the_join_only_if_the_member_adds_a_kind(group, reads, model, waits, monkeypatch):
+    may_join = asyncio.Event()
+    register = Membership.register
+
+    async def register_later(*arguments):
+        await may_join.wait()
+        await register(*arguments)
+
+    await group.start_owner()
+    reads.clear()
+    monkeypatch.setattr(Membership, "register", register_later)
+    starting = asyncio.create_task(group.start(model))
+    await eventually(lambda: starting.done() or len(reads) > 2)
+    has_waited = not starting.done()
+    may_join.set()
+    await starting
+    assert has_waited == waits
+
+
+async def test_backlog_of_ignored_messages_needs_one_read(group, reads):
+    await group.publish(*["audited"] * 20)
+    await group.start_owner()
+    assert len(reads) == 2  # including that of the start
+
+
+async def test_failed_read_neither_acknowledges_a_message_nor_uses_an_attempt(group, monkeypatch):
+    read = GroupKinds._read
+
+    async def fail_once(self):
+        monkeypatch.setattr(GroupKinds, "_read", read)
+        raise UnavailableError("the cluster is unreachable")
+
+    old = await group.start_owner(max_tries=1)
+    await group.start(New)
+    monkeypatch.setattr(GroupKinds, "_read", fail_once)
+    await group.publish("refunded", "placed")
+    await group.expect("placed")
+    await old.stop()
+    [letter] = await group.admin.dead_letters()
+    assert "no handler for kind='refunded'" in letter.error
+
+
+async def test_invalid_record_counts_as_every_kind(group, kv):
+    old = await group.start_owner(max_tries=1)
+    await kv.put(BASE + "metadata/other", "[]")
+    await group.publish("refunded", "placed")
+    await group.expect("placed")
+    await old.stop()
+    [letter] = await group.admin.dead_letters()
+    assert "but member other has" in letter.error
