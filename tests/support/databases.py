@@ -104,6 +104,12 @@ class DatabaseServer:
             self._process.send_signal(self.STOP_SIGNAL)
             self._process.wait()
 
+    def _initialize(self) -> None:
+        command = self._initialize_command()
+        result = subprocess.run(command, cwd=self._folder, user=self._user, capture_output=True, text=True, check=False)
+        if result.returncode:
+            raise ProcessFailedError(f"{command[0]} failed:\n{result.stderr}{result.stdout}")
+
     def __enter__(self) -> Self:
         if self.program() is None:
             pytest.skip(f"needs {type(self).__name__}: on Debian, install {self.PACKAGE}")
@@ -111,9 +117,7 @@ class DatabaseServer:
         try:
             if self._user:
                 shutil.chown(self._folder, self._user)
-            subprocess.run(
-                self._initialize_command(), cwd=self._folder, user=self._user, capture_output=True, check=True
-            )
+            self._initialize()
             self.start()
         except BaseException:
             self.__exit__()
@@ -162,7 +166,13 @@ class MariaDB(DatabaseServer):
         return f"mariadb+pymysql://root@127.0.0.1:{self.port}/{database or 'mysql'}"
 
     def _options(self) -> list[str]:
-        return ["--no-defaults", f"--datadir={self._folder}/data", "--innodb-log-file-size=16M"]
+        # A starting server deletes all temporary tables in its tmpdir, including those that another server is using.
+        return [
+            "--no-defaults",
+            f"--datadir={self._folder}/data",
+            f"--tmpdir={self._folder}",
+            "--innodb-log-file-size=16M",
+        ]
 
     def _initialize_command(self) -> list[str]:
         return ["mariadb-install-db", *self._options(), "--auth-root-authentication-method=normal", "--skip-test-db"]
