@@ -21,13 +21,14 @@ import math
 from bisect import bisect_left, insort_left
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from heapq import heapify, heappop, heappush
 from itertools import accumulate, groupby, islice
 from operator import attrgetter
 
 from recipes._core.crash_isolation import Suspicion
+from recipes.pubsub.consumer_group._pending_offsets import PendingOffsets
 from recipes.pubsub.consumer_group.offsets import LEFT_MAX, Failure, ShardProgress
 from recipes.pubsub.keys import KEY_DIGITS
 from recipes.pubsub.subscriber import Message
@@ -138,7 +139,6 @@ class Backlog:
         dead: Messages to be dead-lettered. Call :meth:`dead_lettered` after removing one.
         postponed: Dead letters that a full store rejected; see :meth:`postpone`.
         ended: Settled revived messages, whose keys are deleted with the next commit; see :meth:`forget`.
-        settled: The offset of each settled message. The caller clears it.
     """
 
     def __init__(self, progress: ShardProgress, *, tries_max: int, batch: int = 1) -> None:
@@ -150,22 +150,15 @@ class Backlog:
         self.dead: deque[PendingLetter] = deque()
         self.postponed: deque[PendingLetter] = deque()
         self.ended: deque[Message] = deque()
-        self.settled: list[int] = []
-        self._done = {offset: set(ids) for offset, ids in progress.done.items()}
-        """The settled messages of revisions that have several, until the whole revision is committed."""
+        self._offsets = PendingOffsets(progress)
         self._revived: dict[tuple[str, int], Message] = {}
         self._knows_revived = False
         self._tries_max = tries_max
         self._taken_over_at = math.inf
         self._tries = dict(progress.tries)
         self._failure = progress.failure
-        self._through = progress.reached
         self._position = progress.offset
         self.shards = progress.shards
-        self._left = dict.fromkeys(progress.left, 0)
-        """Unsettled message counts by revision, oldest first. 0 for revisions in the record that are not read yet."""
-        self._known_through = self._through
-        self._unread = deque(progress.left)
         self._read: deque[list[Message]] = deque()
         self._read_bytes = 0
         self._free: deque[Message] = deque()
@@ -177,7 +170,6 @@ class Backlog:
         """By id, the largest batch for a message whose last batch has failed."""
         self._skips: dict[str, int] = {}
         """The offsets of the messages that an operator wants dead-lettered, by id."""
-        self._open = 0
         self._due = dict(progress.due)
         self._retries: list[tuple[float, str, int, Message]] = []
         """A heap of the messages that wait for their due time."""
@@ -222,15 +214,13 @@ class Backlog:
     @property
     def has_unread(self) -> bool:
         """Whether the record lists revisions that were not found yet. After a trim or a split, some never are."""
-        return bool(self._unread)
+        return self._offsets.has_unread
 
     def _skip_to_position(self) -> None:
         """Move past the revisions without messages, and forget the messages that were deleted."""
         revision = self._position
         if not self._read:
-            self._forget_before(revision + 1)
-            if not self._left:
-                self._through = max(self._through, revision)
+            self._offsets.advance_to(revision)
             if revision >= self._taken_over_at and self._knows_revived:
                 for message_id in self._unseen:
                     del self._tries[message_id]
@@ -264,11 +254,6 @@ class Backlog:
     def _is_revived(self, message: Message) -> bool:
         """Tell a revived message from the topic's own copy, which a seek or a conversion may deliver too."""
         return bool(self._revived) and self._revived.get((message.id, message.offset)) is message
-
-    def _forget_before(self, revision: int) -> None:
-        """Drop pending revisions that were trimmed and so will never be read."""
-        while self._unread and self._unread[0] < revision:
-            del self._left[self._unread.popleft()]
 
     # delivery
 
@@ -418,12 +403,12 @@ class Backlog:
         read = self._read
         if not read:
             return False
-        self._forget_before(read[0][0].offset)
+        self._offsets.forget_before(read[0][0].offset)
         window = self._ahead - (self.admitted - self._admitted_stored)
         if self.is_stopped or window <= 0:
             return False
-        is_inherited = self._died or read[0][0].offset <= self._known_through
-        wanted = 1 if is_inherited else min(wanted, window, LEFT_MAX - self._open)
+        is_inherited = self._died or read[0][0].offset <= self._offsets.inherited_through
+        wanted = 1 if is_inherited else min(wanted, window, LEFT_MAX - self._offsets.unsettled)
         revisions = []
         while read and wanted > 0:
             revisions.append(read.popleft())
@@ -435,7 +420,7 @@ class Backlog:
         if is_inherited:
             self._admit_inherited(messages)
         else:
-            self._track(revisions)
+            self._track(revisions, messages)
             self._enqueue(messages)
         if self._skips and any(message.id in self._skips for message in messages):
             self._apply_skips()
@@ -465,7 +450,7 @@ class Backlog:
     @property
     def is_stopped(self) -> bool:
         """Whether prefetched messages are held back because too many earlier ones are unfinished."""
-        has_too_many = self._open >= LEFT_MAX or len(self._retries) >= FAILING_MAX
+        has_too_many = self._offsets.unsettled >= LEFT_MAX or len(self._retries) >= FAILING_MAX
         return (has_too_many or self._waiting_bytes >= self._waiting_bytes_max) and bool(self._read)
 
     @property
@@ -480,35 +465,21 @@ class Backlog:
     def _admit_inherited(self, messages: list[Message]) -> None:
         """Admit a revision that an earlier owner may have handled, or may have had in flight when it died."""
         offset = messages[0].offset
-        if self._unread and self._unread[0] == offset:
-            self._unread.popleft()
-            messages = [message for message in messages if message.id not in self._done.get(offset, ())]
-            if not messages:  # after a split, the pending ones are in another shard
-                del self._left[offset]
-                return
-        elif offset <= self._known_through:
-            return  # processed by a previous owner
-        self._track([messages])
-        if self._died and offset > self._known_through:
+        messages = self._offsets.inherit(messages)
+        if not messages:
+            return
+        self._track([messages], messages)
+        if self._died and offset > self._offsets.inherited_through:
             self._died = self._suspects_ahead > 0 and offset <= self._taken_over_at
             self._suspects_ahead -= len(messages)
         self._enqueue([message for message in messages if not self._died or self._examine(message)])
 
-    def _track(self, revisions: list[list[Message]]) -> None:
-        """Record the messages of consecutive revisions as pending."""
-        count = 0
-        for messages in revisions:
-            offset = messages[0].offset
-            size = len(messages)
-            self._left[offset] = size
-            count += size
-            if size > 1:
-                self._done.setdefault(offset, set())
-            if self._unseen:
-                self._unseen.difference_update(message.id for message in messages)
-        self._through = max(self._through, offset)
-        self._open += count
-        self.admitted += count
+    def _track(self, revisions: list[list[Message]], messages: list[Message]) -> None:
+        """Record consecutive revisions as pending. ``messages`` has all their messages."""
+        self._offsets.track(revisions)
+        self.admitted += len(messages)
+        if self._unseen:
+            self._unseen.difference_update(message.id for message in messages)
 
     def _enqueue(self, messages: list[Message]) -> None:
         """Queue messages for delivery, each behind the earlier messages with the same key."""
@@ -566,7 +537,7 @@ class Backlog:
             return
         for message in messages:
             del self.in_flight[message.id]
-            self._settle_offset(message)
+            self._offsets.settle(message)
             self._next_behind(message)
         self.may_deliver = True
 
@@ -629,22 +600,15 @@ class Backlog:
     def postpone(self, letter: PendingLetter) -> None:
         """Undo :meth:`dead_lettered`: the message stays pending in the record, but does not hold up the shard."""
         self.postponed.append(letter)
-        message = letter.message
-        if self._is_revived(message):
-            return
-        self.settled.remove(message.offset)
-        self._done.get(message.offset, set()).discard(message.id)
-        if message.offset in self._left:
-            self._left[message.offset] += 1
-            return
-        self._left = dict(sorted([*self._left.items(), (message.offset, 1)]))
+        if not self._is_revived(letter.message):
+            self._offsets.postpone(letter.message)
 
     def resume(self, count: int) -> None:
         """Move up to ``count`` postponed letters back to ``dead``."""
         for _ in range(min(count, len(self.postponed))):
             letter = self.postponed.popleft()
             if not self._is_revived(letter.message):
-                self._open += 1
+                self._offsets.resume()
             self.dead.append(letter)
 
     def _let_go(self, message: Message) -> None:
@@ -661,19 +625,7 @@ class Backlog:
         if self._revived and self._is_revived(message):
             self.ended.append(message)
         else:
-            self._settle_offset(message)
-
-    def _settle_offset(self, message: Message) -> None:
-        offset = message.offset
-        self._open -= 1
-        self.settled.append(offset)
-        if offset in self._done:
-            self._done[offset].add(message.id)
-        left = self._left[offset] - 1
-        if left:
-            self._left[offset] = left
-        else:
-            del self._left[offset]
+            self._offsets.settle(message)
 
     def _next_behind(self, message: Message) -> None:
         key = message.id[:KEY_DIGITS]
@@ -746,7 +698,7 @@ class Backlog:
         return [
             message_id
             for message_id, offset in self._skips.items()
-            if offset <= self._through and offset not in self._unread and message_id not in pending
+            if self._offsets.has_reached(offset) and message_id not in pending
         ]
 
     def forget_skips(self, message_ids: Iterable[str]) -> None:
@@ -755,6 +707,11 @@ class Backlog:
             self._skips.pop(message_id, None)
 
     # committing
+
+    @property
+    def settled(self) -> list[int]:
+        """The offset of each settled message. The caller clears it."""
+        return self._offsets.settled
 
     def progress(self, owner: int) -> ShardProgress:
         """Return the record to commit.
@@ -772,24 +729,18 @@ class Backlog:
         counted = self._counted if owner else frozenset()  # a member that releases the shard has not crashed
         tries = self._tries | {message_id: self._tries.get(message_id, 0) + 1 for message_id in counted}
         self._written = (counted, self.admitted, ahead)
-        left = tuple(self._left)
-        offset = left[0] - 1 if left else self._through
         if self._failure is not None and self._failure.id not in self._tries:
             self._failure = None
         ahead = ahead if owner else 0
         due = {message_id: time for message_id, time in self._due.items() if message_id in tries}
-        done = {revision: frozenset(ids) for revision, ids in self._done.items() if ids and revision in self._left}
-        return ShardProgress(
-            offset,
-            left,
-            self._through,
-            tries,
-            owner,
+        return replace(
+            self._offsets.progress(),
+            tries=tries,
+            owner=owner,
             ahead=ahead,
             failure=self._failure,
             due=due,
             shards=self.shards,
-            done=done,
             obeys_controls=bool(owner),
         )
 
@@ -800,7 +751,7 @@ class Backlog:
     def stored(self) -> None:
         """Record that the last result of :meth:`progress` was committed."""
         self._counted_stored, self._admitted_stored, self._ahead = self._written
-        self._done = {offset: ids for offset, ids in self._done.items() if offset in self._left}
+        self._offsets.stored()
         self.may_deliver = True
 
 

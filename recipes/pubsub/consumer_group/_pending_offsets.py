@@ -1,0 +1,110 @@
+"""Which of a shard's revisions have unsettled messages. No I/O.
+
+The rule: the committed offset never passes an unsettled message, unless retention has deleted that message.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.subscriber import Message
+
+
+class PendingOffsets:
+    """The offsets in a shard's record, starting from the record that its owner found at the takeover.
+
+    Attributes:
+        inherited_through: The last revision that the earlier owners recorded as delivered.
+        unsettled: The number of tracked messages that are neither settled nor postponed.
+        settled: The offset of each settled message. The caller clears it.
+    """
+
+    def __init__(self, progress: ShardProgress) -> None:
+        self.inherited_through = progress.reached
+        self.unsettled = 0
+        self.settled: list[int] = []
+        self._through = progress.reached
+        self._left = dict.fromkeys(progress.left, 0)
+        """Unsettled message counts by revision, oldest first. 0 for revisions in the record that are not read yet."""
+        self._unread = deque(progress.left)
+        self._done = {offset: set(ids) for offset, ids in progress.done.items()}
+        """The settled messages of revisions that have several, until the whole revision is committed."""
+
+    @property
+    def has_unread(self) -> bool:
+        """Whether the record lists revisions that were not found yet."""
+        return bool(self._unread)
+
+    def has_reached(self, offset: int) -> bool:
+        """Return whether the messages of a revision are tracked, settled or deleted."""
+        return offset <= self._through and offset not in self._unread
+
+    def forget_before(self, revision: int) -> None:
+        """Drop pending revisions that were trimmed and so will never be read."""
+        while self._unread and self._unread[0] < revision:
+            del self._left[self._unread.popleft()]
+
+    def advance_to(self, revision: int) -> None:
+        """Record that there is no untracked message up to a revision."""
+        self.forget_before(revision + 1)
+        if not self._left:
+            self._through = max(self._through, revision)
+
+    def inherit(self, messages: list[Message]) -> list[Message]:
+        """Return those messages of the next revision that no earlier owner has settled. The caller tracks them."""
+        offset = messages[0].offset
+        if not self._unread or self._unread[0] != offset:
+            return messages if offset > self.inherited_through else []
+        self._unread.popleft()
+        pending = [message for message in messages if message.id not in self._done.get(offset, ())]
+        if not pending:  # after a split, the pending ones are in another shard
+            del self._left[offset]
+        return pending
+
+    def track(self, revisions: list[list[Message]]) -> None:
+        """Record the messages of consecutive revisions as pending."""
+        for messages in revisions:
+            offset = messages[0].offset
+            size = len(messages)
+            self._left[offset] = size
+            self.unsettled += size
+            if size > 1:
+                self._done.setdefault(offset, set())
+        self._through = max(self._through, offset)
+
+    def settle(self, message: Message) -> None:
+        """Record that a tracked message is handled or dead-lettered."""
+        offset = message.offset
+        self.unsettled -= 1
+        self.settled.append(offset)
+        if offset in self._done:
+            self._done[offset].add(message.id)
+        left = self._left[offset] - 1
+        if left:
+            self._left[offset] = left
+        else:
+            del self._left[offset]
+
+    def postpone(self, message: Message) -> None:
+        """Undo a :meth:`settle` that is not stored yet. Call :meth:`resume` before settling the message again."""
+        self.settled.remove(message.offset)
+        self._done.get(message.offset, set()).discard(message.id)
+        if message.offset in self._left:
+            self._left[message.offset] += 1
+        else:
+            self._left = dict(sorted([*self._left.items(), (message.offset, 1)]))
+
+    def resume(self) -> None:
+        """Count a postponed message as unsettled again."""
+        self.unsettled += 1
+
+    def progress(self) -> ShardProgress:
+        """Return a record with the offsets alone."""
+        left = tuple(self._left)
+        done = {revision: frozenset(ids) for revision, ids in self._done.items() if ids and revision in self._left}
+        return ShardProgress(left[0] - 1 if left else self._through, left, self._through, done=done)
+
+    def stored(self) -> None:
+        """Record that the last result of :meth:`progress` was committed."""
+        self._done = {offset: ids for offset, ids in self._done.items() if offset in self._left}

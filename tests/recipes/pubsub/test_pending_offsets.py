@@ -1,0 +1,37 @@
+"""The rule of ``PendingOffsets``, over seeded histories."""
+
+import random
+
+import pytest
+
+from recipes.pubsub.consumer_group._pending_offsets import PendingOffsets
+from recipes.pubsub.consumer_group.offsets import ShardProgress
+from tests.recipes.pubsub.backlogs import message
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_record_covers_exactly_the_settled_messages_across_takeovers(seed):
+    rng = random.Random(seed)
+    log = [[message(offset, place=place) for place in range(rng.randint(1, 3))] for offset in range(2, 40, 2)]
+    everything = [one for revision in log for one in revision]
+    record = ShardProgress(0)
+    settled = set()
+    while len(settled) < len(everything):
+        offsets = PendingOffsets(record)
+        tracked = []
+        for revision in log[: rng.randint(1, 2 * len(log))]:
+            if pending := offsets.inherit(revision):
+                offsets.track([pending])
+                tracked += pending
+            if tracked and rng.random() < 0.7:
+                chosen = tracked.pop(rng.randrange(len(tracked)))
+                offsets.settle(chosen)
+                if rng.random() < 0.2:
+                    offsets.postpone(chosen)
+                else:
+                    settled.add(chosen.id)
+            record = offsets.progress()
+            offsets.stored()
+            assert {one.id for one in everything if record.has_handled(one.offset, one.id)} == settled
+            assert offsets.unsettled == len(tracked)
+    assert record.offset == log[-1][0].offset
