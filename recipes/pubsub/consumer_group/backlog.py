@@ -24,11 +24,12 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from heapq import heapify, heappop, heappush
-from itertools import accumulate, groupby, islice
+from itertools import accumulate, islice
 from operator import attrgetter
 
 from recipes._core.crash_isolation import Suspicion
 from recipes.pubsub.consumer_group._pending_offsets import PendingOffsets
+from recipes.pubsub.consumer_group._read_buffer import ReadBuffer
 from recipes.pubsub.consumer_group.offsets import LEFT_MAX, Failure, ShardProgress
 from recipes.pubsub.keys import KEY_DIGITS
 from recipes.pubsub.subscriber import Message
@@ -51,9 +52,6 @@ WAITING_BYTES = 32 * 1024 * 1024
 
 SHARES_MAX = 32
 """With more shards than this, the shares shrink no further."""
-
-MESSAGE_BYTES = 300
-"""The memory of a prefetched message besides its value and headers."""
 
 BATCH_BYTES_MAX = 8 * 1024 * 1024
 """Payload bytes at which a batch takes no further message."""
@@ -131,8 +129,6 @@ class Backlog:
 
     Attributes:
         shards: The group's number of shards.
-        prefetch_bytes: This shard's share of :data:`PREFETCH_BYTES`.
-        is_full: Whether reading has to pause: from a full prefetch buffer until it is half empty.
         admitted: How many messages have left the prefetch buffer.
         may_deliver: False if nothing has changed since :meth:`take` returned None.
         in_flight: The messages being processed, by id.
@@ -143,8 +139,6 @@ class Backlog:
 
     def __init__(self, progress: ShardProgress, *, tries_max: int, batch: int = 1) -> None:
         shares = min(progress.shards or 1, SHARES_MAX)
-        self.prefetch_bytes = PREFETCH_BYTES // shares
-        self.is_full = False
         self.may_deliver = False
         self.in_flight: dict[str, Message] = {}
         self.dead: deque[PendingLetter] = deque()
@@ -157,10 +151,8 @@ class Backlog:
         self._taken_over_at = math.inf
         self._tries = dict(progress.tries)
         self._failure = progress.failure
-        self._position = progress.offset
         self.shards = progress.shards
-        self._read: deque[list[Message]] = deque()
-        self._read_bytes = 0
+        self._buffer = ReadBuffer(PREFETCH_BYTES // shares, progress.offset)
         self._free: deque[Message] = deque()
         self._behind: dict[str, deque[Message]] = {}
         self._followers: dict[str, int] = {}
@@ -205,11 +197,18 @@ class Backlog:
 
     def read(self, messages: list[Message], position: int = 0) -> None:
         """Add the messages of the next revisions. There are no others up to the revision ``position``."""
-        self._read.extend([list(together) for _, together in groupby(messages, _OFFSET)])
-        self._read_bytes += _memory_of(messages)
-        self.is_full = self._read_bytes >= self.prefetch_bytes
-        self._position = position
+        self._buffer.add(messages, position)
         self.may_deliver = True
+
+    @property
+    def prefetch_bytes(self) -> int:
+        """This shard's share of :data:`PREFETCH_BYTES`."""
+        return self._buffer.bytes_max
+
+    @property
+    def is_full(self) -> bool:
+        """Whether reading has to pause."""
+        return self._buffer.is_full
 
     @property
     def has_unread(self) -> bool:
@@ -218,8 +217,8 @@ class Backlog:
 
     def _skip_to_position(self) -> None:
         """Move past the revisions without messages, and forget the messages that were deleted."""
-        revision = self._position
-        if not self._read:
+        revision = self._buffer.position
+        if not self._buffer.revisions:
             self._offsets.advance_to(revision)
             if revision >= self._taken_over_at and self._knows_revived:
                 for message_id in self._unseen:
@@ -400,7 +399,7 @@ class Backlog:
         Returns:
             False if there is none, or it has to wait.
         """
-        read = self._read
+        read = self._buffer.revisions
         if not read:
             return False
         self._offsets.forget_before(read[0][0].offset)
@@ -409,14 +408,7 @@ class Backlog:
             return False
         is_inherited = self._died or read[0][0].offset <= self._offsets.inherited_through
         wanted = 1 if is_inherited else min(wanted, window, LEFT_MAX - self._offsets.unsettled)
-        revisions = []
-        while read and wanted > 0:
-            revisions.append(read.popleft())
-            wanted -= len(revisions[-1])
-        messages = [message for together in revisions for message in together]
-        self._read_bytes -= _memory_of(messages)
-        if self._read_bytes <= self.prefetch_bytes // 2:
-            self.is_full = False
+        revisions, messages = self._buffer.take(wanted)
         if is_inherited:
             self._admit_inherited(messages)
         else:
@@ -451,7 +443,7 @@ class Backlog:
     def is_stopped(self) -> bool:
         """Whether prefetched messages are held back because too many earlier ones are unfinished."""
         has_too_many = self._offsets.unsettled >= LEFT_MAX or len(self._retries) >= FAILING_MAX
-        return (has_too_many or self._waiting_bytes >= self._waiting_bytes_max) and bool(self._read)
+        return (has_too_many or self._waiting_bytes >= self._waiting_bytes_max) and bool(self._buffer.revisions)
 
     @property
     def failing(self) -> int:
@@ -785,7 +777,3 @@ def _take_distinct(
             return taken[:place]
         ids.add(message.id)
     return taken
-
-
-def _memory_of(messages: list[Message]) -> int:
-    return sum([MESSAGE_BYTES + len(message.value) + len(message._metadata) for message in messages])

@@ -71,7 +71,9 @@ async def member(kv: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[M
 
     monkeypatch.setattr(ReadyShards, "prefetch", record)
     async with member.subscriber:
-        await eventually(lambda: sum(bool(shard._backlog._read) for shard in member.subscriber._working) == SHARDS)
+        await eventually(
+            lambda: sum(bool(shard._backlog._buffer.revisions) for shard in member.subscriber._working) == SHARDS
+        )
         member.start()
         try:
             await eventually(lambda: member.is_blocked)
