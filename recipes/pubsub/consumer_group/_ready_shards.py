@@ -9,9 +9,9 @@ from typing import Any, TypeAlias
 from recipes._core.attempt import Attempt, Handler
 from recipes._core.handler_runner import Runner
 from recipes.pubsub.consumer_group._batch import Batch, BatchAttempt
+from recipes.pubsub.consumer_group._batch_room import BatchRoom
 from recipes.pubsub.consumer_group._delivery import Delivery, DeliveryAttempt
 from recipes.pubsub.consumer_group._prefetch import PrefetchedAttempt
-from recipes.pubsub.consumer_group.backlog import BatchRoom
 from recipes.pubsub.consumer_group.shard import Shard
 from recipes.pubsub.subscriber import Message
 

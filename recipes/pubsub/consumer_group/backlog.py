@@ -18,20 +18,17 @@ This module must not use the event loop, the clock or the store.
 from __future__ import annotations
 
 import math
-from bisect import bisect_left, insort_left
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from heapq import heapify, heappop, heappush
-from itertools import accumulate, islice
-from operator import attrgetter
 
 from recipes._core.crash_isolation import Suspicion
+from recipes.pubsub.consumer_group._batch_room import BatchRoom
+from recipes.pubsub.consumer_group._key_queues import KeyQueues, Take, remove_by_id
 from recipes.pubsub.consumer_group._pending_offsets import PendingOffsets
 from recipes.pubsub.consumer_group._read_buffer import ReadBuffer
 from recipes.pubsub.consumer_group.offsets import LEFT_MAX, Failure, ShardProgress
-from recipes.pubsub.keys import KEY_DIGITS
 from recipes.pubsub.subscriber import Message
 
 FAILING_MAX = 100
@@ -53,16 +50,11 @@ WAITING_BYTES = 32 * 1024 * 1024
 SHARES_MAX = 32
 """With more shards than this, the shares shrink no further."""
 
-BATCH_BYTES_MAX = 8 * 1024 * 1024
-"""Payload bytes at which a batch takes no further message."""
-
 SKIPPED = "an operator skipped it"
 """The error in the dead letter of a skipped message."""
 
 ERROR_CHARS_MAX = 1000
 """Maximum length of the error of a message that awaits a retry."""
-
-_OFFSET = attrgetter("offset")
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,50 +65,6 @@ class PendingLetter:
     tries: int
     reason: str
     traceback: str = ""
-
-
-class BatchRoom:
-    """The room that is left in a batch, while a member collects it from its shards.
-
-    Attributes:
-        size: The number of messages that the batch may have.
-        count: The number that it has.
-    """
-
-    __slots__ = ("_bytes", "count", "size")
-
-    def __init__(self, size: int) -> None:
-        self.size = size
-        self.count = 0
-        self._bytes = 0
-
-    @property
-    def is_full(self) -> bool:
-        """Whether no further message fits."""
-        return self.count >= self.size
-
-    def add(self, message: Message, size_max: int) -> bool:
-        """Count a message that may be in a batch of up to ``size_max``. Return False if it does not fit."""
-        if self.count >= self.size or self.count >= size_max:
-            return False
-        self.count += 1
-        self._bytes += len(message.value)
-        if self._bytes >= BATCH_BYTES_MAX:
-            self.size = self.count
-        elif size_max < self.size:
-            self.size = size_max
-        return True
-
-    def take_from(self, queue: deque[Message]) -> list[Message]:
-        """Remove and count as many of a queue's first messages as fit, if none of them limits the size."""
-        sizes = [len(message.value) for message in islice(queue, self.size - self.count)]
-        totals = list(accumulate(sizes, initial=self._bytes))
-        count = min(len(sizes), bisect_left(totals, BATCH_BYTES_MAX))
-        self.count += count
-        self._bytes = totals[count]
-        if self._bytes >= BATCH_BYTES_MAX:
-            self.size = self.count
-        return [queue.popleft() for _ in range(count)]
 
 
 class Backlog:
@@ -153,20 +101,10 @@ class Backlog:
         self._failure = progress.failure
         self.shards = progress.shards
         self._buffer = ReadBuffer(PREFETCH_BYTES // shares, progress.offset)
-        self._free: deque[Message] = deque()
-        self._behind: dict[str, deque[Message]] = {}
-        self._followers: dict[str, int] = {}
-        """By key, how many of its messages are in a batch besides the first."""
+        self._queues = KeyQueues(progress.due, WAITING_BYTES // shares)
         self._batch = batch
-        self._size_limits: dict[str, int] = {}
-        """By id, the largest batch for a message whose last batch has failed."""
         self._skips: dict[str, int] = {}
         """The offsets of the messages that an operator wants dead-lettered, by id."""
-        self._due = dict(progress.due)
-        self._retries: list[tuple[float, str, int, Message]] = []
-        """A heap of the messages that wait for their due time."""
-        self._waiting_bytes = 0
-        self._waiting_bytes_max = WAITING_BYTES // shares
         self.admitted = 0
         self._admitted_stored = 0
         self._died = progress.owner != 0
@@ -223,7 +161,7 @@ class Backlog:
             if revision >= self._taken_over_at and self._knows_revived:
                 for message_id in self._unseen:
                     del self._tries[message_id]
-                    self._due.pop(message_id, None)
+                    self._queues.due.pop(message_id, None)
                 self._unseen.clear()
 
     def revive(self, messages: Iterable[Message], *, are_all: bool) -> None:
@@ -241,7 +179,7 @@ class Backlog:
             self._revived[message.id, message.offset] = message
             self._unseen.discard(message.id)
             if self._may_be_handed_out(message, has_crashed=message.id in self._after_crash):
-                self._enqueue([message])
+                self._queues.add([message])
         self._knows_revived = are_all
         self._apply_skips()
         self.may_deliver = True
@@ -292,7 +230,7 @@ class Backlog:
             return []
         joins = partial(self._joins, room)
         if not joins(first):
-            self._free.appendleft(first)
+            self._queues.free.appendleft(first)
             return []
         messages = self._gather(first, room, room.take_from if self._is_calm else partial(_take_while, joins))
         self.in_flight.update({message.id: message for message in messages})
@@ -301,7 +239,7 @@ class Backlog:
     @property
     def _is_calm(self) -> bool:
         """Whether no pending message has failed, is a suspect or is revived, so that a batch need not check each."""
-        has_history = self._tries or self._due or self._size_limits or self._suspects or self._revived
+        has_history = self._tries or self._queues.has_restrictions or self._suspects or self._revived
         return not has_history and not self._died
 
     @property
@@ -326,38 +264,29 @@ class Backlog:
         self.may_deliver = True
         return messages
 
-    def _gather(
-        self, first: Message, room: BatchRoom, take: Callable[[deque[Message]], list[Message]]
-    ) -> list[Message]:
+    def _gather(self, first: Message, room: BatchRoom, take: Take) -> list[Message]:
         """Return a batch: the first message of as many keys as possible, and then the messages behind those."""
-        heads = [first, *take(self._free)]
-        while not room.is_full and not self._free and self._admit_next(room.size - room.count):
-            heads += take(self._free)
-        followers: list[Message] = []
-        for head in heads:
-            if room.is_full:
-                break
-            key = head.id[:KEY_DIGITS]
-            if self._behind[key] and (taken := _take_distinct(take, self._behind[key], head)):
-                self._followers[key] = len(taken)
-                followers += taken
-        self._waiting_bytes -= sum([len(message.value) for message in followers])
-        return heads + followers
+        heads = [first, *take(self._queues.free)]
+        while not room.is_full and not self._queues.free and self._admit_next(room.size - room.count):
+            heads += take(self._queues.free)
+        return heads + self._queues.take_followers(heads, room, take)
 
     def _joins(self, room: BatchRoom, message: Message) -> bool:
         """Count a message as part of a batch, if it may be delivered now and fits."""
         message_id = message.id
-        if message_id in self._due or message_id in self._suspects:
+        if self._queues.must_wait(message) or message_id in self._suspects:
             return False
         # A revived message runs alone, because the topic's own copy, with the same id, may be next to it.
-        return room.add(message, 1 if self._is_revived(message) else self._size_limits.get(message_id, room.size))
+        return room.add(
+            message, 1 if self._is_revived(message) else self._queues.size_limits.get(message_id, room.size)
+        )
 
     def _with_other_suspects(self, first: Message, admit: Callable[[Message, Suspicion], bool]) -> list[Message]:
         """Return a batch of messages whose attempts are counted in advance. Most crashes are not a message's fault."""
         room = BatchRoom(self._batch)
 
         def may_share(message: Message) -> bool:
-            return message.id not in self._due and self._suspicion(message) is not Suspicion.SUSPECT
+            return not self._queues.must_wait(message) and self._suspicion(message) is not Suspicion.SUSPECT
 
         def joins(message: Message) -> bool:
             if message.id not in self._suspects or message.id in self._counted or not may_share(message):
@@ -370,7 +299,7 @@ class Backlog:
         if not may_share(first):
             return [first]
         room.add(first, room.size)
-        self._free.extendleft(reversed(self._uncounted))
+        self._queues.free.extendleft(reversed(self._uncounted))
         self._uncounted.clear()
         return self._gather(first, room, partial(_take_while, joins))
 
@@ -379,18 +308,14 @@ class Backlog:
             if self._uncounted and admit(self._uncounted[0], self._suspicion(self._uncounted[0])):
                 self._counted |= {self._uncounted[0].id}
                 return self._uncounted.popleft()
-            if self._free:
-                message = self._free.popleft()
-                if message.id in self._due:  # it failed at the previous owner
-                    self._await_retry(message)
-                elif message.id in self._suspects:
-                    self._uncounted.append(message)
-                else:
+            if (message := self._queues.take()) is not None:
+                if message.id not in self._suspects:
                     return message
+                self._uncounted.append(message)
                 continue
             # Admitting messages costs less in bulk. Only a fast handler widens the window, so a slow one gets them one
             # by one. So does a failing one, to pause at exactly FAILING_MAX.
-            if not self._admit_next(1 if self._retries else self._ahead // self._ahead_min):
+            if not self._admit_next(1 if self._queues.retries else self._ahead // self._ahead_min):
                 return None
 
     def _admit_next(self, wanted: int = 1) -> bool:
@@ -413,7 +338,7 @@ class Backlog:
             self._admit_inherited(messages)
         else:
             self._track(revisions, messages)
-            self._enqueue(messages)
+            self._queues.add(messages)
         if self._skips and any(message.id in self._skips for message in messages):
             self._apply_skips()
         return True
@@ -442,17 +367,17 @@ class Backlog:
     @property
     def is_stopped(self) -> bool:
         """Whether prefetched messages are held back because too many earlier ones are unfinished."""
-        has_too_many = self._offsets.unsettled >= LEFT_MAX or len(self._retries) >= FAILING_MAX
-        return (has_too_many or self._waiting_bytes >= self._waiting_bytes_max) and bool(self._buffer.revisions)
+        has_too_many = self._offsets.unsettled >= LEFT_MAX or len(self._queues.retries) >= FAILING_MAX
+        return (has_too_many or self._queues.is_full) and bool(self._buffer.revisions)
 
     @property
     def failing(self) -> int:
         """The number of messages that wait for a retry."""
-        return len(self._retries)
+        return len(self._queues.retries)
 
     def longest_key_queue(self) -> Sequence[Message]:
         """Return the waiting messages of the ordering key that has the most."""
-        return max(self._behind.values(), key=len, default=())
+        return self._queues.longest()
 
     def _admit_inherited(self, messages: list[Message]) -> None:
         """Admit a revision that an earlier owner may have handled, or may have had in flight when it died."""
@@ -464,7 +389,7 @@ class Backlog:
         if self._died and offset > self._offsets.inherited_through:
             self._died = self._suspects_ahead > 0 and offset <= self._taken_over_at
             self._suspects_ahead -= len(messages)
-        self._enqueue([message for message in messages if not self._died or self._examine(message)])
+        self._queues.add([message for message in messages if not self._died or self._examine(message)])
 
     def _track(self, revisions: list[list[Message]], messages: list[Message]) -> None:
         """Record consecutive revisions as pending. ``messages`` has all their messages."""
@@ -472,17 +397,6 @@ class Backlog:
         self.admitted += len(messages)
         if self._unseen:
             self._unseen.difference_update(message.id for message in messages)
-
-    def _enqueue(self, messages: list[Message]) -> None:
-        """Queue messages for delivery, each behind the earlier messages with the same key."""
-        for message in messages:
-            key = message.id[:KEY_DIGITS]
-            if key in self._behind:
-                self._behind[key].append(message)
-                self._waiting_bytes += len(message.value)
-            else:
-                self._behind[key] = deque()
-                self._free.append(message)
 
     def _examine(self, message: Message) -> bool:
         """Check a message that may have crashed the previous owner. Return whether to redeliver it."""
@@ -501,7 +415,7 @@ class Backlog:
         if tries < self._tries_max:
             self._suspects[message.id] = has_crashed
             return True
-        self._due.pop(message.id, None)
+        self._queues.due.pop(message.id, None)
         self.dead.append(PendingLetter(message, tries, "the members that handled it died"))
         return False
 
@@ -519,7 +433,7 @@ class Backlog:
         """Mark a message as processed."""
         self._let_go(message)
         self._settle(message)
-        self._next_behind(message)
+        self._queues.finish(message)
 
     def all_done(self, messages: list[Message]) -> None:
         """Like :meth:`done`, for the messages of a batch. Hot: the ``coordination`` benchmark covers it."""
@@ -530,7 +444,7 @@ class Backlog:
         for message in messages:
             del self.in_flight[message.id]
             self._offsets.settle(message)
-            self._next_behind(message)
+            self._queues.finish(message)
         self.may_deliver = True
 
     def failed(self, message: Message, reason: str, *, due: float, final: bool = False, traceback: str = "") -> None:
@@ -540,50 +454,22 @@ class Backlog:
         self._tries[message.id] = tries
         if final or tries >= self._tries_max:
             self.dead.append(PendingLetter(message, tries, reason, traceback))
-            self._next_behind(message)
+            self._queues.finish(message)
             return
         self._failure = Failure(message.id, reason[:ERROR_CHARS_MAX], traceback)
-        self._due[message.id] = due
-        self._size_limits[message.id] = 1
-        if not self._return_behind(message):
-            self._await_retry(message)
+        self._queues.retry(message, due)
         self._apply_skips()
-
-    def _await_retry(self, message: Message) -> None:
-        heappush(self._retries, (self._due[message.id], message.id, message.offset, message))
-        self._waiting_bytes += len(message.value)
 
     def release_due(self, now: float) -> float:
         """Queue the retries that are due for delivery. Return when the next one is due."""
-        while self._retries and self._retries[0][0] <= now:
-            message = heappop(self._retries)[-1]
-            del self._due[message.id]
-            self._waiting_bytes -= len(message.value)
-            self._free.appendleft(message)
-            self.may_deliver = True
-        return self._retries[0][0] if self._retries else math.inf
+        self.may_deliver |= self._queues.release_due(now)
+        return self._queues.next_due
 
     def requeue(self, message: Message, *, batch_max: int | None = None) -> None:
         """Queue a message for redelivery without counting an attempt, in a batch of at most ``batch_max``."""
         self._let_go(message)
-        if batch_max is not None:
-            self._size_limits[message.id] = batch_max
-        if not self._return_behind(message):
-            self._free.appendleft(message)
+        self._queues.requeue(message, batch_max)
         self._apply_skips()
-
-    def _return_behind(self, message: Message) -> bool:
-        """Queue a message behind those of its key that are still in its batch. Return False if there are none.
-
-        A batch has to return its messages newest first.
-        """
-        key = message.id[:KEY_DIGITS]
-        if key not in self._followers:
-            return False
-        self._drop_follower(key)
-        self._behind[key].appendleft(message)
-        self._waiting_bytes += len(message.value)
-        return True
 
     def dead_lettered(self, message: Message) -> None:
         """Record that a message from ``dead`` is written as a dead letter in the next commit."""
@@ -611,31 +497,13 @@ class Backlog:
             self._counted -= {message.id}
 
     def _settle(self, message: Message) -> None:
-        if self._tries or self._size_limits:
+        if self._tries or self._queues.size_limits:
             self._tries.pop(message.id, None)
-            self._size_limits.pop(message.id, None)
+            self._queues.size_limits.pop(message.id, None)
         if self._revived and self._is_revived(message):
             self.ended.append(message)
         else:
             self._offsets.settle(message)
-
-    def _next_behind(self, message: Message) -> None:
-        key = message.id[:KEY_DIGITS]
-        if key in self._followers:
-            self._drop_follower(key)
-            return
-        behind = self._behind[key]
-        if behind:
-            self._waiting_bytes -= len(behind[0].value)
-            # The oldest free message goes first, so a member with one slot handles a shard in the order of publication.
-            insort_left(self._free, behind.popleft(), key=_OFFSET)
-        else:
-            del self._behind[key]
-
-    def _drop_follower(self, key: str) -> None:
-        self._followers[key] -= 1
-        if not self._followers[key]:
-            del self._followers[key]
 
     # skipping
 
@@ -653,26 +521,15 @@ class Backlog:
         for message_id in self._skips:
             if (message := self._withdraw(message_id)) is not None:
                 self._suspects.pop(message_id, None)
-                self._due.pop(message_id, None)
+                self._queues.due.pop(message_id, None)
                 self.dead.append(self._skipped_letter(message))
                 self.may_deliver = True
 
     def _withdraw(self, message_id: str) -> Message | None:
-        """Remove and return a message that waits for its key, for a slot or for its retry."""
-        behind = self._behind.get(message_id[:KEY_DIGITS])
-        if behind is None:
-            return None
-        if (message := _remove(behind, message_id)) is not None:
-            self._waiting_bytes -= len(message.value)
-            return message
-        message = _remove(self._free, message_id) or _remove(self._uncounted, message_id)
-        if retry := next((retry for retry in self._retries if retry[1] == message_id), None):
-            self._retries.remove(retry)
-            heapify(self._retries)
-            message = retry[-1]
-            self._waiting_bytes -= len(message.value)
-        if message is not None:
-            self._next_behind(message)
+        """Remove and return a message that waits to be delivered."""
+        message = self._queues.withdraw(message_id)
+        if message is None and (message := remove_by_id(self._uncounted, message_id)) is not None:
+            self._queues.finish(message)
         return message
 
     def _skipped_letter(self, message: Message) -> PendingLetter:
@@ -724,7 +581,7 @@ class Backlog:
         if self._failure is not None and self._failure.id not in self._tries:
             self._failure = None
         ahead = ahead if owner else 0
-        due = {message_id: time for message_id, time in self._due.items() if message_id in tries}
+        due = {message_id: time for message_id, time in self._queues.due.items() if message_id in tries}
         return replace(
             self._offsets.progress(),
             tries=tries,
@@ -747,33 +604,8 @@ class Backlog:
         self.may_deliver = True
 
 
-def _remove(queue: deque[Message], message_id: str) -> Message | None:
-    message = next((message for message in queue if message.id == message_id), None)
-    if message is not None:
-        queue.remove(message)
-    return message
-
-
 def _take_while(joins: Callable[[Message], bool], queue: deque[Message]) -> list[Message]:
     taken = []
     while queue and joins(queue[0]):
         taken.append(queue.popleft())
-    return taken
-
-
-def _take_distinct(
-    take: Callable[[deque[Message]], list[Message]], queue: deque[Message], head: Message
-) -> list[Message]:
-    """Take the messages behind ``head``, up to the first that repeats an id.
-
-    A batch's messages are tracked by id. An id can be published again once retention has deleted its message, which
-    a member may still hold.
-    """
-    taken = take(queue)
-    ids = {head.id}
-    for place, message in enumerate(taken):
-        if message.id in ids:
-            queue.extendleft(reversed(taken[place:]))
-            return taken[:place]
-        ids.add(message.id)
     return taken

@@ -34,9 +34,10 @@ from recipes.client.txn import Get
 from recipes.errors import ClientError, CompactedError, RecipeError, SessionLostError
 from recipes.primitives.partitioner.partition_count import PartitionCount
 from recipes.primitives.partitioner.partitioner import Partition
+from recipes.pubsub.consumer_group._batch_room import BatchRoom
 from recipes.pubsub.consumer_group._controls import Controls
 from recipes.pubsub.consumer_group._failure_report import FailureReport
-from recipes.pubsub.consumer_group.backlog import Backlog, BatchRoom
+from recipes.pubsub.consumer_group.backlog import Backlog
 from recipes.pubsub.consumer_group.committer import Committer, convert_due_times
 from recipes.pubsub.consumer_group.dead_letters import DeadLetters
 from recipes.pubsub.consumer_group.layout import start_offset

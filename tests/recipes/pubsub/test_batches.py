@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from recipes import Client, DeadLetter, Delivery, Message, Service, Topic, sync
-from recipes.pubsub.consumer_group import backlog
+from recipes.pubsub.consumer_group import _batch_room
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.testing import expire_session
 from tests.recipes.pubsub.groups import KEYS, commit_prepared, service
@@ -225,7 +225,7 @@ async def test_messages_in_flight_at_a_crash_are_redelivered_as_a_batch_that_is_
 
 
 async def test_batch_is_bounded_in_bytes(kv, endpoint, namespace, monkeypatch):
-    monkeypatch.setattr(backlog, "BATCH_BYTES_MAX", 2500)
+    monkeypatch.setattr(_batch_room, "BATCH_BYTES_MAX", 2500)
     await Topic(kv, "orders").publish_many([bytes(1000)] * 9)
     sizes = []
 

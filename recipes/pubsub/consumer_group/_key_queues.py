@@ -1,0 +1,203 @@
+"""The messages of a shard that wait for a slot, for their key or for a retry. No I/O.
+
+The rule: one key's messages leave in order, and only one call has them at a time. Messages with the same key share the
+first digits of their ids. A batch may have several consecutive messages of a key, which is free again when the last of
+them has left the batch. No message waits for another key.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import insort_left
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from heapq import heapify, heappop, heappush
+from operator import attrgetter
+from typing import TypeAlias
+
+from recipes.pubsub.consumer_group._batch_room import BatchRoom
+from recipes.pubsub.keys import KEY_DIGITS
+from recipes.pubsub.subscriber import Message
+
+Take: TypeAlias = Callable[[deque[Message]], list[Message]]
+"""Removes and returns those of a queue's first messages that may join a batch."""
+
+_OFFSET = attrgetter("offset")
+
+
+class KeyQueues:
+    """A queue for each key. A message that was taken comes back in :meth:`finish`, :meth:`retry` or :meth:`requeue`.
+
+    Attributes:
+        free: Messages that are the first of their key. A caller may take any for which :meth:`must_wait` is false.
+        due: When each failed message may be delivered again, by id.
+        retries: A heap of the messages that wait for their due time.
+        size_limits: By id, the largest batch for a message whose last call has failed.
+    """
+
+    def __init__(self, due: Mapping[str, float], waiting_bytes_max: int) -> None:
+        self.free: deque[Message] = deque()
+        self.due = dict(due)
+        self.retries: list[tuple[float, str, int, Message]] = []
+        self.size_limits: dict[str, int] = {}
+        self._behind: dict[str, deque[Message]] = {}
+        self._followers: dict[str, int] = {}
+        """By key, how many of its messages are in a batch besides the first."""
+        self._waiting_bytes = 0
+        self._waiting_bytes_max = waiting_bytes_max
+
+    @property
+    def is_full(self) -> bool:
+        """Whether too many bytes wait for their key or for a retry."""
+        return self._waiting_bytes >= self._waiting_bytes_max
+
+    @property
+    def has_restrictions(self) -> bool:
+        """Whether any message has to wait although it is first, or limits the size of its batch."""
+        return bool(self.due or self.size_limits)
+
+    def must_wait(self, message: Message) -> bool:
+        """Return whether a message may not be delivered yet, even if it is the next of its key."""
+        return message.id in self.due
+
+    def longest(self) -> Sequence[Message]:
+        """Return the waiting messages of the key that has the most."""
+        return max(self._behind.values(), key=len, default=())
+
+    def add(self, messages: list[Message]) -> None:
+        """Queue messages, each behind the earlier messages with the same key."""
+        for message in messages:
+            key = message.id[:KEY_DIGITS]
+            if key in self._behind:
+                self._behind[key].append(message)
+                self._waiting_bytes += len(message.value)
+            else:
+                self._behind[key] = deque()
+                self.free.append(message)
+
+    def take(self) -> Message | None:
+        """Remove and return the next message that may be delivered."""
+        while self.free:
+            message = self.free.popleft()
+            if message.id in self.due:
+                self._await_retry(message)
+            else:
+                return message
+        return None
+
+    def take_followers(self, heads: list[Message], room: BatchRoom, take: Take) -> list[Message]:
+        """Fill a batch with the messages behind those that it has, which are the first of their keys."""
+        followers: list[Message] = []
+        for head in heads:
+            if room.is_full:
+                break
+            key = head.id[:KEY_DIGITS]
+            if self._behind[key] and (taken := _take_distinct(take, self._behind[key], head)):
+                self._followers[key] = len(taken)
+                followers += taken
+        self._waiting_bytes -= sum([len(message.value) for message in followers])
+        return followers
+
+    def finish(self, message: Message) -> None:
+        """Let a key proceed without a message that was taken."""
+        key = message.id[:KEY_DIGITS]
+        if key in self._followers:
+            self._drop_follower(key)
+            return
+        behind = self._behind[key]
+        if behind:
+            self._waiting_bytes -= len(behind[0].value)
+            # The oldest free message goes first, so a member with one slot handles a shard in the order of publication.
+            insort_left(self.free, behind.popleft(), key=_OFFSET)
+        else:
+            del self._behind[key]
+
+    def retry(self, message: Message, due: float) -> None:
+        """Return a message, to be delivered alone from the time ``due``. A batch returns its newest message first."""
+        self.due[message.id] = due
+        self.size_limits[message.id] = 1
+        if not self._return_behind(message):
+            self._await_retry(message)
+
+    def requeue(self, message: Message, batch_max: int | None) -> None:
+        """Like :meth:`retry`, without a delay, and for a batch of at most ``batch_max``."""
+        if batch_max is not None:
+            self.size_limits[message.id] = batch_max
+        if not self._return_behind(message):
+            self.free.appendleft(message)
+
+    @property
+    def next_due(self) -> float:
+        """When the next retry is due."""
+        return self.retries[0][0] if self.retries else math.inf
+
+    def release_due(self, now: float) -> bool:
+        """Free the retries that are due, and return whether there were any."""
+        waiting = len(self.retries)
+        while self.retries and self.retries[0][0] <= now:
+            message = heappop(self.retries)[-1]
+            del self.due[message.id]
+            self._waiting_bytes -= len(message.value)
+            self.free.appendleft(message)
+        return len(self.retries) < waiting
+
+    def withdraw(self, message_id: str) -> Message | None:
+        """Remove and return a waiting message. Its key proceeds without it."""
+        key = message_id[:KEY_DIGITS]
+        if key not in self._behind:
+            return None
+        if (message := remove_by_id(self._behind[key], message_id)) is not None:
+            self._waiting_bytes -= len(message.value)
+            return message
+        message = remove_by_id(self.free, message_id)
+        if retry := next((retry for retry in self.retries if retry[1] == message_id), None):
+            self.retries.remove(retry)
+            heapify(self.retries)
+            message = retry[-1]
+            self._waiting_bytes -= len(message.value)
+        if message is not None:
+            self.finish(message)
+        return message
+
+    def _await_retry(self, message: Message) -> None:
+        heappush(self.retries, (self.due[message.id], message.id, message.offset, message))
+        self._waiting_bytes += len(message.value)
+
+    def _return_behind(self, message: Message) -> bool:
+        """Queue a message behind those of its key that are still in its batch. Return False if there are none."""
+        key = message.id[:KEY_DIGITS]
+        if key not in self._followers:
+            return False
+        self._drop_follower(key)
+        self._behind[key].appendleft(message)
+        self._waiting_bytes += len(message.value)
+        return True
+
+    def _drop_follower(self, key: str) -> None:
+        self._followers[key] -= 1
+        if not self._followers[key]:
+            del self._followers[key]
+
+
+def remove_by_id(queue: deque[Message], message_id: str) -> Message | None:
+    """Remove and return a queue's first message with this id, if it has one."""
+    message = next((message for message in queue if message.id == message_id), None)
+    if message is not None:
+        queue.remove(message)
+    return message
+
+
+def _take_distinct(take: Take, queue: deque[Message], head: Message) -> list[Message]:
+    """Take the messages behind ``head``, up to the first that repeats an id.
+
+    A batch's messages are tracked by id. An id can be published again once retention has deleted its message, which
+    a member may still hold.
+    """
+    taken = take(queue)
+    ids = {head.id}
+    for place, message in enumerate(taken):
+        if message.id in ids:
+            queue.extendleft(reversed(taken[place:]))
+            return taken[:place]
+        ids.add(message.id)
+    return taken
