@@ -25,6 +25,7 @@ from functools import partial
 
 from recipes._core.crash_isolation import Suspicion
 from recipes.pubsub.consumer_group._batch_room import BatchRoom
+from recipes.pubsub.consumer_group._delivery_window import DeliveryWindow
 from recipes.pubsub.consumer_group._key_queues import KeyQueues, Take, remove_by_id
 from recipes.pubsub.consumer_group._pending_offsets import PendingOffsets
 from recipes.pubsub.consumer_group._read_buffer import ReadBuffer
@@ -33,13 +34,6 @@ from recipes.pubsub.subscriber import Message
 
 FAILING_MAX = 100
 """Maximum messages awaiting a retry before the shard pauses. If all messages fail, the cause lies elsewhere."""
-
-AHEAD_MIN = 16
-AHEAD_MAX = 512
-"""Messages delivered ahead of the committed record. The window grows for fast handlers, so that they do not wait for
-commits, and shrinks for slow ones, because after a crash all these messages are suspects. It has room for at least
-one batch.
-"""
 
 PREFETCH_BYTES = 8 * 1024 * 1024
 """Prefetched bytes at which reading pauses. A group's shards share them equally, so they bound each member."""
@@ -77,7 +71,6 @@ class Backlog:
 
     Attributes:
         shards: The group's number of shards.
-        admitted: How many messages have left the prefetch buffer.
         may_deliver: False if nothing has changed since :meth:`take` returned None.
         in_flight: The messages being processed, by id.
         dead: Messages to be dead-lettered. Call :meth:`dead_lettered` after removing one.
@@ -105,16 +98,12 @@ class Backlog:
         self._batch = batch
         self._skips: dict[str, int] = {}
         """The offsets of the messages that an operator wants dead-lettered, by id."""
-        self.admitted = 0
-        self._admitted_stored = 0
+        self._window = DeliveryWindow(batch)
         self._died = progress.owner != 0
         self._guessing = self._died and not progress.alone
         if progress.alone:  # it was the only message in flight
             self._tries[progress.alone] = self._tries.get(progress.alone, 0) + 1
         self._suspects_ahead = progress.ahead
-        self._ahead_min = max(AHEAD_MIN, min(batch, LEFT_MAX))
-        self._ahead_max = max(AHEAD_MAX, 2 * self._ahead_min)
-        self._ahead = self._ahead_min
         self._after_crash = set(self._tries) if self._died else set()
         self._suspects: dict[str, bool] = {}
         """The messages whose next attempt is counted in advance, and whether they may have been in a crash."""
@@ -123,7 +112,7 @@ class Backlog:
         """The suspect or batch of suspects whose attempt is being counted, until it is delivered."""
         self._counted: frozenset[str] = frozenset()
         self._counted_stored = self._counted
-        self._written = (self._counted, 0, self._ahead)
+        self._written = self._counted
         self._unseen = set(self._tries)
 
     def taken_over(self, revision: int) -> None:
@@ -245,7 +234,7 @@ class Backlog:
     @property
     def may_prefetch(self) -> bool:
         """Whether the handler is quick, no message is in flight, and the next one could be returned without harm."""
-        is_quick = self._ahead > self._ahead_min
+        is_quick = self._window.size > self._window.size_min
         return is_quick and not self.in_flight and not self._skips and self._is_calm
 
     @property
@@ -315,7 +304,7 @@ class Backlog:
                 continue
             # Admitting messages costs less in bulk. Only a fast handler widens the window, so a slow one gets them one
             # by one. So does a failing one, to pause at exactly FAILING_MAX.
-            if not self._admit_next(1 if self._queues.retries else self._ahead // self._ahead_min):
+            if not self._admit_next(1 if self._queues.retries else self._window.size // self._window.size_min):
                 return None
 
     def _admit_next(self, wanted: int = 1) -> bool:
@@ -328,7 +317,7 @@ class Backlog:
         if not read:
             return False
         self._offsets.forget_before(read[0][0].offset)
-        window = self._ahead - (self.admitted - self._admitted_stored)
+        window = self._window.room
         if self.is_stopped or window <= 0:
             return False
         is_inherited = self._died or read[0][0].offset <= self._offsets.inherited_through
@@ -356,8 +345,7 @@ class Backlog:
     @property
     def must_be_stored(self) -> bool:
         """Whether messages are waiting for a commit."""
-        ahead = self.admitted - self._admitted_stored
-        return ahead >= self._ahead // 2 or self._counted != self._counted_stored or self.has_more
+        return self._window.is_half_used or self._counted != self._counted_stored or self.has_more
 
     @property
     def has_more(self) -> bool:
@@ -369,6 +357,11 @@ class Backlog:
         """Whether prefetched messages are held back because too many earlier ones are unfinished."""
         has_too_many = self._offsets.unsettled >= LEFT_MAX or len(self._queues.retries) >= FAILING_MAX
         return (has_too_many or self._queues.is_full) and bool(self._buffer.revisions)
+
+    @property
+    def admitted(self) -> int:
+        """How many messages have left the read buffer."""
+        return self._window.admitted
 
     @property
     def failing(self) -> int:
@@ -394,7 +387,7 @@ class Backlog:
     def _track(self, revisions: list[list[Message]], messages: list[Message]) -> None:
         """Record consecutive revisions as pending. ``messages`` has all their messages."""
         self._offsets.track(revisions)
-        self.admitted += len(messages)
+        self._window.admitted += len(messages)
         if self._unseen:
             self._unseen.difference_update(message.id for message in messages)
 
@@ -569,15 +562,10 @@ class Backlog:
             owner: The fencing token of the shard's owner, or 0 when releasing the shard.
         """
         self._skip_to_position()
-        used = self.admitted - self._admitted_stored
-        ahead = self._ahead
-        if used >= ahead // 2:
-            ahead = min(2 * ahead, self._ahead_max)
-        elif used < ahead // 8:
-            ahead = max(ahead // 2, self._ahead_min)
+        ahead = self._window.next_size()
         counted = self._counted if owner else frozenset()  # a member that releases the shard has not crashed
         tries = self._tries | {message_id: self._tries.get(message_id, 0) + 1 for message_id in counted}
-        self._written = (counted, self.admitted, ahead)
+        self._written = counted
         if self._failure is not None and self._failure.id not in self._tries:
             self._failure = None
         ahead = ahead if owner else 0
@@ -599,7 +587,8 @@ class Backlog:
 
     def stored(self) -> None:
         """Record that the last result of :meth:`progress` was committed."""
-        self._counted_stored, self._admitted_stored, self._ahead = self._written
+        self._counted_stored = self._written
+        self._window.stored()
         self._offsets.stored()
         self.may_deliver = True
 
