@@ -24,6 +24,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from recipes._core.crash_isolation import Suspicion
+from recipes.pubsub.consumer_group._attempt_counts import AttemptCounts
 from recipes.pubsub.consumer_group._batch_room import BatchRoom
 from recipes.pubsub.consumer_group._delivery_window import DeliveryWindow
 from recipes.pubsub.consumer_group._key_queues import KeyQueues, Take, remove_by_id
@@ -88,10 +89,8 @@ class Backlog:
         self._offsets = PendingOffsets(progress)
         self._revived: dict[tuple[str, int], Message] = {}
         self._knows_revived = False
-        self._tries_max = tries_max
+        self._attempts = AttemptCounts(progress, tries_max)
         self._taken_over_at = math.inf
-        self._tries = dict(progress.tries)
-        self._failure = progress.failure
         self.shards = progress.shards
         self._buffer = ReadBuffer(PREFETCH_BYTES // shares, progress.offset)
         self._queues = KeyQueues(progress.due, WAITING_BYTES // shares)
@@ -101,10 +100,8 @@ class Backlog:
         self._window = DeliveryWindow(batch)
         self._died = progress.owner != 0
         self._guessing = self._died and not progress.alone
-        if progress.alone:  # it was the only message in flight
-            self._tries[progress.alone] = self._tries.get(progress.alone, 0) + 1
         self._suspects_ahead = progress.ahead
-        self._after_crash = set(self._tries) if self._died else set()
+        self._after_crash = set(self._attempts.tries) if self._died else set()
         self._suspects: dict[str, bool] = {}
         """The messages whose next attempt is counted in advance, and whether they may have been in a crash."""
         self._uncounted: deque[Message] = deque()
@@ -113,7 +110,6 @@ class Backlog:
         self._counted: frozenset[str] = frozenset()
         self._counted_stored = self._counted
         self._written = self._counted
-        self._unseen = set(self._tries)
 
     def taken_over(self, revision: int) -> None:
         """Record that the first result of :meth:`progress` was committed. Earlier owners left before ``revision``."""
@@ -148,10 +144,8 @@ class Backlog:
         if not self._buffer.revisions:
             self._offsets.advance_to(revision)
             if revision >= self._taken_over_at and self._knows_revived:
-                for message_id in self._unseen:
-                    del self._tries[message_id]
+                for message_id in self._attempts.forget_unseen():
                     self._queues.due.pop(message_id, None)
-                self._unseen.clear()
 
     def revive(self, messages: Iterable[Message], *, are_all: bool) -> None:
         """Add revived dead letters, skipping those that are already known.
@@ -166,7 +160,7 @@ class Backlog:
             if (message.id, message.offset) in self._revived:
                 continue
             self._revived[message.id, message.offset] = message
-            self._unseen.discard(message.id)
+            self._attempts.see([message])
             if self._may_be_handed_out(message, has_crashed=message.id in self._after_crash):
                 self._queues.add([message])
         self._knows_revived = are_all
@@ -228,7 +222,7 @@ class Backlog:
     @property
     def _is_calm(self) -> bool:
         """Whether no pending message has failed, is a suspect or is revived, so that a batch need not check each."""
-        has_history = self._tries or self._queues.has_restrictions or self._suspects or self._revived
+        has_history = self._attempts.tries or self._queues.has_restrictions or self._suspects or self._revived
         return not has_history and not self._died
 
     @property
@@ -336,7 +330,7 @@ class Backlog:
         if not self._suspects[message.id]:
             return Suspicion.NONE
         tries = self.tries(message)
-        return Suspicion.after(max(1, tries), is_last=tries + 1 >= self._tries_max)
+        return Suspicion.after(max(1, tries), is_last=tries + 1 >= self._attempts.tries_max)
 
     def is_counted(self, message_id: str) -> bool:
         """Return whether a crash would cost a message an attempt that was counted in advance."""
@@ -388,8 +382,7 @@ class Backlog:
         """Record consecutive revisions as pending. ``messages`` has all their messages."""
         self._offsets.track(revisions)
         self._window.admitted += len(messages)
-        if self._unseen:
-            self._unseen.difference_update(message.id for message in messages)
+        self._attempts.see(messages)
 
     def _examine(self, message: Message) -> bool:
         """Check a message that may have crashed the previous owner. Return whether to redeliver it."""
@@ -398,14 +391,14 @@ class Backlog:
         if self._guessing:
             self._guessing = False
             # Usually the oldest in flight. Guess only once, and never use up a message's last attempt.
-            if message.id not in self._tries and self._tries_max > 1:
-                self._tries[message.id] = 1
+            if message.id not in self._attempts.tries and self._attempts.tries_max > 1:
+                self._attempts.count(message.id)
         return True
 
     def _may_be_handed_out(self, message: Message, *, has_crashed: bool) -> bool:
         """Mark a message as a suspect. Dead-letter it and return False if it has no attempts left."""
-        tries = self._tries.get(message.id, 0)
-        if tries < self._tries_max:
+        tries = self._attempts.tries.get(message.id, 0)
+        if tries < self._attempts.tries_max:
             self._suspects[message.id] = has_crashed
             return True
         self._queues.due.pop(message.id, None)
@@ -416,11 +409,11 @@ class Backlog:
 
     def tries(self, message: Message) -> int:
         """Return the number of failed attempts of a message."""
-        return self._tries.get(message.id, 0)
+        return self._attempts.tries.get(message.id, 0)
 
     def tried(self, times: int) -> str | None:
         """Return the id of a pending message that has failed at least so many times, if there is one."""
-        return next((message_id for message_id, tries in self._tries.items() if tries >= times), None)
+        return next((message_id for message_id, tries in self._attempts.tries.items() if tries >= times), None)
 
     def done(self, message: Message) -> None:
         """Mark a message as processed."""
@@ -443,13 +436,12 @@ class Backlog:
     def failed(self, message: Message, reason: str, *, due: float, final: bool = False, traceback: str = "") -> None:
         """Count a failed attempt. The message is delivered again from the time ``due``, or moves to ``dead``."""
         self._let_go(message)
-        tries = self._tries.get(message.id, 0) + 1
-        self._tries[message.id] = tries
-        if final or tries >= self._tries_max:
+        tries = self._attempts.count(message.id)
+        if final or tries >= self._attempts.tries_max:
             self.dead.append(PendingLetter(message, tries, reason, traceback))
             self._queues.finish(message)
             return
-        self._failure = Failure(message.id, reason[:ERROR_CHARS_MAX], traceback)
+        self._attempts.failure = Failure(message.id, reason[:ERROR_CHARS_MAX], traceback)
         self._queues.retry(message, due)
         self._apply_skips()
 
@@ -490,8 +482,8 @@ class Backlog:
             self._counted -= {message.id}
 
     def _settle(self, message: Message) -> None:
-        if self._tries or self._queues.size_limits:
-            self._tries.pop(message.id, None)
+        if self._attempts.tries or self._queues.size_limits:
+            self._attempts.forget(message.id)
             self._queues.size_limits.pop(message.id, None)
         if self._revived and self._is_revived(message):
             self.ended.append(message)
@@ -526,7 +518,7 @@ class Backlog:
         return message
 
     def _skipped_letter(self, message: Message) -> PendingLetter:
-        failure = self._failure
+        failure = self._attempts.failure
         if failure is None or failure.id != message.id:
             return PendingLetter(message, self.tries(message), SKIPPED)
         return PendingLetter(message, self.tries(message), f"{SKIPPED}; last error: {failure.error}", failure.traceback)
@@ -564,10 +556,10 @@ class Backlog:
         self._skip_to_position()
         ahead = self._window.next_size()
         counted = self._counted if owner else frozenset()  # a member that releases the shard has not crashed
-        tries = self._tries | {message_id: self._tries.get(message_id, 0) + 1 for message_id in counted}
+        tries = self._attempts.tries | {
+            message_id: self._attempts.tries.get(message_id, 0) + 1 for message_id in counted
+        }
         self._written = counted
-        if self._failure is not None and self._failure.id not in self._tries:
-            self._failure = None
         ahead = ahead if owner else 0
         due = {message_id: time for message_id, time in self._queues.due.items() if message_id in tries}
         return replace(
@@ -575,7 +567,7 @@ class Backlog:
             tries=tries,
             owner=owner,
             ahead=ahead,
-            failure=self._failure,
+            failure=self._attempts.failure,
             due=due,
             shards=self.shards,
             obeys_controls=bool(owner),
@@ -583,7 +575,7 @@ class Backlog:
 
     def forget_failure(self) -> None:
         """Omit the latest failure from the record, because the store has no room for it."""
-        self._failure = None
+        self._attempts.failure = None
 
     def stored(self) -> None:
         """Record that the last result of :meth:`progress` was committed."""
