@@ -16,13 +16,15 @@ class BatchRoom:
     """The room that is left in a batch, while a member collects it from its shards.
 
     Attributes:
-        size: The number of messages that the batch may have.
+        capacity: The size that the member asked for.
+        size: The number of messages that the batch may have, given those that it has.
         count: The number that it has.
     """
 
-    __slots__ = ("_bytes", "count", "size")
+    __slots__ = ("_bytes", "capacity", "count", "size")
 
     def __init__(self, size: int) -> None:
+        self.capacity = size
         self.size = size
         self.count = 0
         self._bytes = 0

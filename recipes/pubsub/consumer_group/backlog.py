@@ -4,20 +4,20 @@
                                                 ^                 | failed           ^
                                                 +-- release_due --+--> dead ---------+
 
-Ordering: messages with the same key share their first 8 hexadecimal digits and are delivered sequentially, in order. No
-other message waits for a slow message or a retry. A batch may hold several consecutive messages of a key, and the key
-is free again when the last of them has left it.
+Each of its parts keeps one rule, and :class:`Backlog` moves the messages between them:
 
-A member may have been killed by a poison message, and any message that it may have had in flight could be the one. The
-next attempt of each is counted in the record before it is delivered, and needs the consent of
-:mod:`recipes._core.crash_isolation`. The shard's other messages do not wait for that.
+- ``ReadBuffer``: messages are read ahead in whole revisions, up to a limit in bytes;
+- ``DeliveryWindow``: the record says how far its owner may have delivered;
+- ``KeyQueues``: one key's messages leave in order;
+- ``CrashSuspects``: after a crash, an attempt is stored before it starts;
+- ``AttemptCounts``: a failed attempt survives a takeover;
+- ``PendingOffsets``: the offset never passes an unsettled message.
 
 This module must not use the event loop, the clock or the store.
 """
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -26,6 +26,7 @@ from functools import partial
 from recipes._core.crash_isolation import Suspicion
 from recipes.pubsub.consumer_group._attempt_counts import AttemptCounts
 from recipes.pubsub.consumer_group._batch_room import BatchRoom
+from recipes.pubsub.consumer_group._crash_suspects import Admit, CrashSuspects
 from recipes.pubsub.consumer_group._delivery_window import DeliveryWindow
 from recipes.pubsub.consumer_group._key_queues import KeyQueues, Take, remove_by_id
 from recipes.pubsub.consumer_group._pending_offsets import PendingOffsets
@@ -86,34 +87,21 @@ class Backlog:
         self.dead: deque[PendingLetter] = deque()
         self.postponed: deque[PendingLetter] = deque()
         self.ended: deque[Message] = deque()
+        self.shards = progress.shards
+        self._buffer = ReadBuffer(PREFETCH_BYTES // shares, progress.offset)
+        self._window = DeliveryWindow(batch)
+        self._queues = KeyQueues(progress.due, WAITING_BYTES // shares)
+        self._attempts = AttemptCounts(progress, tries_max)
+        self._suspects = CrashSuspects(progress, self._attempts)
         self._offsets = PendingOffsets(progress)
         self._revived: dict[tuple[str, int], Message] = {}
         self._knows_revived = False
-        self._attempts = AttemptCounts(progress, tries_max)
-        self._taken_over_at = math.inf
-        self.shards = progress.shards
-        self._buffer = ReadBuffer(PREFETCH_BYTES // shares, progress.offset)
-        self._queues = KeyQueues(progress.due, WAITING_BYTES // shares)
-        self._batch = batch
         self._skips: dict[str, int] = {}
         """The offsets of the messages that an operator wants dead-lettered, by id."""
-        self._window = DeliveryWindow(batch)
-        self._died = progress.owner != 0
-        self._guessing = self._died and not progress.alone
-        self._suspects_ahead = progress.ahead
-        self._after_crash = set(self._attempts.tries) if self._died else set()
-        self._suspects: dict[str, bool] = {}
-        """The messages whose next attempt is counted in advance, and whether they may have been in a crash."""
-        self._uncounted: deque[Message] = deque()
-        self._isolated: list[Message] = []
-        """The suspect or batch of suspects whose attempt is being counted, until it is delivered."""
-        self._counted: frozenset[str] = frozenset()
-        self._counted_stored = self._counted
-        self._written = self._counted
 
     def taken_over(self, revision: int) -> None:
         """Record that the first result of :meth:`progress` was committed. Earlier owners left before ``revision``."""
-        self._taken_over_at = revision
+        self._suspects.taken_over_at = revision
         self.stored()
 
     # reading
@@ -143,7 +131,7 @@ class Backlog:
         revision = self._buffer.position
         if not self._buffer.revisions:
             self._offsets.advance_to(revision)
-            if revision >= self._taken_over_at and self._knows_revived:
+            if revision >= self._suspects.taken_over_at and self._knows_revived:
                 for message_id in self._attempts.forget_unseen():
                     self._queues.due.pop(message_id, None)
 
@@ -161,8 +149,7 @@ class Backlog:
                 continue
             self._revived[message.id, message.offset] = message
             self._attempts.see([message])
-            if self._may_be_handed_out(message, has_crashed=message.id in self._after_crash):
-                self._queues.add([message])
+            self._queue_suspect(message, is_revived=True)
         self._knows_revived = are_all
         self._apply_skips()
         self.may_deliver = True
@@ -177,39 +164,35 @@ class Backlog:
 
     # delivery
 
-    def take(self, admit: Callable[[Message, Suspicion], bool]) -> Message | None:
-        """Return the next message to process, or None if there is none or the shard waits for a commit.
-
-        Args:
-            admit: Returns whether a suspect may start. If so, it is delivered after the next commit.
-        """
+    def take(self, admit: Admit) -> Message | None:
+        """Return the next message to process, or None if there is none or the shard waits for a commit."""
         self.may_deliver = False
-        if self._isolated:
-            return self._take_isolated()[0] if self._is_isolated_counted else None
+        if self._suspects.isolated:
+            return self._take_isolated()[0] if self._suspects.may_start else None
         message = self._next_free(admit)
         if message is None:
             return None
-        if message.id in self._suspects:
-            self._isolated = [message]
+        if message.id in self._suspects.marked:
+            self._suspects.isolate([message])
             return None
         self.in_flight[message.id] = message
         self.may_deliver = True
         return message
 
-    def take_batch(self, room: BatchRoom, admit: Callable[[Message, Suspicion], bool]) -> list[Message]:
+    def take_batch(self, room: BatchRoom, admit: Admit) -> list[Message]:
         """Like :meth:`take`, for as many messages as fit. Each key's messages are in order."""
-        if self._isolated:  # they are a batch of their own
-            self.may_deliver = self._is_isolated_counted
-            if room.count or not self._is_isolated_counted:
+        if self._suspects.isolated:  # they are a batch of their own
+            self.may_deliver = self._suspects.may_start
+            if room.count or not self._suspects.may_start:
                 return []
-            room.count = room.size = len(self._isolated)
+            room.count = room.size = len(self._suspects.isolated)
             return self._take_isolated()
         first = self._next_free(admit)
         self.may_deliver = first is not None
         if first is None:
             return []
-        if first.id in self._suspects:
-            self._isolated = self._with_other_suspects(first, admit)
+        if first.id in self._suspects.marked:
+            self._suspects.isolate(self._with_other_suspects(first, BatchRoom(room.capacity), admit))
             return []
         joins = partial(self._joins, room)
         if not joins(first):
@@ -222,8 +205,8 @@ class Backlog:
     @property
     def _is_calm(self) -> bool:
         """Whether no pending message has failed, is a suspect or is revived, so that a batch need not check each."""
-        has_history = self._attempts.tries or self._queues.has_restrictions or self._suspects or self._revived
-        return not has_history and not self._died
+        has_history = self._attempts.tries or self._queues.has_restrictions or self._suspects.marked or self._revived
+        return not has_history and not self._suspects.expects_more
 
     @property
     def may_prefetch(self) -> bool:
@@ -234,15 +217,10 @@ class Backlog:
     @property
     def has_isolated(self) -> bool:
         """Whether an attempt is counted, or about to be, and has not been delivered."""
-        return bool(self._isolated)
-
-    @property
-    def _is_isolated_counted(self) -> bool:
-        return all(message.id in self._counted_stored for message in self._isolated)
+        return bool(self._suspects.isolated)
 
     def _take_isolated(self) -> list[Message]:
-        messages = self._isolated
-        self._isolated = []
+        messages = self._suspects.start()
         self.in_flight.update({message.id: message for message in messages})
         self.may_deliver = True
         return messages
@@ -257,44 +235,43 @@ class Backlog:
     def _joins(self, room: BatchRoom, message: Message) -> bool:
         """Count a message as part of a batch, if it may be delivered now and fits."""
         message_id = message.id
-        if self._queues.must_wait(message) or message_id in self._suspects:
+        if self._queues.must_wait(message) or message_id in self._suspects.marked:
             return False
         # A revived message runs alone, because the topic's own copy, with the same id, may be next to it.
         return room.add(
             message, 1 if self._is_revived(message) else self._queues.size_limits.get(message_id, room.size)
         )
 
-    def _with_other_suspects(self, first: Message, admit: Callable[[Message, Suspicion], bool]) -> list[Message]:
+    def _with_other_suspects(self, first: Message, room: BatchRoom, admit: Admit) -> list[Message]:
         """Return a batch of messages whose attempts are counted in advance. Most crashes are not a message's fault."""
-        room = BatchRoom(self._batch)
+        ids = {first.id}
 
         def may_share(message: Message) -> bool:
-            return not self._queues.must_wait(message) and self._suspicion(message) is not Suspicion.SUSPECT
+            return not self._queues.must_wait(message) and self._suspects.suspicion(message) is not Suspicion.SUSPECT
 
         def joins(message: Message) -> bool:
-            if message.id not in self._suspects or message.id in self._counted or not may_share(message):
+            if message.id not in self._suspects.marked or message.id in ids or not may_share(message):
                 return False
-            if not room.add(message, room.size) or not admit(message, self._suspicion(message)):
+            if not room.add(message, room.size) or not admit(message, self._suspects.suspicion(message)):
                 return False
-            self._counted |= {message.id}
+            ids.add(message.id)
             return True
 
         if not may_share(first):
             return [first]
         room.add(first, room.size)
-        self._queues.free.extendleft(reversed(self._uncounted))
-        self._uncounted.clear()
+        self._queues.free.extendleft(reversed(self._suspects.waiting))
+        self._suspects.waiting.clear()
         return self._gather(first, room, partial(_take_while, joins))
 
-    def _next_free(self, admit: Callable[[Message, Suspicion], bool]) -> Message | None:
+    def _next_free(self, admit: Admit) -> Message | None:
         while True:
-            if self._uncounted and admit(self._uncounted[0], self._suspicion(self._uncounted[0])):
-                self._counted |= {self._uncounted[0].id}
-                return self._uncounted.popleft()
+            if self._suspects.waiting and (message := self._suspects.next_admitted(admit)) is not None:
+                return message
             if (message := self._queues.take()) is not None:
-                if message.id not in self._suspects:
+                if message.id not in self._suspects.marked:
                     return message
-                self._uncounted.append(message)
+                self._suspects.waiting.append(message)
                 continue
             # Admitting messages costs less in bulk. Only a fast handler widens the window, so a slow one gets them one
             # by one. So does a failing one, to pause at exactly FAILING_MAX.
@@ -314,7 +291,7 @@ class Backlog:
         window = self._window.room
         if self.is_stopped or window <= 0:
             return False
-        is_inherited = self._died or read[0][0].offset <= self._offsets.inherited_through
+        is_inherited = self._suspects.expects_more or read[0][0].offset <= self._offsets.inherited_through
         wanted = 1 if is_inherited else min(wanted, window, LEFT_MAX - self._offsets.unsettled)
         revisions, messages = self._buffer.take(wanted)
         if is_inherited:
@@ -326,20 +303,14 @@ class Backlog:
             self._apply_skips()
         return True
 
-    def _suspicion(self, message: Message) -> Suspicion:
-        if not self._suspects[message.id]:
-            return Suspicion.NONE
-        tries = self.tries(message)
-        return Suspicion.after(max(1, tries), is_last=tries + 1 >= self._attempts.tries_max)
-
     def is_counted(self, message_id: str) -> bool:
         """Return whether a crash would cost a message an attempt that was counted in advance."""
-        return message_id in self._counted or message_id in self._counted_stored
+        return self._suspects.is_counted(message_id)
 
     @property
     def must_be_stored(self) -> bool:
         """Whether messages are waiting for a commit."""
-        return self._window.is_half_used or self._counted != self._counted_stored or self.has_more
+        return self._window.is_half_used or self._suspects.must_be_stored or self.has_more
 
     @property
     def has_more(self) -> bool:
@@ -373,10 +344,13 @@ class Backlog:
         if not messages:
             return
         self._track([messages], messages)
-        if self._died and offset > self._offsets.inherited_through:
-            self._died = self._suspects_ahead > 0 and offset <= self._taken_over_at
-            self._suspects_ahead -= len(messages)
-        self._queues.add([message for message in messages if not self._died or self._examine(message)])
+        if offset > self._offsets.inherited_through:
+            self._suspects.pass_unrecorded(messages)
+        if not self._suspects.expects_more:
+            self._queues.add(messages)
+            return
+        for message in messages:
+            self._queue_suspect(message, is_revived=False)
 
     def _track(self, revisions: list[list[Message]], messages: list[Message]) -> None:
         """Record consecutive revisions as pending. ``messages`` has all their messages."""
@@ -384,26 +358,15 @@ class Backlog:
         self._window.admitted += len(messages)
         self._attempts.see(messages)
 
-    def _examine(self, message: Message) -> bool:
-        """Check a message that may have crashed the previous owner. Return whether to redeliver it."""
-        if not self._may_be_handed_out(message, has_crashed=True):
-            return False
-        if self._guessing:
-            self._guessing = False
-            # Usually the oldest in flight. Guess only once, and never use up a message's last attempt.
-            if message.id not in self._attempts.tries and self._attempts.tries_max > 1:
-                self._attempts.count(message.id)
-        return True
-
-    def _may_be_handed_out(self, message: Message, *, has_crashed: bool) -> bool:
-        """Mark a message as a suspect. Dead-letter it and return False if it has no attempts left."""
-        tries = self._attempts.tries.get(message.id, 0)
+    def _queue_suspect(self, message: Message, *, is_revived: bool) -> None:
+        """Queue a message whose attempt has to be stored in advance, or dead-letter it if it has none left."""
+        tries = self.tries(message)
         if tries < self._attempts.tries_max:
-            self._suspects[message.id] = has_crashed
-            return True
-        self._queues.due.pop(message.id, None)
-        self.dead.append(PendingLetter(message, tries, "the members that handled it died"))
-        return False
+            self._suspects.mark(message, is_revived=is_revived)
+            self._queues.add([message])
+        else:
+            self._queues.due.pop(message.id, None)
+            self.dead.append(PendingLetter(message, tries, "the members that handled it died"))
 
     # settling
 
@@ -477,9 +440,8 @@ class Backlog:
     def _let_go(self, message: Message) -> None:
         del self.in_flight[message.id]
         self.may_deliver = True
-        if message.id in self._suspects:
-            del self._suspects[message.id]
-            self._counted -= {message.id}
+        if message.id in self._suspects.marked:
+            self._suspects.clear(message.id)
 
     def _settle(self, message: Message) -> None:
         if self._attempts.tries or self._queues.size_limits:
@@ -505,7 +467,7 @@ class Backlog:
     def _apply_skips(self) -> None:
         for message_id in self._skips:
             if (message := self._withdraw(message_id)) is not None:
-                self._suspects.pop(message_id, None)
+                self._suspects.clear(message_id)
                 self._queues.due.pop(message_id, None)
                 self.dead.append(self._skipped_letter(message))
                 self.may_deliver = True
@@ -513,7 +475,7 @@ class Backlog:
     def _withdraw(self, message_id: str) -> Message | None:
         """Remove and return a message that waits to be delivered."""
         message = self._queues.withdraw(message_id)
-        if message is None and (message := remove_by_id(self._uncounted, message_id)) is not None:
+        if message is None and (message := remove_by_id(self._suspects.waiting, message_id)) is not None:
             self._queues.finish(message)
         return message
 
@@ -528,7 +490,7 @@ class Backlog:
         if not self._skips or not self._knows_revived:
             return []
         letters = (letter.message for letter in (*self.dead, *self.postponed))
-        pending = {message.id for message in (*self.in_flight.values(), *self._isolated, *letters)}
+        pending = {message.id for message in (*self.in_flight.values(), *self._suspects.isolated, *letters)}
         return [
             message_id
             for message_id, offset in self._skips.items()
@@ -555,18 +517,13 @@ class Backlog:
         """
         self._skip_to_position()
         ahead = self._window.next_size()
-        counted = self._counted if owner else frozenset()  # a member that releases the shard has not crashed
-        tries = self._attempts.tries | {
-            message_id: self._attempts.tries.get(message_id, 0) + 1 for message_id in counted
-        }
-        self._written = counted
-        ahead = ahead if owner else 0
+        tries = self._suspects.record(releases=not owner)
         due = {message_id: time for message_id, time in self._queues.due.items() if message_id in tries}
         return replace(
             self._offsets.progress(),
             tries=tries,
             owner=owner,
-            ahead=ahead,
+            ahead=ahead if owner else 0,
             failure=self._attempts.failure,
             due=due,
             shards=self.shards,
@@ -579,7 +536,7 @@ class Backlog:
 
     def stored(self) -> None:
         """Record that the last result of :meth:`progress` was committed."""
-        self._counted_stored = self._written
+        self._suspects.stored()
         self._window.stored()
         self._offsets.stored()
         self.may_deliver = True

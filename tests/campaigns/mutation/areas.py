@@ -41,7 +41,10 @@ AREAS = {
         ("tests/recipes/discovery/", "tests/recipes/core/"),
     ),
     "groups": Area(
-        _in("pubsub/consumer_group", "backlog committer offsets shard _batch _delivery"),
+        (
+            *_in("pubsub/consumer_group", "backlog committer offsets shard _batch* _delivery* _read_buffer"),
+            *_in("pubsub/consumer_group", "_attempt_counts _crash_suspects _key_queues _pending_offsets"),
+        ),
         ("tests/recipes/pubsub/",),
     ),
     "settings": Area(_in("config", "_reading/* reloader callbacks fallback _bases"), ("tests/recipes/config/",)),
