@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cached_property
 
 
 class ReturnSignal:
@@ -38,3 +39,21 @@ class ReturnSignal:
         self.is_set = True
         while self._callbacks:
             self._callbacks.pop()()
+
+
+class Returnable:
+    """A job or a delivery, which has a return signal."""
+
+    @property
+    def _is_acknowledged(self) -> bool:
+        """Whether the handler itself has acknowledged the item."""
+        raise NotImplementedError
+
+    @cached_property
+    def _return_signal(self) -> ReturnSignal:
+        return ReturnSignal()
+
+    def _signal_return(self, *, final: bool = False) -> None:
+        """Tell the inbox that the handler has returned the item. After its own ack, that has no effect."""
+        if not self._is_acknowledged:
+            self._return_signal.set(final=final)

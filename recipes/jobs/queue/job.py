@@ -23,7 +23,6 @@ import time
 from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from functools import cached_property
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, Self, TypeVar
 
@@ -32,7 +31,7 @@ from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.loggers import get_logger
-from recipes._core._return_signal import ReturnSignal
+from recipes._core._return_signal import Returnable
 from recipes._core.crash_isolation import Suspicion
 from recipes._core.metadata import headers_in, time_in, to_datetime
 from recipes._core.redelivery import SHORT_ERROR_CHARS, describe_error, fits, is_store_full, is_too_large, retry_seconds
@@ -142,7 +141,7 @@ class Claimed(NamedTuple):
     crashes: int = 0
 
 
-class Job(Held, Payload):
+class Job(Held, Payload, Returnable):
     """A claimed queue item. Created by :class:`~recipes.jobs.queue.consumer.Consumer`.
 
     ``async with job:`` acknowledges the item when the body succeeds. If the body raises, the item is retried with
@@ -241,15 +240,6 @@ class Job(Held, Payload):
     @property
     def _is_acknowledged(self) -> bool:
         return self._settled == _ACKNOWLEDGED
-
-    @cached_property
-    def _return_signal(self) -> ReturnSignal:
-        return ReturnSignal()
-
-    def _signal_return(self, *, final: bool = False) -> None:
-        """Tell the inbox that the handler has returned the job. After an ack, that has no effect."""
-        if not self._is_acknowledged:
-            self._return_signal.set(final=final)
 
     @property
     def _is_claim_deleted(self) -> bool:

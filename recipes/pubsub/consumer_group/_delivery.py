@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.loggers import get_logger
-from recipes._core._return_signal import ReturnSignal
+from recipes._core._return_signal import Returnable
 from recipes._core.attempt import Attempt, Handler
 from recipes._core.handler_runner import Runner
 from recipes._core.stop_signal import AttemptStoppedError
@@ -41,7 +41,7 @@ def reason_text(show: Callable[[object], str], reason: object) -> str:
         return f"{type(reason).__name__} ({show.__name__}() raised {type(error).__name__})"
 
 
-class Delivery:
+class Delivery(Returnable):
     """A message delivered to this member. Created by :class:`GroupSubscriber`.
 
     ``async with delivery:`` acknowledges the message when the body succeeds, and commits that in the background. If the
@@ -53,27 +53,19 @@ class Delivery:
         group: The consumer group's name.
     """
 
+    _is_acknowledged = False
+
     def __init__(self, shard: Shard, message: Message, tries: int) -> None:
         self.message = message
         self.tries = tries
         self.group: str = shard.fields["group"]
         self._shard = shard
         self._settled = False
-        self._is_acknowledged = False  # by the handler itself
 
     @cached_property
     def _trace(self) -> AttemptTrace:
         fields = {**self._shard.fields, "message_id": self.message.id, "attempt": self.tries + 1}
         return AttemptTrace(fields, self.message)
-
-    @cached_property
-    def _return_signal(self) -> ReturnSignal:
-        return ReturnSignal()
-
-    def _signal_return(self, *, final: bool = False) -> None:
-        """Tell the inbox that the handler has returned the message. After its own ack, that has no effect."""
-        if not self._is_acknowledged:
-            self._return_signal.set(final=final)
 
     @any_thread
     def guard(self) -> Compare:
