@@ -792,6 +792,11 @@
         A handler ignores cancellation, or blocks a thread, and may overlap with the next attempt. Give its calls
         timeouts. `run(timeout=)` abandons such handlers.
     - messages:
+        - … is still running, but its keys proceed because …
+      fix: |
+        A consumer group [gave up on a call](pubsub.md#timeouts) that may still write. Check the data of its keys after it has
+        ended. Give the handler's own requests a timeout that is shorter than `timeout=`, or pass `max_tries=None` to wait for it.
+    - messages:
         - …; to store it once
         - the history of topic … could not be read before the timeout
       fix: |

@@ -249,6 +249,7 @@ class Attempt(Generic[T]):
             self._follower = None
             follower._watch_thread()
         if self._thread is None:  # abandoned, or posted again after an interrupt
+            self._returned_late()
             return
         try:
             result = self._leave_thread_call().outcome()
@@ -312,6 +313,7 @@ class Attempt(Generic[T]):
             function.report_abandoned(self._signal.label)
         elif self._task is not None:
             run_in_background(self._task)
+            self._task.add_done_callback(lambda _: self._returned_late())
             logger.warning("%s is still running after cancellation; abandoning it", function_name(function))
         self._end(asyncio.CancelledError())
 
@@ -415,6 +417,9 @@ class Attempt(Generic[T]):
         self._runner.lane.ended(self)
 
     # what each recipe provides
+
+    def _returned_late(self) -> None:
+        """React to the end of an abandoned function. This may be called more than once."""
 
     def _ack_later(self) -> bool:
         """Acknowledge a success without a request of its own, and return whether that was possible."""

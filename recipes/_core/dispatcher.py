@@ -273,6 +273,10 @@ class Lane(Generic[A]):
             self._in_slots.remove(attempt)
             return self.prefetched.popleft()
 
+    def add_without_slot(self, attempt: A) -> None:
+        """Event: work continues without a slot. A drain waits for it, until :meth:`ended`."""
+        self.running.add(attempt)
+
     def ended(self, attempt: A) -> None:
         """Event: an attempt has been settled. Its slot is free, unless it has a :meth:`follower`."""
         self.running.remove(attempt)

@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
+from hashlib import blake2b
 from typing import TYPE_CHECKING, TypeAlias
 
 from kvserver.proto.conventions import prefix_end
@@ -204,3 +205,8 @@ class TopicKeys:
         """Return the time buckets whose messages have expired, given all time bucket keys."""
         items = {item.key: item for item in buckets}
         return [item for key, item in items.items() if not key.endswith("/live") and f"{key}/live" not in items]
+
+
+def key_digits(key: str) -> str:
+    """Return the start of the ids of a key's messages. For a message without a key, pass the id of its publish."""
+    return blake2b(key.encode("utf-8", "surrogateescape"), digest_size=KEY_DIGITS // 2).hexdigest()

@@ -28,7 +28,6 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
-from hashlib import blake2b
 from typing import TYPE_CHECKING, TypeVar
 from uuid import UUID
 
@@ -51,7 +50,7 @@ from recipes.errors import ClientError, LeaseNotFoundError, OutcomeUnknownError
 from recipes.primitives.keys import MEMBERS
 from recipes.pubsub.arguments import DEFAULT_TRIES, Publishable, ordering_key, to_payload, topic_name
 from recipes.pubsub.deduplication import note_revision, published_at, recent_revision, warn_if_id_was_reused
-from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.keys import TopicKeys, key_digits
 from recipes.pubsub.retention import Retention
 from recipes.pubsub.retention_policy import MESSAGES_KEPT, RetentionPolicy
 from recipes.pubsub.subscriber import Message, Subscriber, messages_in
@@ -347,7 +346,7 @@ class Topic:
         if is_prepared:  # it may share its offset with other prepared messages
             metadata = with_sequence(metadata)
         id = secrets.token_hex(ID_BYTES) + stamp() if id is None else id_text(id)
-        unique = f"{self._keys.messages}{_hash(id if key is None else key):08x}{id}"
+        unique = f"{self._keys.messages}{key_digits(id if key is None else key)}{id}"
         suffix = metadata and f"/{metadata}"
         messages = {f"{unique}-{place:02d}{suffix}": value for place, value in enumerate(stored)}
         return _Batch(id, f"{unique}-00", messages, size + len(stored) * len(metadata))
@@ -493,7 +492,3 @@ class Topic:
 
     def __repr__(self) -> str:
         return f"Topic({self.name!r})"
-
-
-def _hash(key: str) -> int:
-    return int.from_bytes(blake2b(key.encode("utf-8", "surrogateescape"), digest_size=4).digest(), "big")

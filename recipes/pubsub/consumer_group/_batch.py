@@ -103,6 +103,12 @@ class Batch:
         shard, (first, *_) = next(iter(self.parts.items()))
         return BatchTrace({**shard.fields, "message_id": first.id, "attempt": shard.tries(first) + 1}, self.messages)
 
+    def unsettled(self) -> dict[Shard, list[Message]]:
+        """Return the valid messages that the handler has neither acknowledged nor rejected."""
+        deliveries = list(self._deliveries.values())  # the handler's thread may be adding some
+        ended = {one.message.id for one in deliveries if one._settled and one.give_back is None} | self._invalid.keys()
+        return {shard: [one for one in part if one.id not in ended] for shard, part in self.parts.items()}
+
     def succeed(self) -> None:
         """Acknowledge the messages. Raises as :meth:`_settle` does."""
         self._settle(None)
@@ -186,10 +192,20 @@ class BatchAttempt(GroupAttempt[Batch]):
     def _has(self, message_id: str) -> bool:
         return any(message.id == message_id for message in self.item.messages)
 
+    @property
+    def _is_alone(self) -> bool:
+        return len(self.item.messages) == 1
+
+    def _unsettled(self) -> dict[Shard, list[Message]]:
+        return self.item.unsettled()
+
     async def _settle(self, failure: BaseException | None) -> None:
-        if failure is not None:
-            with suppress(SessionLostError):  # the handler's exception is more useful
-                self.item.fail(failure, is_retried=not isinstance(failure, Exception) or self._is_retried(failure))
+        if failure is None:
+            return
+        shard = next(iter(self.item.parts))
+        is_retried = not isinstance(failure, Exception) or self._is_always_retried(shard) or self._is_retried(failure)
+        with suppress(SessionLostError):  # the handler's exception is more useful
+            self.item.fail(failure, is_retried=is_retried)
 
     def _ack_later(self) -> bool:
         try:

@@ -14,12 +14,13 @@ from recipes._base.loggers import get_logger
 from recipes._core._return_signal import Returnable
 from recipes._core.attempt import Attempt, Handler
 from recipes._core.handler_runner import Runner
-from recipes._core.stop_signal import AttemptStoppedError
+from recipes._core.stop_signal import AttemptStoppedError, StopReason
 from recipes._core.telemetry import AttemptTrace
 from recipes._core.tracebacks import format_traceback, without_frames
 from recipes.client.cancellation import closing
 from recipes.client.txn import Compare
 from recipes.errors import RecipeError, SessionLostError
+from recipes.pubsub.consumer_group._overdue_call import OverdueCall
 from recipes.pubsub.consumer_group.shard import Shard
 from recipes.pubsub.subscriber import Message
 
@@ -179,6 +180,9 @@ class GroupAttempt(Attempt[T]):
     _skipped = ""
     """The id of the message for which an operator has stopped it."""
 
+    _is_drained = False
+    _overdue: OverdueCall | None = None
+
     def skip(self, message_id: str) -> None:
         """End the attempt as a timeout would, if it has this message."""
         if self._has(message_id) and not self._has_ended and self._signal.reason is None:
@@ -188,7 +192,43 @@ class GroupAttempt(Attempt[T]):
     def withdraw(self) -> None:
         """Do nothing: only a prefetched attempt waits before it starts."""
 
+    def stop(self, reason: StopReason) -> None:
+        self._is_drained |= reason is StopReason.DRAIN
+        super().stop(reason)
+
+    def abandon(self, _: object = None) -> None:
+        """End a stopped attempt. After a timeout, its function keeps the keys for as long as it runs."""
+        if self._has_timed_out and not self._has_ended and not self._is_drained:
+            self._overdue = OverdueCall(self._runner, self.trace, self._handler.timeout, is_alone=self._is_alone)
+            self._overdue.hold(self._unsettled())
+        super().abandon()
+
+    async def _conclude(self, failure: BaseException | None) -> None:
+        await super()._conclude(failure)
+        if self._overdue is not None:  # only now, since a dead letter has freed the keys already
+            self._overdue.wait()
+
+    def _returned_late(self) -> None:
+        if self._overdue is not None:
+            self._overdue.returned()
+
+    @property
+    def _has_timed_out(self) -> bool:
+        return self._signal.reason is StopReason.TIMEOUT
+
+    def _is_always_retried(self, shard: Shard) -> bool:
+        """With ``max_tries=None`` the caller has chosen order, so ``retry_on`` does not apply to a timeout."""
+        return self._has_timed_out and shard.settings.tries is None
+
+    @property
+    def _is_alone(self) -> bool:
+        return True
+
     def _has(self, message_id: str) -> bool:
+        raise NotImplementedError
+
+    def _unsettled(self) -> dict[Shard, list[Message]]:
+        """Return the messages that are still in flight."""
         raise NotImplementedError
 
     def _timeout_error(self) -> Exception:
@@ -211,6 +251,16 @@ class DeliveryAttempt(GroupAttempt[T]):
 
     def _has(self, message_id: str) -> bool:
         return self._delivery.message.id == message_id
+
+    def _unsettled(self) -> dict[Shard, list[Message]]:
+        delivery = self._delivery
+        return {} if delivery._settled else {delivery._shard: [delivery.message]}
+
+    async def _recover_or_report(self, error: Exception) -> bool:
+        if not self._is_always_retried(self._delivery._shard):
+            return await super()._recover_or_report(error)
+        self._report(error)
+        return False
 
     async def _settle(self, failure: BaseException | None) -> None:
         await self._delivery._exit(failure)

@@ -1,4 +1,4 @@
-"""Reports a message that keeps failing in a group with ``max_tries=None``, where no dead letter would show it."""
+"""Reports a message that holds up its key: it keeps failing with ``max_tries=None``, or its timed-out call goes on."""
 
 from __future__ import annotations
 
@@ -16,10 +16,13 @@ LASTING_TRIES = 5
 
 
 class FailureReport:
-    """One problem for all shards of a member, since an outage of the handler's database affects them all."""
+    """Each problem covers all shards of a member, since an outage of the handler's database affects them all."""
 
     def __init__(self, client: Client, topic: str, group: str) -> None:
-        self._problem = ProblemReporter(client, logger, "message_failing", f"group {group!r} of topic {topic!r}")
+        subject = f"group {group!r} of topic {topic!r}"
+        self._problem = ProblemReporter(client, logger, "message_failing", subject)
+        self._overdue_problem = ProblemReporter(client, logger, "handler_overdue", subject)
+        self._overdue: list[str] = []
         self._names = (topic, group)
         self._failing: dict[Backlog, str] = {}
         self._reported: str | None = None
@@ -41,7 +44,7 @@ class FailureReport:
         """Report one of the failing messages, unless it is the same as before. Return whether there is one."""
         message_id = next(iter(self._failing.values()), None)
         if message_id is not None and message_id != self._reported:
-            command = shlex.join(["kvctl", "topics", "skip", *self._names, message_id])
+            command = self._skip_command(message_id)
             self._problem.report(
                 f"message {message_id} has failed at least {LASTING_TRIES} times, and the later messages of its key "
                 "are waiting for it",
@@ -49,3 +52,28 @@ class FailureReport:
             )
         self._reported = message_id
         return message_id is not None
+
+    def add_overdue(self, message_id: str) -> None:
+        """Record that a message's call has outlived its timeout. The problem names the oldest such message."""
+        self._overdue.append(message_id)
+        self._report_overdue()
+
+    def remove_overdue(self, message_id: str) -> None:
+        """Undo :meth:`add_overdue`, if it was called."""
+        if message_id in self._overdue:
+            self._overdue.remove(message_id)
+            self._report_overdue()
+
+    def _report_overdue(self) -> None:
+        if not self._overdue:
+            self._overdue_problem.clear()
+            return
+        message_id = self._overdue[0]
+        command = self._skip_command(message_id)
+        self._overdue_problem.report(
+            f"the call with message {message_id} has timed out but is still running, and its keys are waiting for it",
+            f"give the handler's own requests a timeout, restart the process, or dead-letter the message: {command}",
+        )
+
+    def _skip_command(self, message_id: str) -> str:
+        return shlex.join(["kvctl", "topics", "skip", *self._names, message_id])

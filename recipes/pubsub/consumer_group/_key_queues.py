@@ -2,7 +2,8 @@
 
 The rule: one key's messages leave in order, and only one call has them at a time. Messages with the same key share the
 first digits of their ids. A batch may have several consecutive messages of a key, which is free again when the last of
-them has left the batch. No message waits for another key.
+them has left the batch. A call that outlives its timeout returns its messages, but *holds* their keys. No message waits
+for another key.
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ class KeyQueues:
         self._behind: dict[str, deque[Message]] = {}
         self._followers: dict[str, int] = {}
         """By key, how many of its messages are in a batch besides the first."""
+        self._held: dict[str, deque[Message]] = {}
+        """The held keys, each with its first message if that would be free otherwise."""
         self._waiting_bytes = 0
         self._waiting_bytes_max = waiting_bytes_max
 
@@ -54,11 +57,11 @@ class KeyQueues:
     @property
     def has_restrictions(self) -> bool:
         """Whether any message has to wait although it is first, or limits the size of its batch."""
-        return bool(self.due or self.size_limits)
+        return bool(self.due or self.size_limits or self._held)
 
     def must_wait(self, message: Message) -> bool:
         """Return whether a message may not be delivered yet, even if it is the next of its key."""
-        return message.id in self.due
+        return message.id in self.due or message.id[:KEY_DIGITS] in self._held
 
     def longest(self) -> Sequence[Message]:
         """Return the waiting messages of the key that has the most."""
@@ -81,6 +84,8 @@ class KeyQueues:
             message = self.free.popleft()
             if message.id in self.due:
                 self._await_retry(message)
+            elif self._held and message.id[:KEY_DIGITS] in self._held:
+                self._held[message.id[:KEY_DIGITS]].append(message)
             else:
                 return message
         return None
@@ -141,6 +146,15 @@ class KeyQueues:
             self.free.appendleft(message)
         return len(self.retries) < waiting
 
+    def hold(self, messages: list[Message]) -> None:
+        """Deliver nothing with the keys of these taken messages, until :meth:`end_hold`."""
+        self._held |= {message.id[:KEY_DIGITS]: deque() for message in messages}
+
+    def end_hold(self, messages: list[Message]) -> None:
+        """Undo :meth:`hold`."""
+        for message in reversed(messages):
+            self.free.extendleft(self._held.pop(message.id[:KEY_DIGITS], ()))
+
     def withdraw(self, message_id: str) -> Message | None:
         """Remove and return a waiting message. Its key proceeds without it."""
         key = message_id[:KEY_DIGITS]
@@ -149,7 +163,7 @@ class KeyQueues:
         if (message := remove_by_id(self._behind[key], message_id)) is not None:
             self._waiting_bytes -= len(message.value)
             return message
-        message = remove_by_id(self.free, message_id)
+        message = remove_by_id(self.free, message_id) or remove_by_id(self._held.get(key, deque()), message_id)
         if retry := next((retry for retry in self.retries if retry[1] == message_id), None):
             self.retries.remove(retry)
             heapify(self.retries)

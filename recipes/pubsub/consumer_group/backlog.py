@@ -452,6 +452,25 @@ class Backlog:
         else:
             self._offsets.settle(message)
 
+    # calls that outlive their timeout
+
+    def hold_keys(self, messages: list[Message]) -> None:
+        """Deliver nothing with the keys of these in-flight messages, however they end, until :meth:`free_keys`."""
+        self._queues.hold(messages)
+
+    def free_keys(self, messages: list[Message]) -> None:
+        """Undo :meth:`hold_keys`."""
+        self._queues.end_hold(messages)
+        self.may_deliver = True
+
+    def count_timeout(self, message: Message, reason: str) -> None:
+        """Count an attempt of a failed message that waits for its own call. After the last, it moves to ``dead``."""
+        if message.id not in self._attempts.tries:  # its handler settled it just as the call timed out
+            return
+        tries = self._attempts.count(message.id)
+        if tries >= self._attempts.tries_max and self._withdraw(message.id) is not None:
+            self.dead.append(PendingLetter(message, tries, reason))
+
     # skipping
 
     def skip(self, requests: Mapping[str, int]) -> None:
@@ -467,8 +486,6 @@ class Backlog:
     def _apply_skips(self) -> None:
         for message_id in self._skips:
             if (message := self._withdraw(message_id)) is not None:
-                self._suspects.clear(message_id)
-                self._queues.due.pop(message_id, None)
                 self.dead.append(self._skipped_letter(message))
                 self.may_deliver = True
 
@@ -477,6 +494,9 @@ class Backlog:
         message = self._queues.withdraw(message_id)
         if message is None and (message := remove_by_id(self._suspects.waiting, message_id)) is not None:
             self._queues.finish(message)
+        if message is not None:
+            self._suspects.clear(message_id)
+            self._queues.due.pop(message_id, None)
         return message
 
     def _skipped_letter(self, message: Message) -> PendingLetter:

@@ -80,6 +80,16 @@ class ShardAttempt(Dispatched, Protocol):
         """Return its message to the shard, if it is prefetched and has not started."""
 
 
+class KeyHolder(Protocol):
+    """A call that has outlived its timeout, and still holds keys of a shard."""
+
+    def dead_lettered(self, message_ids: set[str]) -> None:
+        """Free its keys if it has one of these messages."""
+
+    def leave(self, shard: Shard) -> None:
+        """Free its keys in a shard that is closing."""
+
+
 @dataclass(frozen=True, slots=True)
 class ShardSettings:
     """Settings shared by all shards of a member.
@@ -92,7 +102,7 @@ class ShardSettings:
         losses: Checks and reports gaps.
         count: The number of shards.
         tries: The number of attempts before a message is dead-lettered, or None for no limit.
-        failures: Reports a message that keeps failing although its attempts are unlimited.
+        failures: Reports the messages that hold up their keys.
         batch: The size of the member's batches, or 1.
         controls: The group's pause, and the messages to skip.
         begin: Creates the group again, as after a reset of the store, and returns its start offset.
@@ -156,6 +166,7 @@ class Shard:
     """A shard of a topic, for as long as this member owns its partition.
 
     Attributes:
+        settings: What the member's shards share.
         partition: The claim on the shard.
         is_working: Whether the takeover is complete and the shard delivers messages.
         offered: Whether the shard is in the member's ready list. Maintained by the member.
@@ -171,7 +182,7 @@ class Shard:
         self.offered = False
         self.is_working = False
         self.fields = {"topic": keys.name, "group": group}  # for log records
-        self._settings = settings
+        self.settings = settings
         self._client = client
         self._key = keys.shard(group, partition.number)
         self._span = keys.span(partition.number, progress.shards)
@@ -190,6 +201,7 @@ class Shard:
         self._fetch: asyncio.Task[list[Message]] | None = None
         self._commit: asyncio.Task[None] | None = None
         self._attempts: set[ShardAttempt] = set()
+        self._holders: list[KeyHolder] = []
         self._skips: dict[str, int] = {}
         self._isolation = process_isolation()
         self._isolated: dict[str, Suspicion] = {}  # until their outcomes are committed
@@ -225,9 +237,9 @@ class Shard:
             backlog.look_for_skipped()
             if backlog.may_deliver:
                 self._offer()
-            check_at = self._stall.check(now, is_paused=self._settings.controls.is_paused)
-            if self._settings.tries is None:
-                self._settings.failures.check(backlog)
+            check_at = self._stall.check(now, is_paused=self.settings.controls.is_paused)
+            if self.settings.tries is None:
+                self.settings.failures.check(backlog)
 
             # 3. Commit the offsets, attempt counts, due times and dead letters in one txn, one txn at a time.
             if self._commit is not None and self._commit.done():
@@ -258,9 +270,9 @@ class Shard:
             if isinstance(found, Message):
                 messages.append(found)
             elif found.trimmed:
-                await self._settings.losses.check(found, self._span)
+                await self.settings.losses.check(found, self._span)
             else:
-                self._settings.losses.store_was_reset(found)
+                self.settings.losses.store_was_reset(found)
                 raise SessionLostError(f"{self._key}: the store was reset; the shard will be reloaded")
         return messages
 
@@ -304,7 +316,7 @@ class Shard:
     @property
     def _may_deliver(self) -> bool:
         # An attempt that was counted in advance runs despite a pause: other handlers of the process may wait for it.
-        return self.is_working and (not self._settings.controls.is_paused or self._backlog.has_isolated)
+        return self.is_working and (not self.settings.controls.is_paused or self._backlog.has_isolated)
 
     def _after_take(self, *, is_empty: bool) -> None:
         backlog = self._backlog
@@ -322,9 +334,10 @@ class Shard:
         if self._over or not self._has_taken_over.is_set():
             return
         self._withdraw_prefetched()
-        self._skips = self._settings.controls.skips_in(self._span)
+        self._skips = self.settings.controls.skips_in(self._span)
         self._backlog.skip(self._skips)
         self._committer.is_dirty |= bool(self._skips)
+        self._notify_holders()
         self._stop_skipped_attempts()
         self._changed.set()
         self._offer()
@@ -393,13 +406,14 @@ class Shard:
         if delay is None:
             delay = self._backoff(self.tries(message) + 1)
         self._backlog.failed(message, reason, due=self._loop.time() + delay, final=final, traceback=traceback)
+        self._notify_holders()
         self._changed.set()
         self._has_changed()
 
     def _backoff(self, failures: int) -> float:
-        first = self._settings.retry_delay()
+        first = self.settings.retry_delay()
         delay = min(retry_seconds(first, failures), RETRY_SECONDS_MAX)
-        if self._settings.tries is not None:
+        if self.settings.tries is not None:
             return delay
         longest = max(first, ENDLESS_RETRY_SECONDS_MAX)
         return max(ENDLESS_RETRY_SECONDS_MIN, min(delay, longest))
@@ -408,7 +422,33 @@ class Shard:
         """Queue a message for redelivery without counting an attempt, in a batch of at most ``batch_max``."""
         if not self._over:
             self._backlog.requeue(message, batch_max=batch_max)
+            self._notify_holders()
             self._has_changed()
+
+    def hold_keys(self, holder: KeyHolder, messages: list[Message]) -> bool:
+        """Keep the keys of in-flight messages, and the shard, until :meth:`free_keys`. Return False if it is closed."""
+        if not self._over:
+            self._holders.append(holder)
+            self._backlog.hold_keys(messages)
+        return not self._over
+
+    def free_keys(self, holder: KeyHolder, messages: list[Message]) -> None:
+        """Undo :meth:`hold_keys`."""
+        self._holders.remove(holder)
+        self._backlog.free_keys(messages)
+        self._has_changed()
+
+    def count_timeout(self, message: Message, reason: str) -> None:
+        """Count an attempt of a message whose key is held. After the last, it is dead-lettered."""
+        self._backlog.count_timeout(message, reason)
+        self._notify_holders()
+        self._has_changed()
+
+    def _notify_holders(self) -> None:
+        if self._holders and self._backlog.dead:
+            message_ids = {letter.message.id for letter in self._backlog.dead}
+            for holder in self._holders.copy():
+                holder.dead_lettered(message_ids)
 
     def _check(self, message: Message) -> None:
         self.partition.check()
@@ -425,11 +465,11 @@ class Shard:
         if not self.is_working:
             self._settled.notify_all()
         elif not self.offered:
-            self._settings.on_ready(self)
+            self.settings.on_ready(self)
 
     def _offer(self) -> None:
         if self.is_working and not self.offered:
-            self._settings.on_ready(self)
+            self.settings.on_ready(self)
 
     async def stored(self) -> None:
         """Wait until all settled messages are committed.
@@ -488,10 +528,10 @@ class Shard:
 
     async def _drain(self, serving: asyncio.Task[None]) -> None:
         """Wait for in-flight messages. Handlers that exceed the drain period are cancelled before the shard moves."""
-        seconds = self._settings.drain()
+        seconds = self.settings.drain()
         try:
             async with asyncio.timeout(seconds):
-                while self._backlog.in_flight and not serving.done():
+                while (self._backlog.in_flight or self._holders) and not serving.done():
                     await self._settled.wait()
         except TimeoutError:
             logger.warning(
@@ -510,6 +550,8 @@ class Shard:
         self.is_working = False
         self._withdraw_prefetched()
         self._over = True
+        for holder in self._holders.copy():
+            holder.leave(self)
         if self._ending is None:
             self._ending = start_detached(self._end())
             self._ending.add_done_callback(lambda _: self._leave_isolation())
@@ -525,7 +567,7 @@ class Shard:
         for task in tasks:
             task.cancel()
         self._stall.close()
-        self._settings.failures.forget(self._backlog)
+        self.settings.failures.forget(self._backlog)
         self._revived_denied.discard()
         await asyncio.gather(*tasks, return_exceptions=True)  # run() raises the error that ended the shard
         self._subscriber.close()
@@ -543,7 +585,7 @@ class Shard:
 
     async def _read_revived(self) -> None:
         """Watch for revived dead letters and deliver them. They were written in the order of publication."""
-        letters = self._settings.letters
+        letters = self.settings.letters
         first, end = letters.revived_in(self._span)
         denied = Retry(logger, self._subject, max_backoff=DENIED_RETRY_SECONDS)
         retry = Retry(logger, self._subject, extra=self.fields)
@@ -570,7 +612,7 @@ class Shard:
                 # The role may lack access to these keys; the group works without them.
                 self._revived_denied.report(
                     f"retried dead letters cannot be delivered to this member: {error}",
-                    f"let its role read and write {self._settings.keys.dead_letters(self._settings.group)[2]}",
+                    f"let its role read and write {self.settings.keys.dead_letters(self.settings.group)[2]}",
                 )
                 self._backlog.revive((), are_all=True)
                 await denied.backoff()

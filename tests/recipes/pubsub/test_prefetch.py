@@ -106,7 +106,7 @@ async def test_member_goes_on_if_tracing_is_configured_while_messages_are_prefet
 
 async def test_pause_returns_the_prefetched_messages(kv, member):
     await pause_group(kv, KEYS, "billing")
-    await eventually(lambda: member.prefetched[0]._shard._settings.controls.is_paused)
+    await eventually(lambda: member.prefetched[0]._shard.settings.controls.is_paused)
     member.proceed.set()
     await eventually(lambda: not any(shard._backlog.in_flight for shard in member.subscriber._working))
     assert not member.has_handled_prefetched

@@ -54,7 +54,7 @@ async def test_pause_stops_a_running_member_and_names_an_outdated_one(kv):
         await publish(kv, range(2))
         delivery = await member.next(SECONDS_MAX)
         await pause_group(kv, KEYS, "billing")
-        await eventually(lambda: delivery._shard._settings.controls.is_paused)
+        await eventually(lambda: delivery._shard.settings.controls.is_paused)
         await delivery.ack()
         assert member._ready.take() is None
         assert await outdated_members(kv, KEYS, "billing") == ""

@@ -1,0 +1,152 @@
+"""A handler that outlives its timeout keeps its keys."""
+
+import asyncio
+import shlex
+import threading
+from contextlib import suppress
+from typing import Literal
+
+import pytest
+from pydantic import BaseModel
+
+from recipes import Service, Topic
+from recipes._core import attempt
+from recipes.pubsub.consumer_group._steering import SkipOutcome, skip_message
+from tests.recipes.pubsub.groups import KEYS, causes
+from tests.support.waiting import SECONDS_MAX, eventually
+
+pytestmark = pytest.mark.asyncio
+
+GIVEN_UP = "is still running, but its keys proceed because"
+OTHER = 99
+
+
+class Price(BaseModel):
+    kind: Literal["price"] = "price"
+    value: int
+
+
+class Catalogue:
+    """An application whose first call stalls before it writes."""
+
+    def __init__(self, kv, endpoint, namespace):
+        self.topic = Topic(kv, "orders")
+        self.connection = {"endpoints": endpoint, "namespace": namespace}
+        self.writes = []
+        self.has_stalled = False
+        self.proceed = threading.Event()
+
+    def service(self, form, *, drain=600, **options):
+        def batch(prices: list[Price]) -> None:
+            if not self.has_stalled:
+                self.has_stalled = True
+                self.proceed.wait(SECONDS_MAX)
+            self.writes.extend(price.value for price in prices)
+
+        def single(price: Price) -> None:
+            batch([price])
+
+        async def uncancellable(price: Price) -> None:
+            work = asyncio.ensure_future(asyncio.to_thread(single, price))
+            while not work.done():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.shield(work)
+
+        options |= {"batch": {"batch": 2}, "kinds": {"match": "kind"}}.get(form, {})
+        handler = {"batch": batch, "uncancellable": uncancellable}.get(form, single)
+        svc = Service("billing", **self.connection, ttl=600, drain=drain)
+        svc.topic("orders", shards=1)
+        svc.subscribe("orders", timeout=0.3, retry_delay=0, keep=None, **options)(handler)
+        return svc
+
+    async def publish(self, **options):
+        await self.topic.publish_many([Price(value=value) for value in (1, 2, 3)], **options)
+
+    async def dead_letters(self):
+        return [(one.message.json()["value"], one.tries) for one in await self.topic.consume("billing").dead_letters()]
+
+
+@pytest.fixture
+def catalogue(kv, endpoint, namespace, monkeypatch):
+    monkeypatch.setattr(attempt, "UNWIND_SECONDS", 0)
+    application = Catalogue(kv, endpoint, namespace)
+    yield application
+    application.proceed.set()
+
+
+@pytest.mark.parametrize(
+    ("form", "publish_id"),
+    [("single", None), ("single", "teapot"), ("kinds", None), ("batch", None), ("uncancellable", None)],
+)
+async def test_key_waits_for_the_call_while_other_keys_use_its_slot(catalogue, form, publish_id, caplog):
+    await catalogue.publish(key="teapot", id=publish_id)
+    async with catalogue.service(form, max_tries=None, retry_on=KeyError) as svc:
+        await eventually(lambda: causes(svc, "handler_overdue"))
+        await svc.publish("orders", Price(value=OTHER), key="kettle")
+        await eventually(lambda: catalogue.writes)
+        assert set(catalogue.writes) == {OTHER}
+        catalogue.proceed.set()
+        await eventually(lambda: 3 in catalogue.writes and not causes(svc, "handler_overdue"))
+    assert catalogue.writes[-1] == 3
+    assert await catalogue.dead_letters() == []
+    assert GIVEN_UP not in caplog.text
+
+
+@pytest.mark.parametrize("form", ["single", "batch"])
+async def test_messages_without_a_key_wait_for_nothing(catalogue, form, caplog):
+    await catalogue.publish()
+    async with catalogue.service(form, max_tries=None):
+        await eventually(lambda: 3 in catalogue.writes)
+    assert "its keys" not in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("form", "max_tries", "dead"), [("single", 1, [(1, 1)]), ("single", 3, [(1, 3)]), ("batch", 2, [])]
+)
+async def test_key_proceeds_with_a_warning_after_max_tries_timeouts(catalogue, form, max_tries, dead, caplog):
+    await catalogue.publish(key="teapot")
+    async with catalogue.service(form, max_tries=max_tries) as svc:
+        await eventually(lambda: 3 in catalogue.writes and not causes(svc, "handler_overdue"))
+    assert set(catalogue.writes) == ({2, 3} if dead else {1, 2, 3})
+    assert await catalogue.dead_letters() == dead
+    assert GIVEN_UP in caplog.text
+
+
+@pytest.mark.parametrize("form", ["single", "batch"])
+async def test_skip_that_the_problem_advises_frees_the_key(catalogue, kv, form, caplog):
+    await catalogue.publish(key="teapot")
+    async with catalogue.service(form, max_tries=None) as svc:
+        await eventually(lambda: causes(svc, "handler_overdue"))
+        [problem] = svc.health().problems
+        *command, message_id = shlex.split(problem.remedy.partition(": ")[2])
+        assert command == ["kvctl", "topics", "skip", "orders", "billing"]
+        assert (await skip_message(kv, KEYS, "billing", message_id)).outcome is SkipOutcome.DEAD
+        await eventually(lambda: 3 in catalogue.writes and not causes(svc, "handler_overdue"))
+    assert set(catalogue.writes) == {2, 3}
+    assert GIVEN_UP in caplog.text
+
+
+async def test_shard_is_handed_over_only_after_the_call_has_returned(catalogue, kv, caplog):
+    async def has_left() -> bool:
+        return not (await kv.range(KEYS.partitions("billing") + "members/", prefix=True)).count
+
+    await catalogue.publish(key="teapot")
+    async with catalogue.service("single", max_tries=None) as old:
+        await eventually(lambda: causes(old, "handler_overdue"))
+        stopping = asyncio.create_task(old.stop())
+        await eventually(has_left)
+        async with catalogue.service("single", max_tries=None):
+            assert not stopping.done()
+            catalogue.proceed.set()
+            await stopping
+            await eventually(lambda: 3 in catalogue.writes)
+    assert catalogue.writes == sorted(catalogue.writes)
+    assert GIVEN_UP not in caplog.text
+
+
+async def test_end_of_the_drain_gives_up_on_the_call_with_a_warning(catalogue, caplog):
+    await catalogue.publish(key="teapot")
+    async with catalogue.service("single", max_tries=None, drain=0) as svc:
+        await eventually(lambda: causes(svc, "handler_overdue"))
+    assert f"{GIVEN_UP} the drain period ended" in caplog.text
+    assert (catalogue.writes, causes(svc, "handler_overdue")) == ([], [])
