@@ -5,6 +5,9 @@ its process no time to record them.
 
 Any message that the dead owner may have had in flight is a suspect. Its call needs the consent of
 :mod:`recipes._core.crash_isolation`, and then a commit. The shard's other messages do not wait for that consent.
+
+Only a message that is alone in its call uses an attempt. For a batch, the record stores half its size instead, so each
+further crash halves the batch that has the poison message.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from recipes._core.crash_isolation import Suspicion
 from recipes.pubsub.consumer_group._attempt_counts import AttemptCounts
@@ -20,7 +23,15 @@ from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.subscriber import Message
 
 Admit: TypeAlias = Callable[[Message, Suspicion], bool]
-"""Returns whether a suspect may start. If so, it is delivered after the next commit."""
+"""Returns whether the call that begins with a suspect may start. If so, it is delivered after the next commit."""
+
+
+class _Call(NamedTuple):
+    """A call that is counted in advance. Its first message holds the consent for all."""
+
+    first_id: str
+    size: int
+    is_batch: bool
 
 
 class CrashSuspects:
@@ -44,10 +55,11 @@ class CrashSuspects:
         self._attempts = attempts
         self._may_guess = has_died and not progress.alone
         self._ahead = progress.ahead
-        self._named_in_record = set(attempts.tries) if has_died else set()
-        self._counted: set[str] = set()
-        self._written: set[str] = set()
-        self._stored: set[str] = set()
+        self._named_in_record = {*attempts.tries, *progress.split} if has_died else set()
+        self._split = dict(progress.split)
+        self._counted: dict[str, _Call] = {}
+        self._written: dict[str, _Call] = {}
+        self._stored: dict[str, _Call] = {}
 
     # finding the suspects
 
@@ -65,10 +77,16 @@ class CrashSuspects:
             if message.id not in self._attempts.tries and self._attempts.tries_max > 1:
                 self._attempts.count(message.id)
 
+    def forget_deleted(self) -> None:
+        """Drop the inherited batch sizes of the messages that were not found. All must have been read."""
+        self._split = {message_id: size for message_id, size in self._split.items() if message_id in self.marked}
+
     def suspicion(self, message: Message) -> Suspicion:
         """Return what a marked message's history implies for its next call."""
         if not self.marked[message.id]:
             return Suspicion.NONE
+        if message.id in self._split:  # it was in two crashes
+            return Suspicion.SUSPECT
         tries = self._attempts.tries.get(message.id, 0)
         return Suspicion.after(max(1, tries), is_last=tries + 1 >= self._attempts.tries_max)
 
@@ -79,15 +97,24 @@ class CrashSuspects:
         first = self.waiting[0]
         return self.waiting.popleft() if admit(first, self.suspicion(first)) else None
 
-    def isolate(self, call: list[Message]) -> None:
+    def may_join(self, first: Message, message: Message) -> bool:
+        """Return whether the consent for a batch's first message also covers another one."""
+        return self.marked.get(message.id) == self.marked[first.id]
+
+    def size_limit(self, message: Message, size: int) -> int:
+        """Return ``size``, or less if the message was in a batch that crashed."""
+        return min(size, self._split.get(message.id, size))
+
+    def isolate(self, messages: list[Message], *, is_batch: bool = False) -> None:
         """Count a call in the next record."""
-        self.isolated = call
-        self._counted.update(message.id for message in call)
+        self.isolated = messages
+        call = _Call(messages[0].id, len(messages), is_batch)
+        self._counted |= {message.id: call for message in messages}
 
     @property
     def may_start(self) -> bool:
         """Whether the isolated call is stored."""
-        return all(message.id in self._stored for message in self.isolated)
+        return all(self._stored.get(message.id) == self._counted[message.id] for message in self.isolated)
 
     def start(self) -> list[Message]:
         """Remove and return the isolated call."""
@@ -95,14 +122,19 @@ class CrashSuspects:
         self.isolated = []
         return call
 
+    def end_call(self, message_id: str) -> None:
+        """Record that a message has left its call. It stays a suspect."""
+        self._counted.pop(message_id, None)
+
     def clear(self, message_id: str) -> None:
-        """Stop suspecting a message."""
-        self.marked.pop(message_id, None)
-        self._counted.discard(message_id)
+        """Stop suspecting a message, unless its revived copy, which has the same id, is in a counted call."""
+        if message_id not in self._counted:
+            self.marked.pop(message_id, None)
+            self._split.pop(message_id, None)
 
     def is_counted(self, message_id: str) -> bool:
-        """Return whether a crash would be charged to a message's call."""
-        return message_id in self._counted or message_id in self._stored
+        """Return whether a crash would be charged to the call that begins with this message."""
+        return any(call.first_id == message_id for call in (*self._counted.values(), *self._stored.values()))
 
     # committing
 
@@ -111,11 +143,17 @@ class CrashSuspects:
         """Whether a call has been counted or has ended since the last commit."""
         return self._counted != self._stored
 
-    def record(self, *, releases: bool) -> dict[str, int]:
-        """Return the attempt counts to commit. An owner that releases the shard has not crashed."""
-        self._written = set() if releases else self._counted.copy()
-        tries = self._attempts.tries
-        return tries | {message_id: tries.get(message_id, 0) + 1 for message_id in self._written}
+    def record(self, *, releases: bool) -> tuple[dict[str, int], dict[str, int]]:
+        """Return the fields ``tries`` and ``split`` to commit. An owner that releases the shard has not crashed."""
+        self._written = {} if releases else self._counted.copy()
+        tries = self._attempts.tries.copy()
+        split = {} if releases else self._split.copy()
+        for message_id, call in self._written.items():
+            if call.size == 1:
+                tries[message_id] = tries.get(message_id, 0) + 1
+            if call.is_batch:
+                split[message_id] = (call.size + 1) // 2
+        return tries, split
 
     def stored(self) -> None:
         """Record that the last result of :meth:`record` was committed."""

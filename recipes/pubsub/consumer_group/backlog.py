@@ -23,7 +23,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from recipes._core.crash_isolation import Suspicion
 from recipes.pubsub.consumer_group._attempt_counts import AttemptCounts
 from recipes.pubsub.consumer_group._batch_room import BatchRoom
 from recipes.pubsub.consumer_group._crash_suspects import Admit, CrashSuspects
@@ -132,6 +131,7 @@ class Backlog:
         if not self._buffer.revisions:
             self._offsets.advance_to(revision)
             if revision >= self._suspects.taken_over_at and self._knows_revived:
+                self._suspects.forget_deleted()
                 for message_id in self._attempts.forget_unseen():
                     self._queues.due.pop(message_id, None)
 
@@ -192,7 +192,7 @@ class Backlog:
         if first is None:
             return []
         if first.id in self._suspects.marked:
-            self._suspects.isolate(self._with_other_suspects(first, BatchRoom(room.capacity), admit))
+            self._suspects.isolate(self._with_other_suspects(first, room.capacity), is_batch=True)
             return []
         joins = partial(self._joins, room)
         if not joins(first):
@@ -242,26 +242,21 @@ class Backlog:
             message, 1 if self._is_revived(message) else self._queues.size_limits.get(message_id, room.size)
         )
 
-    def _with_other_suspects(self, first: Message, room: BatchRoom, admit: Admit) -> list[Message]:
-        """Return a batch of messages whose attempts are counted in advance. Most crashes are not a message's fault."""
-        ids = {first.id}
+    def _with_other_suspects(self, first: Message, size: int) -> list[Message]:
+        """Return a batch of up to ``size`` suspects. Most crashes are not a message's fault."""
+        suspects = self._suspects
+        queues = self._queues
+        room = BatchRoom(size)
 
-        def may_share(message: Message) -> bool:
-            return not self._queues.must_wait(message) and self._suspects.suspicion(message) is not Suspicion.SUSPECT
+        def fits(message: Message) -> bool:
+            return room.add(message, suspects.size_limit(message, queues.size_limits.get(message.id, size)))
 
         def joins(message: Message) -> bool:
-            if message.id not in self._suspects.marked or message.id in ids or not may_share(message):
-                return False
-            if not room.add(message, room.size) or not admit(message, self._suspects.suspicion(message)):
-                return False
-            ids.add(message.id)
-            return True
+            return suspects.may_join(first, message) and not queues.must_wait(message) and fits(message)
 
-        if not may_share(first):
-            return [first]
-        room.add(first, room.size)
-        self._queues.free.extendleft(reversed(self._suspects.waiting))
-        self._suspects.waiting.clear()
+        fits(first)
+        queues.free.extendleft(reversed(suspects.waiting))
+        suspects.waiting.clear()
         return self._gather(first, room, partial(_take_while, joins))
 
     def _next_free(self, admit: Admit) -> Message | None:
@@ -304,7 +299,7 @@ class Backlog:
         return True
 
     def is_counted(self, message_id: str) -> bool:
-        """Return whether a crash would cost a message an attempt that was counted in advance."""
+        """Return whether the call that begins with this message is counted in advance, also if only in the store."""
         return self._suspects.is_counted(message_id)
 
     @property
@@ -365,6 +360,7 @@ class Backlog:
             self._suspects.mark(message, is_revived=is_revived)
             self._queues.add([message])
         else:
+            self._suspects.clear(message.id)
             self._queues.due.pop(message.id, None)
             self.dead.append(PendingLetter(message, tries, "the members that handled it died"))
 
@@ -415,7 +411,8 @@ class Backlog:
 
     def requeue(self, message: Message, *, batch_max: int | None = None) -> None:
         """Queue a message for redelivery without counting an attempt, in a batch of at most ``batch_max``."""
-        self._let_go(message)
+        # A batch that has failed may not have reached its poison message.
+        self._let_go(message, stays_suspect=batch_max is not None)
         self._queues.requeue(message, batch_max)
         self._apply_skips()
 
@@ -437,11 +434,13 @@ class Backlog:
                 self._offsets.resume()
             self.dead.append(letter)
 
-    def _let_go(self, message: Message) -> None:
+    def _let_go(self, message: Message, *, stays_suspect: bool = False) -> None:
         del self.in_flight[message.id]
         self.may_deliver = True
         if message.id in self._suspects.marked:
-            self._suspects.clear(message.id)
+            self._suspects.end_call(message.id)
+            if not stays_suspect:
+                self._suspects.clear(message.id)
 
     def _settle(self, message: Message) -> None:
         if self._attempts.tries or self._queues.size_limits:
@@ -537,11 +536,12 @@ class Backlog:
         """
         self._skip_to_position()
         ahead = self._window.next_size()
-        tries = self._suspects.record(releases=not owner)
+        tries, split = self._suspects.record(releases=not owner)
         due = {message_id: time for message_id, time in self._queues.due.items() if message_id in tries}
         return replace(
             self._offsets.progress(),
             tries=tries,
+            split=split,
             owner=owner,
             ahead=ahead if owner else 0,
             failure=self._attempts.failure,

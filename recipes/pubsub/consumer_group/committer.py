@@ -204,7 +204,7 @@ class Committer:
             if not has_details:
                 progress = replace(progress, due={}, done={})
             if not has_counts:
-                progress = replace(progress, tries={})
+                progress = replace(progress, tries={}, split={})
             progress = await convert_due_times(self._client, progress, to_cluster=True)
             try:
                 return await self._replace(progress.encode()), settled
@@ -222,7 +222,7 @@ class Committer:
                     self._postpone_letters()
                 elif progress.due or progress.done:
                     has_details = False
-                elif progress.tries:
+                elif progress.tries or progress.split:
                     has_counts = False
                 else:
                     raise

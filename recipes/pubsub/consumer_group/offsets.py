@@ -11,6 +11,8 @@ The record is human-readable JSON:
 - ``done``: the settled messages of pending revisions, so that a batch resumes where it stopped. Each entry has an
   offset, the common start of a batch's ids, and the last two characters of each id;
 - ``tries``: the number of failed attempts, and of those that are counted in advance, by message id;
+- ``split``, only after a crash: by message id, the largest batch for the message if the owner dies too. Members before
+  0.9.0 drop it;
 - ``due``: the time of the next attempt, in Unix seconds on the cluster's clock, by message id;
 - ``shards``: the number of shards that the record was written for. Members before 0.7.0 drop it, ``due`` and ``done``;
 - ``owner``: the fencing token of the shard's owner, removed when the owner releases the shard;
@@ -78,6 +80,7 @@ class ShardProgress:
         shards: The number of shards that the record was written for, or 0 if unknown.
         done: The ids of the settled messages in the revisions of ``left``, by revision.
         obeys_controls: Whether the owner obeys a pause and a skip.
+        split: By message id, the largest batch for the message if the owner dies.
     """
 
     offset: int
@@ -92,6 +95,7 @@ class ShardProgress:
     shards: int = 0
     done: Mapping[int, Collection[str]] = field(default_factory=lambda: MappingProxyType({}))
     obeys_controls: bool = False
+    split: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
 
     @property
     def reached(self) -> int:
@@ -136,6 +140,8 @@ class ShardProgress:
             record["failure"] = self.failure
         if self.due:
             record["due"] = dict(self.due)
+        if self.split:
+            record["split"] = dict(self.split)
         if self.shards:
             record["shards"] = self.shards
         return json.dumps(record).encode()
@@ -189,8 +195,21 @@ class ShardProgress:
             due = {str(name): float(time) for name, time in parsed.get("due", {}).items()}
             shards = int(parsed.get("shards", 0))
             done = _decode_done(parsed.get("done", ()))
+            split = {str(name): int(size) for name, size in parsed.get("split", {}).items()}
             return cls(
-                offset, left, through, tries, owner, alone, ahead, failure, due, shards, done, "controls" in parsed
+                offset,
+                left,
+                through,
+                tries,
+                owner,
+                alone,
+                ahead,
+                failure,
+                due,
+                shards,
+                done,
+                "controls" in parsed,
+                split,
             )
         except (KeyError, TypeError, AttributeError, StopIteration) as error:
             raise ValueError(f"invalid consumer group offsets: {record[:80]!r} ({error!r})") from error

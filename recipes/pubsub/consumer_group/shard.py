@@ -352,6 +352,8 @@ class Shard:
                 attempt.skip(message_id)
 
     def _admit(self, message: Message, suspicion: Suspicion) -> bool:
+        if message.id in self._isolated:  # the outcome of its last call is not committed yet
+            return False
         is_admitted = self._isolation.enter(suspicion, self._offer_from_thread)
         if is_admitted:
             self._isolated[message.id] = suspicion
@@ -361,6 +363,7 @@ class Shard:
         has_ended = self._ending is not None and self._ending.done()
         for message_id in [one for one in self._isolated if has_ended or not self._backlog.is_counted(one)]:
             self._isolation.leave(self._isolated.pop(message_id))
+            self._offer()
 
     def add_attempt(self, attempt: ShardAttempt) -> None:
         """Record an attempt that the end of a handover has to stop, until :meth:`remove_attempt`."""

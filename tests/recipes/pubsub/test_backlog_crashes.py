@@ -14,6 +14,7 @@ from tests.recipes.pubsub.backlogs import (
     admit_all,
     admit_none,
     commit,
+    dead_letter_all,
     message,
     messages,
     take,
@@ -181,13 +182,13 @@ def test_revived_message_is_counted_in_advance_but_suspected_only_after_its_own_
 # batches
 
 
-def test_batch_of_suspects_is_delivered_on_its_own_after_all_its_attempts_are_stored() -> None:
+def test_batch_of_suspects_is_delivered_on_its_own_after_half_its_size_is_stored() -> None:
     suspects = [message(1, key=0), message(2, key=1), message(3, key=0)]
     backlog = take_over([*suspects, message(4)], crashed_with(suspects), batch=10)
     for _ in range(2):
         assert backlog.take_batch(BatchRoom(10), admit_all) == []
     assert not backlog.may_deliver
-    assert commit(backlog).tries.keys() == {one.id for one in suspects}
+    assert commit(backlog).split == {one.id: 2 for one in suspects}
 
     used = BatchRoom(10)
     used.add(message(99), 10)
@@ -207,17 +208,76 @@ def test_batch_of_suspects_is_no_larger_than_the_members_batches() -> None:
     assert [take_batch(backlog, 2) for _ in range(2)] == [stored[:2], stored[2:]]
 
 
-def test_batch_of_suspects_ends_at_one_that_may_not_start() -> None:
-    stored = messages(3)
+def test_batch_keeps_its_consent_until_its_last_message_is_committed() -> None:
+    stored = messages(2)
     backlog = take_over(stored, crashed_with(stored), batch=10)
-    backlog.take_batch(BatchRoom(10), lambda one, _: one.offset < 3)
-    assert take_batch(backlog) == stored[:2]
+    for one in take_batch(backlog):
+        assert backlog.is_counted(stored[0].id)
+        backlog.done(one)
+        commit(backlog)
+    assert not backlog.is_counted(stored[0].id)
+
+
+@pytest.mark.parametrize("tries_max", [1, 2, 5])
+def test_one_crash_does_not_shrink_a_batch(tries_max: int) -> None:
+    stored = messages(10)
+    assert take_batch(take_over(stored, crashed_with(stored), tries_max=tries_max, batch=10)) == stored
+
+
+def test_batch_that_has_crashed_twice_shares_its_process_with_no_other_suspect() -> None:
+    stored = messages(2)
+    assert suspicions(take_over(stored, crashed_with(stored, split={stored[1].id: 4}))) == {
+        1: Suspicion.REDELIVERED,
+        2: Suspicion.SUSPECT,
+    }
+
+
+def test_batch_size_of_a_deleted_message_leaves_the_record() -> None:
+    backlog = take_over(record=crashed_with([message(1)], split={message(1).id: 4}), revision=9)
+    assert commit(backlog).split
+    backlog.read([], 9)
+    assert not commit(backlog).split
+
+
+@pytest.mark.parametrize("tries_max", [1, 3])
+@pytest.mark.parametrize("keys", [1, 5, 64])
+@pytest.mark.parametrize(("poison_place", "failing_place"), [(0, None), (37, None), (63, None), (37, 36)])
+def test_crashes_halve_a_batch_until_only_the_poison_message_is_dead_lettered(
+    tries_max, keys, poison_place, failing_place
+):
+    stored = [message(offset, offset % keys) for offset in range(1, 65)]
+    poison = stored[poison_place]
+    failing = [] if failing_place is None else [stored[failing_place]]
+    record = crashed_with(stored)
+    handled = []
+    dead = []
+    calls = 0
+    for _ in range(7 + tries_max):
+        backlog = take_over(stored, ShardProgress.decode(record.encode()), tries_max=tries_max, batch=64)
+        while True:
+            batch = take_batch(backlog, 64)
+            dead += dead_letter_all(backlog)
+            record = commit(backlog)
+            if not batch or (poison in batch and not set(failing) & set(batch)):
+                break
+            calls += 1
+            if batch == failing:
+                backlog.failed(batch[0], "an error", due=0, final=True)
+            elif set(failing) & set(batch):
+                for one in reversed(batch):
+                    backlog.requeue(one, batch_max=(len(batch) + 1) // 2)
+            else:
+                backlog.all_done(batch)
+                handled += batch
+    assert set(dead) == {poison, *failing}
+    assert len(handled) == len(set(handled)) == 64 - len(dead)
+    assert calls < 24
 
 
 @pytest.mark.parametrize("place", [0, 1])
-def test_last_attempt_after_a_crash_does_not_share_its_batch(place: int) -> None:
+def test_message_that_has_crashed_alone_does_not_share_its_batch(place: int) -> None:
     stored = messages(2)
-    backlog = take_over(stored, crashed_with(stored, tries={stored[place].id: 4}), tries_max=5, batch=10)
+    backlog = take_over(stored, crashed_with(stored, split={stored[place].id: 1}), tries_max=5, batch=10)
     assert [take_batch(backlog) for _ in stored] == [[one] for one in stored]
 
 

@@ -78,7 +78,7 @@ class Owner:
         self.revived: dict[str, Message] = {}
         self.tries = Counter(self.record.tries)
         self.due = dict(self.record.due)
-        self.counted: set[str] = set()
+        self.counted: dict[str, int] = {}  # the size of each counted message's call
         self.size_limits: dict[str, int] = {}
         self.after_crash = bool(self.record.owner)
         self.may_guess = self.after_crash
@@ -103,7 +103,7 @@ class Owner:
             self.admitted += 1
             self.enqueue(self.prefetched.popleft(), is_examined=self.after_crash)
         in_flight = self.in_flight
-        for message_id in self.store.skips.keys() - in_flight.keys() - self.counted:
+        for message_id in self.store.skips.keys() - in_flight.keys() - self.counted.keys():
             for one in [one for one in self.queues[message_id[:8]] if one.id == message_id]:
                 self.queues[key_of(one)].remove(one)
                 self.give_up(one)
@@ -153,7 +153,6 @@ class Owner:
         if suspicion and self.rng.random() < 0.2:
             self.was_refused = True
             return False
-        self.counted.add(one.id)
         return True
 
     def take(self) -> None:
@@ -165,6 +164,8 @@ class Owner:
             call = backlog.take_batch(BatchRoom(self.batch), self.admit)
         else:
             call = [one] if (one := backlog.take(self.admit)) else []
+        isolated = backlog._suspects.isolated
+        self.counted |= {one.id: len(isolated) for one in isolated}
         self.follow()
         if call:
             assert is_expected, "may_deliver was False, so a shard would not have asked"
@@ -184,10 +185,11 @@ class Owner:
         for one in call:
             assert self.is_due(one)
             assert self.backlog.tries(one) == self.tries[one.id]
-            if one.id in self.counted:
+            assert len(call) <= self.size_limits.get(one.id, self.batch)
+            if one.id in self.counted and len(call) == 1:
                 assert self.record.tries[one.id] == self.tries[one.id] + 1
-            else:
-                assert len(call) <= self.size_limits.get(one.id, self.batch)
+            elif one.id in self.counted:
+                assert self.record.split[one.id] == (len(call) + 1) // 2
 
     def check_idle(self) -> None:
         """Nothing was delivered, so every message must have a reason to wait."""
@@ -212,7 +214,8 @@ class Owner:
         if not self.calls:
             return
         call = self.calls.pop(self.rng.randrange(len(self.calls)))
-        self.counted -= {one.id for one in call}
+        for one in call:
+            self.counted.pop(one.id, None)
         if not may_fail or self.rng.random() < 0.5:
             self.succeed(call)
             return
@@ -228,7 +231,7 @@ class Owner:
         for one in reversed(returned):
             if self.rng.random() < 0.6:
                 self.fail(one, final=False)
-            elif self.rng.random() < 0.5:
+            elif len(call) <= 2 or self.rng.random() < 0.5:
                 self.backlog.requeue(one)
             else:
                 self.size_limits[one.id] = 2
@@ -284,7 +287,8 @@ class Owner:
         log = self.store.log
         assert {one.id for one in log if record.has_handled(one.offset, one.id)} == self.handled
         assert all(one.offset > record.offset for one in log if one.id not in self.handled)
-        assert record.tries == self.tries + Counter(self.counted if owner else ())
+        alone = [message_id for message_id, size in self.counted.items() if size == 1]
+        assert record.tries == self.tries + Counter(alone if owner else ())
         future = {message_id: due for message_id, due in self.due.items() if due > self.now}
         assert {message_id: due for message_id, due in record.due.items() if due > self.now} == future
         assert record.done.keys() <= set(record.left)

@@ -217,7 +217,7 @@ async def test_messages_in_flight_at_a_crash_are_redelivered_as_a_batch_that_is_
 
     async def store(numbers: list[int]) -> None:
         [record] = (await read_layout(kv, KEYS, "billing")).shards
-        calls.append((len(numbers), len(record.tries)))
+        calls.append((len(numbers), len(record.split)))
 
     async with service(endpoint, namespace, store, 1, batch=100):
         await eventually(lambda: calls)

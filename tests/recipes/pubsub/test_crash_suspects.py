@@ -15,7 +15,7 @@ def test_attempt_is_stored_before_it_starts_although_commits_overlap_and_fail(se
     rng = random.Random(seed)
     record = ShardProgress(0, owner=OWNER)
     suspects = CrashSuspects(record, AttemptCounts(record, 1))
-    written = stored = suspects.record(releases=False)
+    written = stored = suspects.record(releases=False)[0]
     for message in messages(30):
         suspects.mark(message, is_revived=False)
         suspects.isolate([message])
@@ -24,6 +24,6 @@ def test_attempt_is_stored_before_it_starts_although_commits_overlap_and_fail(se
             if rng.random() < 0.5:
                 suspects.stored()
                 stored = written
-            written = suspects.record(releases=False)
+            written = suspects.record(releases=False)[0]
         assert (suspects.start(), stored) == ([message], {message.id: 1})
-        suspects.clear(message.id)
+        suspects.end_call(message.id)
