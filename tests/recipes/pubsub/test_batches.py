@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from recipes import Client, DeadLetter, Delivery, Message, Service, Topic, sync
-from recipes.pubsub.consumer_group import backlog
+from recipes.pubsub.consumer_group import _batch_room
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.testing import expire_session
 from tests.recipes.pubsub.groups import KEYS, commit_prepared, service
@@ -69,7 +69,7 @@ async def test_id_that_is_published_again_after_a_trim_starts_another_batch(kv, 
         await proceed.wait()
 
     def prefetched() -> int:
-        return len(batches[0][1]._read)
+        return len(batches[0][1]._buffer.revisions)
 
     topic = Topic(kv, "orders")
     async with service(endpoint, namespace, store, 1, batch=10):
@@ -111,7 +111,7 @@ async def test_batch_takes_messages_from_all_shards(kv):
     for key in range(16):
         await topic.publish("event", key=key)
     async with topic.consume("billing", shards=4) as member:
-        await eventually(lambda: sum(len(one._backlog._read) for one in member._working) == 16)
+        await eventually(lambda: sum(len(one._backlog._buffer.revisions) for one in member._working) == 16)
         batch = member._ready.take_batch(100)
         offsets = [message.offset for message in batch.messages]
         assert (len(batch.parts), len(offsets), offsets) == (4, 16, sorted(offsets))
@@ -217,7 +217,7 @@ async def test_messages_in_flight_at_a_crash_are_redelivered_as_a_batch_that_is_
 
     async def store(numbers: list[int]) -> None:
         [record] = (await read_layout(kv, KEYS, "billing")).shards
-        calls.append((len(numbers), len(record.tries)))
+        calls.append((len(numbers), len(record.split)))
 
     async with service(endpoint, namespace, store, 1, batch=100):
         await eventually(lambda: calls)
@@ -225,7 +225,7 @@ async def test_messages_in_flight_at_a_crash_are_redelivered_as_a_batch_that_is_
 
 
 async def test_batch_is_bounded_in_bytes(kv, endpoint, namespace, monkeypatch):
-    monkeypatch.setattr(backlog, "BATCH_BYTES_MAX", 2500)
+    monkeypatch.setattr(_batch_room, "BATCH_BYTES_MAX", 2500)
     await Topic(kv, "orders").publish_many([bytes(1000)] * 9)
     sizes = []
 
