@@ -15,8 +15,8 @@ from tests.campaigns.engine_model.config import Abort, Stage
 from tests.campaigns.engine_model.config import Release as ConfigRelease
 from tests.campaigns.engine_model.examples import EXAMPLES
 from tests.campaigns.engine_model.permissions import Revoke
-from tests.campaigns.engine_model.pubsub.script import Downtime, Limits, Publish, Release
-from tests.campaigns.engine_model.script import ClockStep, Kill, Outage, Script, shrink
+from tests.campaigns.engine_model.pubsub.script import POISON, Downtime, Limits, Publish, Release
+from tests.campaigns.engine_model.script import ClockStep, Deploy, Kill, Outage, Script, shrink
 from tests.campaigns.engine_model.tasks.script import Lane, Send, TaskScript, generate
 
 ROOT = Path(__file__).parents[3]
@@ -97,6 +97,19 @@ PUBSUB_REGRESSIONS = {
         441,
         Release(limits=Limits(keep_messages=3), retry_delay=1),
         (Kill(3.65, worker=1), Publish(3.65, count=6, keys=1, failures=2)),
+        workers=2,
+    ),
+    "a thread outlives its timeout": Script(0, Release(timeout=2), (Publish(0, count=2, keys=1, hangs=5),)),
+    "a batch outlives its timeout": Script(
+        0, Release(max_tries=None, batch=3, timeout=2), (Publish(0, count=6, keys=1, is_batch=True, hangs=11),)
+    ),
+    "a message of a batch keeps killing its process": Script(
+        0, Release(shards=1, batch=50), (Publish(0, count=16, is_batch=True, failing=5, crashes=POISON),)
+    ),
+    "a deploy adds a kind": Script(
+        0,
+        Release(matches_kinds=True),
+        (Deploy(0, Release(matches_kinds=True, adds_kind=True), every=2), Publish(3, count=16, is_foreign=True)),
         workers=2,
     ),
 }

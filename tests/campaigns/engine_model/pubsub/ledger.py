@@ -23,7 +23,7 @@ RETRY_FACTOR = 4
 ENDLESS_RETRY_SECONDS_MAX = 60
 
 KINDS = ("placed", "paid", "placed", "audited")
-"""The kinds of consecutive messages. With ``match=``, no handler declares the last."""
+"""The kinds of consecutive messages. With ``match=``, only a release with ``adds_kind`` declares the last."""
 
 CLOCK_RESOLUTION_SECONDS = 0.001
 """That of a stored due time."""
@@ -37,7 +37,10 @@ class Message:
     key: str | None
     size: int
     seconds: float
-    failures: int
+    failures: int = 0
+    hangs: float = 0
+    crashes: int = 0
+    kills: int = 0  # how many of its crashes have happened
     id: str = ""
     offset: int = 0
     stored_at: float = math.inf
@@ -51,6 +54,11 @@ class Message:
     def payload(self) -> str:
         return json.dumps({"kind": self.kind, "number": self.number}).ljust(self.size)
 
+    def precedes(self, other: Message) -> bool:
+        """Return whether it has the same key as another message, and was published before it."""
+        has_same_key = self.key is not None and self.key == other.key
+        return has_same_key and (self.offset, self.number) < (other.offset, other.number)
+
     def __repr__(self) -> str:
         return f"message {self.number}"
 
@@ -59,13 +67,20 @@ class Message:
 class Attempt:
     """A call of a handler. ``tries`` counts the earlier failures, as its delivery says.
 
-    Its outcome is "split" if it failed in a batch with other messages.
+    Its outcome is "split" if it failed or timed out in a batch with other messages, and "late" if it timed out alone.
+    ``timeouts`` says how often the handler's timeout passes during a call with only this message.
     """
 
     worker: Worker
     tries: int
+    timeouts: int = 0
     outcome: str = "unfinished"
     ended_at: float = math.inf
+
+    @property
+    def tries_used(self) -> int:
+        """The most attempts that the group may count for it."""
+        return 0 if self.outcome == "split" else max(1, self.timeouts)
 
 
 @dataclass
@@ -74,7 +89,7 @@ class History:
 
     Attributes:
         raced_seek: Whether it was published or deleted during a seek, which may or may not have covered it.
-        is_ignored: Whether no handler declares its kind, so that the ledger does not see when it is acknowledged.
+        is_ignored: Whether no member has declared its kind at some time, so that it may be acknowledged without a call.
     """
 
     attempts: list[Attempt] = field(default_factory=list)
@@ -85,6 +100,10 @@ class History:
 
     def ended(self, outcome: str) -> list[Attempt]:
         return [attempt for attempt in self.attempts if attempt.outcome == outcome]
+
+    @property
+    def tries_used(self) -> int:
+        return sum(attempt.tries_used for attempt in self.attempts)
 
     @property
     def is_settled(self) -> bool:
@@ -188,6 +207,30 @@ class GroupLedger:
         self.histories = Histories(matches_kinds=simulation.script.release.matches_kinds)
         self.to_skip: set[Message] = set()
         self.paused_at = math.inf
+        self._members_with_added_kind: set[Worker] = set()
+
+    def add_member(self, worker: Worker) -> None:
+        if worker.release.adds_kind:
+            self._members_with_added_kind.add(worker)
+
+    def remove_member(self, worker: Worker) -> None:
+        """Record that a worker may have left the group. The last one with a kind takes the guarantee with it."""
+        self._members_with_added_kind.discard(worker)
+        if worker.release.adds_kind and not self._members_with_added_kind:
+            for message, history in self.histories.items():
+                history.is_ignored |= message.kind == KINDS[-1]
+
+    def on_message_events(self, events: list[Event]) -> None:
+        for event in events:
+            if event.type == Event.PUT and self._members_with_added_kind:
+                self.histories[self._topic.message_of(event.kv.value)].is_ignored = False
+
+    def _may_fail_without_call(self, message: Message) -> bool:
+        """Return whether workers with and without a handler for a message have run since it was published."""
+        fleet = self._simulation.fleet
+        since = message.stored_at
+        workers = [one for one in fleet.workers if one.ended_at >= since or fleet.had_fault(one, since)]
+        return message.kind == KINDS[-1] and len({worker.release.adds_kind for worker in workers}) > 1
 
     @property
     def waiting(self) -> list[Message]:
@@ -238,7 +281,7 @@ class GroupLedger:
             self._check_order(message, ahead)
             self._check_retry(message, attempt)
             self._check_tries(message, attempt)
-        if history.is_ignored:
+        if history.is_ignored and not attempt.worker.release.adds_kind:
             self._simulation.report("conservation/kind", f"{self.name} begins {message}, whose kind it ignores")
         is_paused = self._simulation.world.now > self.paused_at + COMMIT_SECONDS
         if is_paused and not self._simulation.fleet.had_fault(None, self.paused_at):
@@ -251,13 +294,17 @@ class GroupLedger:
         attempt.ended_at = self._simulation.world.now
 
     def _check_order(self, message: Message, ahead: Sequence[Message]) -> None:
-        if message.key is None:
-            return
         for other in self.waiting:
-            is_earlier = other.key == message.key and (other.offset, other.number) < (message.offset, message.number)
-            has_tries_left = all(attempt.tries + 1 < self._max_tries for attempt in self.histories[other].attempts)
-            if is_earlier and has_tries_left and other not in ahead and other not in self.to_skip:
+            if other.precedes(message) and other not in ahead and not self._may_be_dead(other):
                 self._simulation.report("order/key", f"{self.name} begins {message} before it has handled {other}")
+
+    def _may_be_dead(self, message: Message) -> bool:
+        """Return whether the group may have given up on a message. Its key proceeds before that is stored."""
+        is_exhausted = any(
+            attempt.tries + max(1, attempt.timeouts) >= self._max_tries for attempt in self.histories[message].attempts
+        )
+        may_be_exhausted = self._max_tries < math.inf and self._may_fail_without_call(message)
+        return is_exhausted or may_be_exhausted or message in self.to_skip
 
     def _check_retry(self, message: Message, attempt: Attempt) -> None:
         for failed in filter(self._is_committed, self.histories[message].ended("failed")):
@@ -269,8 +316,8 @@ class GroupLedger:
                 self._simulation.report("time/tries", f"{self.name} has forgotten a failed attempt of {message}")
 
     def _check_tries(self, message: Message, attempt: Attempt) -> None:
-        counted = [one for one in self.histories[message].attempts if one.outcome != "split"]
-        if attempt.tries > len(counted) and not self._simulation.fleet.had_fault(None, 0):
+        is_explained = attempt.tries <= self.histories[message].tries_used or self._may_fail_without_call(message)
+        if not is_explained and not self._simulation.fleet.had_fault(None, 0):
             self._simulation.report("batches/tries", f"{self.name} has charged {message} with another's failure")
 
     def on_letter_events(self, events: list[Event]) -> None:
@@ -279,7 +326,18 @@ class GroupLedger:
             self._simulation.log(f"{self.name} dead-letters {message}")
             history = self.histories[message]
             history.is_dead = True
-            may_have_crashed = self._max_tries < math.inf and self._simulation.fleet.had_fault(None, message.stored_at)
-            tries = len(history.attempts) - len(history.ended("split"))
-            if tries < self._max_tries and not may_have_crashed and message not in self.to_skip:
+            may_have_crashed = self._simulation.fleet.had_fault(None, message.stored_at)
+            has_unseen_tries = may_have_crashed or self._may_fail_without_call(message)
+            is_exhausted = history.tries_used >= self._max_tries or (self._max_tries < math.inf and has_unseen_tries)
+            if not is_exhausted and message not in self.to_skip:
                 self._simulation.report("time/dead", f"{self.name} dead-letters {message} before its last attempt")
+            elif self._is_bystander(message):
+                self._simulation.report("crashes/bystander", f"{self.name} dead-letters {message} for another's crash")
+
+    def _is_bystander(self, message: Message) -> bool:
+        """Return whether nothing but another message's crashes can have used a message's attempts."""
+        fleet = self._simulation.fleet
+        has_own_cause = message.failures or message.hangs or message.crashes or message in self.to_skip
+        has_only_crashes = len(fleet.faults) == sum(one.kills for one in self._topic.messages) > 0
+        had_drain = any(message.stored_at <= worker.drained_at < math.inf for worker in fleet.workers)
+        return has_only_crashes and not (has_own_cause or had_drain or self._may_fail_without_call(message))

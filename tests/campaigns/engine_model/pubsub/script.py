@@ -11,7 +11,10 @@ from tests.campaigns.engine_model.script import Deploy, Drain, Kill, Outage, Rec
 MAX_TRIES = 3
 
 POISON = 1000
-"""The failures of a message that never succeeds."""
+"""The failures or crashes of a message that never succeeds."""
+
+TIMEOUT_SECONDS = 2
+"""Longer than any call that does not hang."""
 
 
 @record
@@ -27,10 +30,12 @@ class Limits(Record):
 
 @record
 class Release(Record):
-    """What the service declares. A deploy changes only the shards, the limits and the size of batches.
+    """What the service declares. A deploy changes only the shards, the limits, the kinds and the size of batches.
 
     Attributes:
         matches_kinds: Whether each group has a handler for two of the three kinds of message.
+        adds_kind: Whether it then has one for the third kind too.
+        timeout: That of the handlers, which are then plain functions.
     """
 
     shards: int = 2
@@ -41,6 +46,8 @@ class Release(Record):
     max_tries: int | None = MAX_TRIES
     matches_kinds: bool = False
     batch: int | None = None
+    adds_kind: bool = False
+    timeout: float | None = None
 
 
 @record
@@ -52,6 +59,8 @@ class Publish(Step):
         seconds: How long each takes to handle.
         failures: How many attempts of one message fail, in the group "billing".
         failing: The place of that message, modulo ``count``.
+        hangs: How long the first call with that message takes instead, if the handlers have a timeout.
+        crashes: How many calls with that message kill their process.
         is_foreign: Whether the publisher is another service, which declares nothing about the topic.
         is_batch: Whether one txn publishes them all, so that they share an offset.
     """
@@ -65,6 +74,8 @@ class Publish(Step):
     is_foreign: bool = False
     is_batch: bool = False
     failing: int = 0
+    hangs: float = 0
+    crashes: int = 0
 
 
 @record
@@ -93,7 +104,51 @@ class Skip(Step):
 
 def generate(seed: int) -> Script:
     occasional = [Deploy, Downtime, Downtime, Drain, Kill, Outage, Pause, Skip, Skip]
-    return random_script(seed, _release, _step, usual=[Publish, Publish, Publish, Deploy], occasional=occasional)
+    script = random_script(seed, _release, _step, usual=[Publish, Publish, Publish, Deploy], occasional=occasional)
+    rng = Random(f"variations {seed}")
+    for vary in (_with_changing_kinds, _with_crashes, _with_hangs):
+        script = vary(rng, script)
+    return script
+
+
+def _with_changing_kinds(rng: Random, script: Script) -> Script:
+    """Let each deploy add or remove a kind, and publish while it is in progress."""
+    if not script.release.matches_kinds:
+        return script
+    steps: list[Step] = []
+    adds_kind = False
+    for step in script.steps:
+        if isinstance(step, Deploy):
+            adds_kind = not adds_kind
+            steps.append(replace(step, release=replace(step.release, adds_kind=adds_kind)))
+            steps.append(Publish(step.at, 12, rng.choice([0.05, 0.3]), rng.choice([0, 1, 5]), is_foreign=True))
+        else:
+            steps.append(step)
+    return replace(script, steps=tuple(steps))
+
+
+def _with_crashes(rng: Random, script: Script) -> Script:
+    """In some scripts, replace one publish with a large one that has a message which kills its process."""
+    if rng.random() >= 0.2:
+        return script
+    chosen = rng.choice([step for step in script.steps if isinstance(step, Publish)])
+    crashes = rng.choice([1, 2, POISON])
+    crashing = Publish(chosen.at, 16, keys=chosen.keys, is_batch=True, failing=rng.randrange(16), crashes=crashes)
+    return replace(script, steps=tuple(crashing if step is chosen else step for step in script.steps))
+
+
+def _with_hangs(rng: Random, script: Script) -> Script:
+    """In some scripts, give the handlers a timeout, and let threads outlive it."""
+    if rng.random() >= 0.3:
+        return script
+
+    def vary(step: Step) -> Step:
+        if isinstance(step, Deploy):
+            return replace(step, release=replace(step.release, timeout=TIMEOUT_SECONDS))
+        return replace(step, hangs=rng.choice([0, 2.5, 5, 11])) if isinstance(step, Publish) else step
+
+    release = replace(script.release, timeout=TIMEOUT_SECONDS)
+    return replace(script, release=release, steps=tuple(map(vary, script.steps)))
 
 
 def episode(rng: Random, script: Script, at: float) -> list[Step]:

@@ -9,18 +9,22 @@ import math
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
 
 from pydantic import BaseModel
 
+from kvserver.proto.kv_pb2 import Event
 from recipes import Delivery
 from recipes.errors import InUseError, RecipeError
 from recipes.inventory.topics import lost_by_group, shards
+from recipes.primitives.keys import ASSIGNMENT, MEMBERS
 from recipes.pubsub.consumer_group._steering import pause_group, resume_group, skip_message
 from recipes.pubsub.consumer_group.seek import seek
 from recipes.pubsub.keys import SHARDS, TopicKeys
 from tests.campaigns.engine_model.fleet import Worker, new_service
+from tests.campaigns.engine_model.pubsub.calls import Call, CallLedger
 from tests.campaigns.engine_model.pubsub.ledger import Attempt, GroupLedger, Message, TopicLedger
 from tests.campaigns.engine_model.pubsub.script import (
     MAX_TRIES,
@@ -55,6 +59,8 @@ SKIP_SECONDS = 2.0
 LOSS_WARNING = re.compile(r"(trimmed|deleted|expired).* before .*handled")
 LOSS_PROBLEM = "messages_lost"
 
+GIVE_UP_WARNING = "is still running, but its keys proceed"
+
 
 class Placed(BaseModel):
     kind: Literal["placed"]
@@ -62,6 +68,10 @@ class Placed(BaseModel):
 
 class Paid(BaseModel):
     kind: Literal["paid"]
+
+
+class Audited(BaseModel):
+    kind: Literal["audited"]
 
 
 class PubSub(Simulation):
@@ -76,12 +86,36 @@ class PubSub(Simulation):
         super().__init__(script, trace)
         self._topic = TopicLedger(self)
         self._groups = [GroupLedger(self, self._topic, name) for name in script.release.groups]
+        self._calls = {group: CallLedger(self, group) for group in self._groups}
         self._one_seek = asyncio.Lock()
         self._one_pause = asyncio.Lock()
         self._loss_warnings: list[str] = []
         self.network.observe(KEYS.messages, self._topic.on_events)
         for group in self._groups:
             self.network.observe(KEYS.dead_letters(group.name)[0], group.on_letter_events)
+            self.network.observe(KEYS.messages, group.on_message_events)
+            self.network.observe(KEYS.partitions(group.name) + MEMBERS, partial(self._on_member_events, group))
+            self.network.observe(KEYS.partitions(group.name) + ASSIGNMENT, self._calls[group].on_assignment_events)
+
+    # who is a member
+
+    def _on_member_events(self, group: GroupLedger, events: list[Event]) -> None:
+        for event in events:
+            [worker] = [one for one in self.fleet.workers if f"/{one.name}:".encode() in event.kv.key]
+            if event.type == Event.PUT:
+                group.add_member(worker)
+            else:
+                group.remove_member(worker)
+
+    def on_started(self, worker: Worker) -> None:
+        """A worker's kinds count from the end of its start, even if it has not joined yet."""
+        if worker.slot != WEB and worker.is_serving and not self.fleet.had_fault(worker, worker.created_at):
+            for group in self._groups:
+                group.add_member(worker)
+
+    def on_exit(self, worker: Worker, culprit: object) -> None:
+        for group in self._groups:
+            group.remove_member(worker)
 
     # the application
 
@@ -94,17 +128,21 @@ class PubSub(Simulation):
             options["match"] = "kind"
         for group in self._groups:
             for handler in self._handlers(worker, group):
-                service.subscribe(TOPIC, group=group.name, **options)(handler)
+                service.subscribe(TOPIC, group=group.name, timeout=release.timeout, **options)(handler)
         return service
 
     def _handlers(self, worker: Worker, group: GroupLedger) -> list[Callable[..., object]]:
         def plain(deliveries: list[Delivery]) -> None:
             with self._handling(worker, group, deliveries) as seconds:
                 current_thread().block(seconds)
+            if not worker.is_alive:
+                current_thread().block(None)
 
         async def coroutine(deliveries: list[Delivery]) -> None:
             with self._handling(worker, group, deliveries) as seconds:
                 await asyncio.sleep(seconds)
+            if not worker.is_alive:
+                await asyncio.Future()
 
         def plain_single(delivery: Delivery) -> None:
             plain([delivery])
@@ -121,9 +159,12 @@ class PubSub(Simulation):
         def paid(event: Paid, delivery: Delivery) -> None:
             plain([delivery])
 
-        is_blocking = self.script.blocking
+        def paid_or_audited(event: Paid | Audited, delivery: Delivery) -> None:
+            plain([delivery])
+
+        is_blocking = self.script.blocking or worker.release.timeout is not None
         if worker.release.matches_kinds:
-            return [plain_placed if is_blocking else placed, paid]
+            return [plain_placed if is_blocking else placed, paid_or_audited if worker.release.adds_kind else paid]
         if worker.release.batch is not None:
             return [plain if is_blocking else coroutine]
         return [plain_single if is_blocking else single]
@@ -131,20 +172,46 @@ class PubSub(Simulation):
     @contextmanager
     def _handling(self, worker: Worker, group: GroupLedger, deliveries: list[Delivery]) -> Iterator[float]:
         messages = [self._topic.message_of(delivery.message.value) for delivery in deliveries]
-        attempts = [Attempt(worker, delivery.tries) for delivery in deliveries]
+        seconds = max(self._duration(group, message) for message in messages)
+        timeouts = int(seconds / (worker.release.timeout or math.inf))
+        attempts = [Attempt(worker, one.tries, timeouts if len(messages) == 1 else 0) for one in deliveries]
         for place, message in enumerate(messages):
             group.begin(message, attempts[place], messages[:place])
-        yield max(message.seconds for message in messages)
-        is_poisoned = any(len(group.histories[one].ended("failed")) < one.failures for one in messages)
+        call = self._calls[group].begin(worker, dict(zip(messages, attempts, strict=True)))
+        yield seconds
+        culprit = next((message for message in messages if message.kills < message.crashes), None)
+        if group.name == "billing" and culprit is not None:
+            self.log(f"{culprit} kills its process")
+            culprit.kills += 1
+            call.crashed_at = self.world.now
+            self.fleet.kill(worker)
+        else:
+            self._end_call(group, call, is_late=timeouts > 0)
+
+    def _duration(self, group: GroupLedger, message: Message) -> float:
+        may_hang = self.script.release.timeout is not None and not group.histories[message].attempts
+        return message.hangs if may_hang and message.hangs else message.seconds
+
+    def _end_call(self, group: GroupLedger, call: Call, *, is_late: bool) -> None:
+        is_poisoned = any(len(group.histories[one].ended("failed")) < one.failures for one in call.attempts)
         fails = group.name == "billing" and is_poisoned
-        failure = "failed" if len(messages) == 1 else "split"
-        for message, attempt in zip(messages, attempts, strict=True):
-            group.end(message, attempt, failure if fails else "handled")
+        if not fails and not is_late:
+            outcome = "handled"
+        elif len(call.attempts) > 1:
+            outcome = "split"
+        else:
+            outcome = "late" if is_late else "failed"
+        for message, attempt in call.attempts.items():
+            group.end(message, attempt, outcome)
         if fails:
             raise ValueError("as the script says")
+        self._calls[group].take_effect(call)
 
     def on_warning(self, record: logging.LogRecord) -> None:
         super().on_warning(record)
+        if GIVE_UP_WARNING in record.getMessage():
+            [group] = [one for one in self._groups if one.name == record.group]
+            self._calls[group].give_up_warnings.append(record.getMessage())
         if getattr(record, "problem", None) == LOSS_PROBLEM or LOSS_WARNING.search(record.getMessage()):
             self._loss_warnings.append(record.getMessage())
 
@@ -226,9 +293,11 @@ class PubSub(Simulation):
     def _new_message(self, step: Publish, index: int) -> Message:
         messages = self._topic.messages
         key = f"customer {index % step.keys}" if step.keys else None
-        failures = step.failures if index == step.failing % step.count else 0
-        messages.append(Message(len(messages), key, step.size, step.seconds, failures))
-        return messages[-1]
+        message = Message(len(messages), key, step.size, step.seconds)
+        if index == step.failing % step.count:
+            message = replace(message, failures=step.failures, hangs=step.hangs, crashes=step.crashes)
+        messages.append(message)
+        return message
 
     async def _send(self, service: Any, call: Callable[[Any], Any], batch: list[Message]) -> None:
         if len(batch) == 1:
@@ -251,6 +320,7 @@ class PubSub(Simulation):
         if skipping is not None:
             skipping.cancel()
         for group in self._groups:
+            self._calls[group].check_crashed_batches()
             warnings = [text for text in self._loss_warnings if group.name in text]
             if warnings and max(group.lost_range()) == 0:
                 self.report("false alarm/log", f"{group.name} has lost nothing, but logs: {warnings[0]}")
@@ -260,7 +330,8 @@ class PubSub(Simulation):
         """Skip each message that would be retried forever, once it has failed."""
         while True:
             for message, history in list(group.histories.items()):
-                if message.failures == POISON and history.ended("failed") and not history.is_dead:
+                keeps_failing = message.failures == POISON and history.ended("failed")
+                if (keeps_failing or message.kills > MAX_TRIES) and not history.is_dead:
                     await self._skip(group, message)
             await asyncio.sleep(SKIP_SECONDS)
 
