@@ -20,7 +20,9 @@ from recipes._core.handler_runner import Runner
 from recipes._core.stop_signal import AttemptStoppedError
 from recipes._core.telemetry import BatchTrace
 from recipes._core.tracebacks import format_traceback
+from recipes.client.lease_clock import now
 from recipes.errors import SessionLostError
+from recipes.pubsub.consumer_group._batch_pacing import BatchPacing
 from recipes.pubsub.consumer_group._delivery import Delivery, GroupAttempt, reason_text
 from recipes.pubsub.consumer_group.shard import Shard
 from recipes.pubsub.keys import KEY_DIGITS
@@ -178,14 +180,21 @@ class BatchAttempt(GroupAttempt[Batch]):
 
     Args:
         is_retried: Returns whether a message that has failed alone with an exception gets another attempt.
+        pacing: Learns the outcome.
     """
 
     def __init__(
-        self, runner: Runner[Any], handler: Handler[Batch], batch: Batch, is_retried: Callable[[Exception], bool]
+        self,
+        runner: Runner[Any],
+        handler: Handler[Batch],
+        batch: Batch,
+        is_retried: Callable[[Exception], bool],
+        pacing: BatchPacing,
     ) -> None:
         super().__init__(runner, handler, batch)
         self.trace = batch.trace
         self._is_retried = is_retried
+        self._pacing = pacing
         for shard in batch.parts:
             shard.add_attempt(self)
 
@@ -204,10 +213,18 @@ class BatchAttempt(GroupAttempt[Batch]):
             return
         shard = next(iter(self.item.parts))
         is_retried = not isinstance(failure, Exception) or self._is_always_retried(shard) or self._is_retried(failure)
+        if len(self.item.messages) > 1 and not self._skipped and not self._is_drained:
+            if self._has_timed_out:
+                self._pacing.timed_out(len(self.item.messages))
+            if is_retried:  # Any other exception blames a message, so waiting would not help.
+                self._pacing.failed(self._runner.loop.time(), shard.settings.retry_delay())
         with suppress(SessionLostError):  # the handler's exception is more useful
             self.item.fail(failure, is_retried=is_retried)
 
     def _ack_later(self) -> bool:
+        timeout = self._handler.timeout
+        count = sum(map(len, self.item.parts.values()))
+        self._pacing.succeeded(count, (now() - self._began_at) / timeout if timeout else 0)
         try:
             self.item.succeed()
         except SessionLostError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Callable
 from typing import Any, TypeAlias
@@ -9,17 +10,24 @@ from typing import Any, TypeAlias
 from recipes._core.attempt import Attempt, Handler
 from recipes._core.handler_runner import Runner
 from recipes.pubsub.consumer_group._batch import Batch, BatchAttempt
+from recipes.pubsub.consumer_group._batch_pacing import BatchPacing
 from recipes.pubsub.consumer_group._batch_room import BatchRoom
 from recipes.pubsub.consumer_group._delivery import Delivery, DeliveryAttempt
 from recipes.pubsub.consumer_group._prefetch import PrefetchedAttempt
-from recipes.pubsub.consumer_group.shard import Shard
+from recipes.pubsub.consumer_group.shard import TIMER_SECONDS, Shard
 from recipes.pubsub.subscriber import Message
 
 
 class ReadyShards:
-    """Takes messages from the shards in turn, so that no shard starves."""
+    """Takes messages from the shards in turn, so that no shard starves.
 
-    def __init__(self) -> None:
+    Args:
+        on_ready: Called when it may have messages again.
+    """
+
+    def __init__(self, on_ready: Callable[[], None]) -> None:
+        self._on_ready = on_ready
+        self._timer: asyncio.TimerHandle | None = None
         self._shards: deque[Shard] = deque()
 
     def offer(self, shard: Shard) -> None:
@@ -27,6 +35,13 @@ class ReadyShards:
         if not shard.offered:
             shard.offered = True
             self._shards.append(shard)
+        self._on_ready()
+
+    def wake_at(self, time: float) -> None:
+        """Call ``on_ready`` at a time on the event loop's clock, in place of an earlier such request."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_at(time + TIMER_SECONDS, self._on_ready)
 
     def clear(self) -> None:
         """Forget all shards."""
@@ -98,9 +113,13 @@ def _singly(create: Callable[[type[DeliveryAttempt[Any]], Runner[Any], Delivery]
 
 def in_batches(handler: Handler[Batch], size: int, is_retried: Callable[[Exception], bool]) -> NextAttempt:
     """Give a handler up to ``size`` messages at a time."""
+    pacing = BatchPacing(size)
 
     def next_attempt(ready: ReadyShards, runner: Runner[Any]) -> Attempt[Any] | None:
-        batch = ready.take_batch(size)
-        return None if batch is None else BatchAttempt(runner, handler, batch, is_retried)
+        if runner.loop.time() < pacing.resume_at:
+            ready.wake_at(pacing.resume_at)
+            return None
+        batch = ready.take_batch(pacing.size)
+        return None if batch is None else BatchAttempt(runner, handler, batch, is_retried, pacing)
 
     return next_attempt

@@ -328,6 +328,11 @@ class Backlog:
         """The number of messages that wait for a retry."""
         return len(self._queues.retries)
 
+    @property
+    def returned(self) -> int:
+        """Like :attr:`failing`, with the waiting messages of the batches that have failed."""
+        return len((self._queues.size_limits.keys() | self._queues.due.keys()) - self.in_flight.keys())
+
     def longest_key_queue(self) -> Sequence[Message]:
         """Return the waiting messages of the ordering key that has the most."""
         return self._queues.longest()

@@ -133,9 +133,9 @@ class GroupSubscriber(_GroupAdmin, Openable):
         self._is_withdrawn = False
         self._joining = asyncio.Lock()
         self._opened_by_run = False
-        self._ready = ReadyShards()
         self._working: set[Shard] = set()
         self._condition = Condition()
+        self._ready = ReadyShards(self._condition.notify_all)
         self._task: asyncio.Task[None] | None = None
         self._origin: Origin | None = None
         self._closed = False
@@ -188,10 +188,6 @@ class GroupSubscriber(_GroupAdmin, Openable):
             self._task.result()
             raise StopAsyncIteration
         return None
-
-    def _offered(self, shard: Shard) -> None:
-        self._ready.offer(shard)
-        self._condition.notify_all()
 
     def _missed(self, gap: Resync) -> None:
         self.last_gap = gap
@@ -414,7 +410,7 @@ class GroupSubscriber(_GroupAdmin, Openable):
             begin=self._find_begin,
             retry_delay=lambda: self._retry_delay,
             drain=self._hand_over_seconds,
-            on_ready=self._offered,
+            on_ready=self._ready.offer,
         )
         shard = await load_shard(settings, partition)
         if shard is None:

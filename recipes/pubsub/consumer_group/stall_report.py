@@ -46,8 +46,8 @@ class StallReport:
         if len(blocked) > max(backlog.failing, len(backlog.in_flight)):
             cause = f"{len(blocked)} messages of one ordering key are waiting, from offset {blocked[0].offset}"
             remedy = "fix what makes that key's handler fail or run slowly, or spread the messages over more keys"
-        elif backlog.failing > len(backlog.in_flight):
-            cause = f"{backlog.failing} messages are waiting for a retry"
+        elif backlog.returned > len(backlog.in_flight):
+            cause = f"{backlog.returned} messages are waiting for a retry"
             remedy = "fix the handler's error, which is in the log"
         else:
             cause = f"{len(backlog.in_flight)} messages are still being handled"

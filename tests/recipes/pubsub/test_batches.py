@@ -9,7 +9,8 @@ from contextlib import suppress
 import pytest
 
 from recipes import Client, DeadLetter, Delivery, Message, Service, Topic, sync
-from recipes.pubsub.consumer_group import _batch_room
+from recipes.pubsub.consumer_group import _batch_pacing, _batch_room
+from recipes.pubsub.consumer_group._ready_shards import ReadyShards
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.testing import expire_session
 from tests.recipes.pubsub.groups import KEYS, commit_prepared, service
@@ -187,6 +188,42 @@ async def test_batch_that_times_out_is_split_and_retry_on_applies_to_the_message
         await eventually(lambda: handled)
     [letter] = await dead_letters(kv)
     assert (handled, letter.message.text, letter.tries) == ([1], "0", 1)
+
+
+async def test_batch_that_times_out_also_shrinks_the_batches_of_other_messages(kv, endpoint, namespace, monkeypatch):
+    monkeypatch.setattr(_batch_pacing, "QUICK_SHARE", 0)
+    await fill(kv, 24, keys=1)
+    batches = []
+
+    async def store(numbers: list[int]) -> None:
+        batches.append(numbers)
+        if len(batches) == 1:
+            await asyncio.Event().wait()
+
+    async with service(endpoint, namespace, store, 1, batch=8, timeout=0.2):
+        await eventually(lambda: batches and 23 in batches[-1])
+    assert (len(batches[0]), max(map(len, batches[1:]))) == (8, 4)
+
+
+async def test_splitting_backs_off_while_every_call_fails_and_then_resumes(kv, endpoint, namespace, monkeypatch):
+    topic = Topic(kv, "orders")
+    await commit_prepared(kv, [await topic.prepare_publish(str(number), key=number) for number in range(24)])
+    backoffs = []
+    handled = set()
+    wake_at = ReadyShards.wake_at
+
+    def record(ready: ReadyShards, time: float) -> None:
+        backoffs.append(time)
+        wake_at(ready, time)
+
+    async def store(numbers: list[int]) -> None:
+        if not backoffs:
+            raise ConnectionError
+        handled.update(numbers)
+
+    monkeypatch.setattr(ReadyShards, "wake_at", record)
+    async with service(endpoint, namespace, store, 1, batch=24, retry_delay=0.5):
+        await eventually(lambda: len(handled) == 24)
 
 
 async def test_drain_that_stops_a_batch_counts_one_attempt_for_each_message(kv, endpoint, namespace):

@@ -17,6 +17,7 @@ from recipes._core.handler_runner import Runner
 from recipes._core.host import Host
 from recipes._core.stop_signal import AttemptStoppedError, StopReason
 from recipes.pubsub.consumer_group._batch import Batch, BatchAttempt
+from recipes.pubsub.consumer_group._batch_pacing import BatchPacing
 from recipes.pubsub.consumer_group._batch_room import BatchRoom
 from recipes.pubsub.consumer_group._delivery import DeliveryAttempt, GroupAttempt, fail_delivery
 from tests.recipes.pubsub.shards import Owner, denied, logged_levels, owning, put_messages, run_ready_callbacks, soon
@@ -255,7 +256,7 @@ class Call:
         if form == "batch":
             batch = await batch_of(owner, 0)
             [self.message] = batch.messages
-            self.attempt = BatchAttempt(self.runner, Handler(handle), batch, lambda _: is_retried)
+            self.attempt = BatchAttempt(self.runner, Handler(handle), batch, lambda _: is_retried, BatchPacing(1))
         else:
             delivery = await deliver(owner)
             self.message = delivery.message
