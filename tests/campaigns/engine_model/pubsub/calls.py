@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kvserver.proto.kv_pb2 import Event
+from recipes.primitives.partitioner.rebalancing import Assignment
 from tests.campaigns.engine_model.fleet import DRAIN_SECONDS, Worker
-from tests.campaigns.engine_model.pubsub.ledger import COMMIT_SECONDS, Attempt, GroupLedger, Message
+from tests.campaigns.engine_model.pubsub.ledger import COMMIT_SECONDS, Attempt, GroupLedger, Message, worker_of
 from tests.campaigns.engine_model.simulation import Simulation
 
 CALLS_PER_SHARD_MAX = 3
@@ -41,10 +43,16 @@ class CallLedger:
         self._simulation = simulation
         self._group = group
         self._calls: list[Call] = []
-        self._rebalanced_at: list[float] = []
+        self._assignment = Assignment()
+        self._revoked_at: defaultdict[Worker, list[float]] = defaultdict(list)
 
     def on_assignment_events(self, events: list[Event]) -> None:
-        self._rebalanced_at.append(self._simulation.world.now)
+        for event in events:
+            previous = self._assignment
+            self._assignment = Assignment.decode(event.kv.value)
+            for member in previous.members:
+                if previous.of(member) - self._assignment.of(member):
+                    self._revoked_at[worker_of(self._simulation, member)].append(self._simulation.world.now)
 
     def begin(self, worker: Worker, attempts: dict[Message, Attempt]) -> Call:
         self._calls.append(Call(worker, attempts, self._simulation.world.now))
@@ -69,7 +77,8 @@ class CallLedger:
         is_skipped = not self._group.to_skip.isdisjoint(call.attempts)
         may_have_lost_lease = self._simulation.fleet.had_fault(call.worker, call.began_at, at)
         has_drained = call.worker.drained_at <= at or any(
-            call.began_at - COMMIT_SECONDS <= revoked_at <= at - DRAIN_SECONDS for revoked_at in self._rebalanced_at
+            call.began_at - COMMIT_SECONDS <= revoked_at <= at - DRAIN_SECONDS
+            for revoked_at in self._revoked_at[call.worker]
         )
         was_reported = any(message.id in text for message in call.attempts for text in self.give_up_warnings)
         is_given_up = was_reported and at >= _last_timeout_at(call) - COMMIT_SECONDS

@@ -29,6 +29,11 @@ CLOCK_RESOLUTION_SECONDS = 0.001
 """That of a stored due time."""
 
 
+def worker_of(simulation: Simulation, member: str) -> Worker:
+    """Return the process of a group's member, whose name begins with its host's."""
+    return next(worker for worker in simulation.fleet.workers if member.startswith(f"{worker.name}:"))
+
+
 @dataclass(eq=False)
 class Message:
     """A message. Its payload has its kind and number, padded to its size."""

@@ -25,7 +25,7 @@ from recipes.pubsub.consumer_group.seek import seek
 from recipes.pubsub.keys import SHARDS, TopicKeys
 from tests.campaigns.engine_model.fleet import Worker, new_service
 from tests.campaigns.engine_model.pubsub.calls import Call, CallLedger
-from tests.campaigns.engine_model.pubsub.ledger import Attempt, GroupLedger, Message, TopicLedger
+from tests.campaigns.engine_model.pubsub.ledger import Attempt, GroupLedger, Message, TopicLedger, worker_of
 from tests.campaigns.engine_model.pubsub.script import (
     MAX_TRIES,
     POISON,
@@ -87,6 +87,7 @@ class PubSub(Simulation):
         self._topic = TopicLedger(self)
         self._groups = [GroupLedger(self, self._topic, name) for name in script.release.groups]
         self._calls = {group: CallLedger(self, group) for group in self._groups}
+        self._last_call_ends_at = 0.0
         self._one_seek = asyncio.Lock()
         self._one_pause = asyncio.Lock()
         self._loss_warnings: list[str] = []
@@ -101,7 +102,7 @@ class PubSub(Simulation):
 
     def _on_member_events(self, group: GroupLedger, events: list[Event]) -> None:
         for event in events:
-            [worker] = [one for one in self.fleet.workers if f"/{one.name}:".encode() in event.kv.key]
+            worker = worker_of(self, event.kv.key.decode().rpartition("/")[2])
             if event.type == Event.PUT:
                 group.add_member(worker)
             else:
@@ -178,6 +179,7 @@ class PubSub(Simulation):
         for place, message in enumerate(messages):
             group.begin(message, attempts[place], messages[:place])
         call = self._calls[group].begin(worker, dict(zip(messages, attempts, strict=True)))
+        self._last_call_ends_at = max(self._last_call_ends_at, self.world.now + seconds)
         yield seconds
         culprit = next((message for message in messages if message.kills < message.crashes), None)
         if group.name == "billing" and culprit is not None:
@@ -315,6 +317,7 @@ class PubSub(Simulation):
         is_endless = self.script.release.max_tries is None
         skipping = asyncio.create_task(self._skip_poison(self._groups[0])) if is_endless else None
         await self.wait_until(lambda: not any(group.waiting for group in self._groups), FINISH_SECONDS)
+        await asyncio.sleep(self._last_call_ends_at - self.world.now)  # an abandoned thread may still take effect
         # A member also retries the messages that are deleted by now, which the ledger does not wait for.
         await self.converge(self._differences, FINISH_SECONDS if is_endless else CONVERGE_SECONDS)
         if skipping is not None:
