@@ -306,7 +306,8 @@ class BaseService(Generic[Enqueued]):
                 while the later messages of its key wait. Invalid and rejected messages are still dead-lettered.
             retry_delay: Seconds before the first retry; each further delay is four times as long.
             concurrency: How many messages are handled concurrently in each process. Those with one key stay in order.
-            timeout: Seconds after which an attempt fails. Defaults to no limit.
+            timeout: Seconds after which an attempt fails. A plain handler still holds its keys until it returns.
+                Defaults to no limit.
             keep: How long dead letters are kept; None keeps them forever.
             replay: Whether a new group starts at the oldest retained message instead of the next one.
             on_dead_letter: Called at least once with each ``DeadLetter``.
@@ -318,7 +319,8 @@ class BaseService(Generic[Enqueued]):
             on_gap: Called if this process may have missed a message, or if the function failed on one. It may take a
                 ``Resync``. This requires ``broadcast``.
             retry_on: The exceptions to retry; any other dead-letters the message immediately. Defaults to all. A
-                timeout is a ``TimeoutError``. A message whose process died is always redelivered.
+                timeout is a ``TimeoutError``, but is always retried with ``max_tries=None``. A message whose process
+                died is always redelivered.
             match: The field that names a message's kind, such as ``"kind"``. The function gets the kinds that its
                 model declares there, with a ``Literal`` or an enum. Several functions may then share the topic and the
                 group, and a key's order holds across them. A kind that no live member declares is ignored.

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from recipes import Service
-from tests.recipes.pairwise import oracle
 from tests.recipes.pairwise.table import (
     ASYNC,
     AXES,
@@ -119,8 +118,11 @@ IMPOSSIBLE: tuple[Pattern, ...] = (
 """Combinations that cannot be written, or that have no single outcome."""
 
 _WITH_RETRIES = ("task", "subscription", "batch")
+_LATE_WRITE = {"ending": "timeout", "moment": "before", "key": "same", "inbox": UNSET, "locked": UNSET}
 
 REQUIRED = (
+    when(declaration=("subscription", "batch"), function="def", max_tries=UNSET, retry_on=UNSET, **_LATE_WRITE),
+    when(declaration="subscription", ending="timeout", max_tries="None", retry_on="unlisted"),
     when(declaration=_WITH_RETRIES, ending=("raise", "timeout"), retry_on=used("retry_on"), max_tries="2"),
     when(declaration=_WITH_RETRIES, ending=("raise", "nack", "drain"), retry_on=UNSET, max_tries="1"),
     when(declaration=_WITH_RETRIES, ending="raise", retry_on=UNSET, max_tries=UNSET, moment="committed", inbox="async"),
@@ -154,32 +156,7 @@ REFUSALS = (
     ),
 )
 
-_HAS_RETRIES = other_than("max_tries", "1")
-_IS_RETRIED = other_than("retry_on", "unlisted")
-_LATE_WRITE = {"ending": "timeout", "moment": "before", "key": "same", "inbox": UNSET, "locked": UNSET}
-_THREADS = ({"function": PLAIN}, {"function": "wrapped", "service": "blocking"})
-_RETRIED_MESSAGES = (
-    {"declaration": "batch"},
-    {"declaration": ("subscription", "match"), "max_tries": _HAS_RETRIES, "retry_on": _IS_RETRIED},
-)
-
-FAULTS = (
-    Fault(
-        "a key's later messages are handled while its timed-out thread still runs, which then overwrites them",
-        oracle.OrderError,
-        tuple(when(**_LATE_WRITE, **thread, **retried) for thread in _THREADS for retried in _RETRIED_MESSAGES),
-    ),
-    Fault(
-        "with max_tries=None, a timeout dead-letters the message if retry_on= does not list TimeoutError",
-        oracle.DeadLetterError,
-        (when(declaration=("subscription", "match"), ending="timeout", max_tries="None", retry_on="unlisted"),),
-    ),
-    Fault(
-        "after one crash, a batch handler with max_tries=1 gets one message per call",
-        oracle.BatchSizeError,
-        (when(declaration="batch", ending="crash", max_tries="1"),),
-    ),
-)
+FAULTS: tuple[Fault, ...] = ()
 
 
 def refusal_of(row: Mapping[str, str]) -> Refusal | None:

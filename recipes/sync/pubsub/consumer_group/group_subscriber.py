@@ -102,7 +102,8 @@ class GroupSubscriber(Openable):
             retry_delay: Overrides the ``retry_delay`` of ``Topic.consume``.
             drain: Seconds to wait for running handlers on shutdown or when their shard is reassigned. They are then
                 cancelled, which uses an attempt; a blocking handler is waited for, and its outcome counts.
-            timeout: Seconds after which the attempt fails and the handler is abandoned. Defaults to no limit.
+            timeout: Seconds after which the attempt fails. A handler that keeps running still holds its message's key.
+                Defaults to no limit.
             on_dead_letter: Called at least once with each :class:`DeadLetter` that this member writes, also after a
                 crash, and retried if it raises. Pass it to every member.
 
