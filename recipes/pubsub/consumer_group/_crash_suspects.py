@@ -33,6 +33,11 @@ class _Call(NamedTuple):
     size: int
     is_batch: bool
 
+    @property
+    def half(self) -> int:
+        """The largest batch for its messages if it crashes."""
+        return (self.size + 1) // 2
+
 
 class CrashSuspects:
     """The suspects of one shard, and its revived messages, whose attempts are stored in advance too.
@@ -122,6 +127,12 @@ class CrashSuspects:
         self.isolated = []
         return call
 
+    def keep_split(self, messages: list[Message]) -> None:
+        """Keep a batch halved in the record after it has timed out, because its thread may still crash the process."""
+        for message in messages:
+            if (call := self._counted.get(message.id)) is not None and call.is_batch:
+                self._split[message.id] = call.half
+
     def end_call(self, message_id: str) -> None:
         """Record that a message has left its call. It stays a suspect."""
         self._counted.pop(message_id, None)
@@ -152,7 +163,7 @@ class CrashSuspects:
             if call.size == 1:
                 tries[message_id] = tries.get(message_id, 0) + 1
             if call.is_batch:
-                split[message_id] = (call.size + 1) // 2
+                split[message_id] = call.half
         return tries, split
 
     def stored(self) -> None:

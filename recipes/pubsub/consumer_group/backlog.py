@@ -461,6 +461,7 @@ class Backlog:
     def hold_keys(self, messages: list[Message]) -> None:
         """Deliver nothing with the keys of these in-flight messages, however they end, until :meth:`free_keys`."""
         self._queues.hold(messages)
+        self._suspects.keep_split(messages)
 
     def free_keys(self, messages: list[Message]) -> None:
         """Undo :meth:`hold_keys`."""

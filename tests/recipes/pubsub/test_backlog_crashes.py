@@ -232,6 +232,19 @@ def test_batch_that_has_crashed_twice_shares_its_process_with_no_other_suspect()
     }
 
 
+def test_crash_halves_a_batch_that_has_timed_out_but_is_still_running() -> None:
+    stored = messages(8)
+    record = crashed_with(stored)
+    for size in (8, 4, 2, 1):
+        backlog = take_over(stored, record, batch=10)
+        batch = take_batch(backlog)
+        assert len(batch) == size
+        backlog.hold_keys(batch)
+        for one in reversed(batch):
+            backlog.requeue(one, batch_max=(size + 1) // 2)
+        record = commit(backlog)
+
+
 def test_batch_size_of_a_deleted_message_leaves_the_record() -> None:
     backlog = take_over(record=crashed_with([message(1)], split={message(1).id: 4}), revision=9)
     assert commit(backlog).split
