@@ -14,7 +14,7 @@ from recipes.service.topics.ambiguous_unions import Schema, union_members
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
-_ALIAS = "x-serialization-alias"
+_PUBLISHED_AS = "x-published-as"
 
 
 class KindField(NamedTuple):
@@ -27,16 +27,13 @@ class KindField(NamedTuple):
 
 def kind_fields(adapter: TypeAdapter[Any], name: str) -> Iterator[KindField | None]:
     """Yield the field with this name of a model, or of each model of a union. Yield None for a model without it."""
-    aliased = _json_schema(adapter, by_alias=True)
-    plain = _json_schema(adapter, by_alias=False)
-    definitions = aliased.get("$defs", {})
-    for properties, python_names in zip(_properties(aliased), _properties(plain), strict=True):
-        # Fields that share an alias have one property, so they cannot be paired with their names in Python.
-        default_names = python_names if len(python_names) == len(properties) else properties
+    schema = _json_schema(adapter)
+    definitions = schema.get("$defs", {})
+    for properties in _properties(schema):
         fields = [
-            KindField(read_as, schema.get(_ALIAS, default_name), _constants(schema, definitions))
-            for (read_as, schema), default_name in zip(properties.items(), default_names, strict=True)
-            if name in (read_as, schema.get(_ALIAS, default_name))
+            KindField(read_as, field.get(_PUBLISHED_AS, read_as), _constants(field, definitions))
+            for read_as, field in properties.items()
+            if isinstance(field, dict) and name in (read_as, field.get(_PUBLISHED_AS))  # a schema may be a bool
         ]
         yield max(fields, key=lambda field: field.read_as == name, default=None)
 
@@ -55,18 +52,22 @@ def _constants(field: Schema, definitions: Schema) -> list[object]:
     return [kind for one in allowed for kind in ([one["const"]] if "const" in one else one.get("enum", ()))]
 
 
-def _json_schema(adapter: TypeAdapter[Any], *, by_alias: bool) -> Schema:
+def _json_schema(adapter: TypeAdapter[Any]) -> Schema:
     from pydantic.json_schema import GenerateJsonSchema
 
     class Generator(GenerateJsonSchema):
-        """Adds each field's serialization alias, and accepts other fields whose types have no schema."""
+        """Adds each field's published name, and accepts other fields whose types have no schema."""
 
         def generate_inner(self, schema: Any) -> dict[str, Any]:
+            if schema.get("type") in ("model-fields", "typed-dict"):  # only a dataclass's fields know their names
+                fields = {name: {**field, "name": name} for name, field in schema["fields"].items()}
+                schema = {**schema, "fields": fields}
             generated = super().generate_inner(schema)
-            alias = schema.get("serialization_alias")
-            return generated if alias is None else {**generated, _ALIAS: alias}
+            if schema.get("type") not in ("model-field", "typed-dict-field", "dataclass-field"):
+                return generated
+            return {**generated, _PUBLISHED_AS: schema.get("serialization_alias", schema["name"])}
 
         def handle_invalid_for_json_schema(self, schema: object, error_info: str) -> dict[str, Any]:
             return {}
 
-    return adapter.json_schema(by_alias=by_alias, schema_generator=Generator)
+    return adapter.json_schema(schema_generator=Generator)

@@ -159,3 +159,21 @@ def test_handler_with_several_kinds_must_read_the_name_that_it_matches():
     with pytest.raises(TypeError, match=r"declare the field with Field\(alias='type'\)"):
         subscribe(ambiguous)
     subscribe(corrected)
+
+
+def test_model_may_customise_its_schema_under_the_aliases_of_its_fields():
+    def add_example(schema):
+        schema["properties"]["orderId"]["examples"] = [7]
+        schema["properties"]["notes"] = True
+
+    class Documented(BaseModel, json_schema_extra=add_example):
+        kind: Literal["placed"]
+        order_id: int = Field(alias="orderId")
+
+    svc = Service("billing")
+
+    @svc.subscribe("orders", match="kind")
+    def placed(event: Documented) -> None: ...
+
+    [record] = svc._runtime.declarations
+    assert record.resolve().kinds.values == {"placed"}
