@@ -209,6 +209,7 @@ async def test_splitting_backs_off_while_every_call_fails_and_then_resumes(kv, e
     topic = Topic(kv, "orders")
     await commit_prepared(kv, [await topic.prepare_publish(str(number), key=number) for number in range(24)])
     backoffs = []
+    resumed_at = []
     handled = set()
     wake_at = ReadyShards.wake_at
 
@@ -219,11 +220,13 @@ async def test_splitting_backs_off_while_every_call_fails_and_then_resumes(kv, e
     async def store(numbers: list[int]) -> None:
         if not backoffs:
             raise ConnectionError
+        resumed_at.append(asyncio.get_running_loop().time())
         handled.update(numbers)
 
     monkeypatch.setattr(ReadyShards, "wake_at", record)
-    async with service(endpoint, namespace, store, 1, batch=24, retry_delay=0.5):
+    async with service(endpoint, namespace, store, 1, batch=24, retry_delay=0.5, max_tries=None):
         await eventually(lambda: len(handled) == 24)
+    assert resumed_at[0] >= backoffs[0]
 
 
 async def test_drain_that_stops_a_batch_counts_one_attempt_for_each_message(kv, endpoint, namespace):

@@ -17,21 +17,28 @@ def test_each_keys_messages_leave_in_order_and_in_one_call_at_a_time(seed):
     expected = defaultdict(list)
     calls = {}
     due = {}
+    held = {}
     for now in range(1, 600):
         if now < 60:
             new = message(now, rng.randrange(4), size=1)
             expected[new.id[:8]].append(new)
             queues.add([new])
         queues.release_due(now)
+        if held and rng.random() < 0.2:
+            queues.end_hold(held.pop(rng.choice(list(held))))
         if rng.random() < 0.5 and (head := queues.take()):
             key = head.id[:8]
             assert key not in calls
+            assert key not in held
             assert due.get(head.id, 0) <= now
             room = BatchRoom(rng.randrange(3))
             calls[key] = [head, *queues.take_followers([head], room, room.take_from)]
             assert calls[key] == expected[key][: len(calls[key])]
         elif calls:
             key = rng.choice(list(calls))
+            if rng.random() < 0.2:
+                held[key] = calls[key]
+                queues.hold(held[key])
             head, *followers = calls.pop(key)
             for follower in reversed(followers):
                 queues.requeue(follower, None)

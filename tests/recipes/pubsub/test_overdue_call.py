@@ -27,20 +27,24 @@ class Price(BaseModel):
 
 
 class Catalogue:
-    """An application whose first call stalls before it writes."""
+    """An application whose first call stalls before it writes, and reports that to ``on_stall``."""
 
-    def __init__(self, kv, endpoint, namespace):
+    def __init__(self, kv, endpoint, namespace, on_stall):
+        self.on_stall = on_stall
         self.topic = Topic(kv, "orders")
         self.connection = {"endpoints": endpoint, "namespace": namespace}
         self.writes = []
         self.has_stalled = False
         self.proceed = threading.Event()
 
-    def service(self, form, *, drain=600, **options):
+    def service(self, form, *, drain=SECONDS_MAX, **options):
+        loop = asyncio.get_running_loop()
+
         def batch(prices: list[Price]) -> None:
             if not self.has_stalled:
                 self.has_stalled = True
-                self.proceed.wait(SECONDS_MAX)
+                loop.call_soon_threadsafe(self.on_stall)
+                self.proceed.wait()
             self.writes.extend(price.value for price in prices)
 
         def single(price: Price) -> None:
@@ -56,7 +60,7 @@ class Catalogue:
         handler = {"batch": batch, "uncancellable": uncancellable}.get(form, single)
         svc = Service("billing", **self.connection, ttl=600, drain=drain)
         svc.topic("orders", shards=1)
-        svc.subscribe("orders", timeout=0.3, retry_delay=0, keep=None, **options)(handler)
+        svc.subscribe("orders", timeout=0.05, retry_delay=0, keep=None, **options)(handler)
         return svc
 
     async def publish(self, **options):
@@ -68,8 +72,16 @@ class Catalogue:
 
 @pytest.fixture
 def catalogue(kv, endpoint, namespace, monkeypatch):
+    """Only the stalled call's timer runs, so that a slow machine cannot make another call time out."""
+    attempts = []
+    start_timeout = attempt.Attempt._start_timeout
+
+    def postpone_timeout(self):
+        attempts.append(self)
+
+    monkeypatch.setattr(attempt.Attempt, "_start_timeout", postpone_timeout)
     monkeypatch.setattr(attempt, "UNWIND_SECONDS", 0)
-    application = Catalogue(kv, endpoint, namespace)
+    application = Catalogue(kv, endpoint, namespace, on_stall=lambda: start_timeout(attempts[0]))
     yield application
     application.proceed.set()
 
@@ -117,7 +129,7 @@ async def test_skip_that_the_problem_advises_frees_the_key(catalogue, kv, form, 
     await catalogue.publish(key="teapot")
     async with catalogue.service(form, max_tries=None) as svc:
         await eventually(lambda: causes(svc, "handler_overdue"))
-        [problem] = svc.health().problems
+        [problem] = [one for one in svc.health().problems if one.kind == "handler_overdue"]
         *command, message_id = shlex.split(problem.remedy.partition(": ")[2])
         assert command == ["kvctl", "topics", "skip", "orders", "billing"]
         assert (await skip_message(kv, KEYS, "billing", message_id)).outcome is SkipOutcome.DEAD
@@ -142,6 +154,14 @@ async def test_shard_is_handed_over_only_after_the_call_has_returned(catalogue, 
             await eventually(lambda: 3 in catalogue.writes)
     assert catalogue.writes == sorted(catalogue.writes)
     assert GIVEN_UP not in caplog.text
+
+
+async def test_timeout_that_retry_on_does_not_list_dead_letters_with_a_warning(catalogue, caplog):
+    await catalogue.publish(key="teapot")
+    async with catalogue.service("single", retry_on=KeyError):
+        await eventually(lambda: 3 in catalogue.writes)
+    assert await catalogue.dead_letters() == [(1, 1)]
+    assert GIVEN_UP in caplog.text
 
 
 async def test_end_of_the_drain_gives_up_on_the_call_with_a_warning(catalogue, caplog):
