@@ -27,6 +27,9 @@ TTL = 600
 KEYS_OF_SOLE_MEMBER = 4
 """The member key, the candidacy and two claims."""
 
+KEYS_OF_SOLE_SERVICE = KEYS_OF_SOLE_MEMBER + 1
+"""The member of a service also stores its kinds."""
+
 
 async def ignore(delivery: Delivery) -> None:
     pass
@@ -78,8 +81,8 @@ async def test_service_subscriptions_share_one_lease(kv: Client, endpoint: str, 
         svc.topic(topic, shards=2)
         svc.subscribe(topic, on_dead_letter=print)(ignore)
     async with svc:
-        await wait_for_keys(kv, "orders", KEYS_OF_SOLE_MEMBER)
-        await wait_for_keys(kv, "refunds", KEYS_OF_SOLE_MEMBER)
+        await wait_for_keys(kv, "orders", KEYS_OF_SOLE_SERVICE)
+        await wait_for_keys(kv, "refunds", KEYS_OF_SOLE_SERVICE)
         assert len({item.lease_id for item in await kv.range("", prefix=True)} - {0}) == 1
 
 
