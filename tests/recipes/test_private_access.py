@@ -23,7 +23,7 @@ READERS = {
     "_format": {"ctl"},  # of a configuration store
     "_full_key": {"locks"},  # of a leased key, such as a contender
     "_is_acknowledged": {"integrations"},  # of a job or a delivery, for the inbox
-    "_return_signal": {"integrations"},  # of a job or a delivery, for the inbox
+    "_return_signal": {"integrations", "pubsub"},  # of a job or a delivery, for the inbox and for a batch
     "_runtime": {"ctl", "integrations", "testing"},  # of a service
     "_store": {"integrations", "service"},  # of a queue
 }
