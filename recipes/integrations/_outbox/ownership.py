@@ -30,7 +30,7 @@ from recipes.client.lease_clock import now
 from recipes.client.txn import Get, Put, Version
 from recipes.integrations._outbox.keys import OutboxKeys
 from recipes.integrations._outbox.rows import digest, new_id
-from recipes.integrations._outbox.tables import Database, DatabaseError, IdRows, OutboxTable
+from recipes.integrations._outbox.tables import Database, DatabaseError, IdRows, OutboxTable, SetupError
 
 logger = get_logger("recipes.outbox")
 
@@ -48,15 +48,15 @@ _NAMESPACE_BITS = 15
 """An owner's slot consists of two hashes, which share the 31 bits of a negative integer."""
 
 
-class ForeignTableError(DatabaseError):
-    """The relay of another store serves the table. The message says what to do about it."""
+class ForeignTableError(SetupError):
+    """The relay of another store serves the table."""
 
     def __init__(self, name: str) -> None:
         super().__init__(
-            "the relay of another store serves the outbox's table, so this process relays nothing: "
+            "the relay of another store serves the outbox's table, so this process relays nothing",
             "give each store a database of its own. If this store has replaced the other one, it takes over "
             f"{FRESH_SECONDS:g} s after the last relay of that one has stopped, or immediately after "
-            f"DELETE FROM {name}_id WHERE slot < 0"
+            f"DELETE FROM {name}_id WHERE slot < 0",
         )
 
 

@@ -24,7 +24,7 @@ from recipes.integrations._outbox.key_choice import KeyChoice
 from recipes.integrations._outbox.keys import OutboxKeys, outbox_base
 from recipes.integrations._outbox.last_pass import LastPass
 from recipes.integrations._outbox.ownership import ForeignTableError, Ownership
-from recipes.integrations._outbox.tables import Database, DatabaseError, MissingTableError, NoEngineError, OutboxTable
+from recipes.integrations._outbox.tables import Database, DatabaseError, OutboxTable, SetupError
 from recipes.integrations._outbox.transfer import BATCH_ROWS_MAX, SupersededError, Transfer
 from recipes.locks.election import Election, Leadership, lead_on_host
 from recipes.service.base import BaseService
@@ -168,8 +168,7 @@ class Relay:
                 moved = await transfer.step()
             except ForeignTableError as error:
                 self._clear_failure()
-                cause, _, remedy = str(error).partition(": ")
-                self._foreign.report(cause, remedy)
+                self._foreign.report(error.cause, error.remedy)
                 await asyncio.sleep(POLL_SECONDS_MAX)
                 continue
             except SupersededError:
@@ -244,10 +243,7 @@ class Relay:
 
     def _note_failure(self, error: DatabaseError | ClientError) -> None:
         self._failing_since = min(self._failing_since, now())
-        if isinstance(error, MissingTableError):
-            cause, _, remedy = str(error).partition(": ")
-            self._failing.report(cause, remedy)
-        elif isinstance(error, NoEngineError):
+        if isinstance(error, SetupError):
             self._failing.report(error.cause, error.remedy)
         elif now() - self._failing_since >= PROBLEM_SECONDS:
             if isinstance(error, DatabaseError):

@@ -54,17 +54,24 @@ class DatabaseError(RecipeError):
     """An operation on the table of an outbox or an inbox has failed."""
 
 
-class MissingTableError(DatabaseError):
-    """The table has not been created. The message says how to create it."""
-
-
-class NoEngineError(DatabaseError):
-    """The function that returns the engine has none to return."""
+class SetupError(DatabaseError):
+    """A failure whose cause and remedy are known, so that the relay can report it as a problem immediately."""
 
     def __init__(self, cause: str, remedy: str) -> None:
-        super().__init__(f"{cause}: {remedy}")
+        super().__init__(cause, remedy)  # Pickling an exception passes these to its constructor again.
         self.cause = cause
         self.remedy = remedy
+
+    def __str__(self) -> str:
+        return f"{self.cause}: {self.remedy}"
+
+
+class MissingTableError(SetupError):
+    """The table has not been created."""
+
+
+class NoEngineError(SetupError):
+    """The function that returns the engine has none to return."""
 
 
 class Oldest(NamedTuple):

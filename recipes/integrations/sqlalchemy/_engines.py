@@ -159,7 +159,8 @@ def explain_missing(table: Table) -> Iterator[None]:
         if not is_missing_table(error.orig):
             raise
         raise MissingTableError(
-            f"the table {table.fullname} does not exist: call create_all(engine) on your metadata after creating the "
-            "outbox or inbox, or import the module that creates it in Alembic's env.py, and run "
-            "'alembic revision --autogenerate' and 'alembic upgrade head'"
+            f"the table {table.fullname} does not exist",
+            "call create_all(engine) on your metadata after creating the outbox or inbox, "
+            "or import the module that creates it in Alembic's env.py, and run "
+            "'alembic revision --autogenerate' and 'alembic upgrade head'",
         ) from error

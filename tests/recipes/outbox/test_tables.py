@@ -53,7 +53,7 @@ async def test_error_of_a_driver_loses_the_lines_that_may_contain_parameters():
         await Database("db").call(fail, error)
     assert raised.value.__cause__ is error
     with pytest.raises(MissingTableError):
-        await Database("db").call(fail, MissingTableError("create it"))
+        await Database("db").call(fail, MissingTableError("the table does not exist", "create it"))
 
 
 @pytest.mark.asyncio

@@ -61,8 +61,9 @@ def _objects(model: str, using: str) -> Iterator[Any]:
             # The transaction is intact. If it stayed marked as broken, a migration would report that instead of this.
             transaction.set_rollback(False, using)
         raise MissingTableError(
-            f"the table {model_class._meta.db_table} does not exist: run 'manage.py migrate {APP_LABEL} "
-            f"--database {using}'; in a data migration, add ('{APP_LABEL}', '0001_initial') to its dependencies"
+            f"the table {model_class._meta.db_table} does not exist",
+            f"run 'manage.py migrate {APP_LABEL} --database {using}'; "
+            f"in a data migration, add ('{APP_LABEL}', '0001_initial') to its dependencies",
         ) from error
 
 
