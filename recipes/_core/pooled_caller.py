@@ -61,13 +61,17 @@ def pooled_caller(thread: threading.Thread) -> PooledCaller | None:
             if not call.done():  # otherwise the task has stopped waiting
                 _warn_of_unknown_pool()
             return None
-        caller = _callers.get(task)
-        if caller is None or caller.is_abandoned:
-            caller = PooledCaller(task, call)
+        caller = pooled_caller_of(task) or PooledCaller(task, call)
         caller.call = ref(call)
         _callers[task] = caller
         _callers[call] = caller
     return _callers[call]
+
+
+def pooled_caller_of(task: asyncio.Task[Any]) -> PooledCaller | None:
+    """Return the owner of the locks that a task has acquired on pooled threads, unless it has abandoned that call."""
+    caller = _callers.get(task)
+    return None if caller is None or caller.is_abandoned else caller
 
 
 def _current_call(thread: threading.Thread) -> asyncio.Future[Any] | None:

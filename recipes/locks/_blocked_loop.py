@@ -39,6 +39,11 @@ def record_contender(contender: Contender) -> None:
         _tasks[contender] = ref(task)
 
 
+def task_of(contender: Contender) -> ref[asyncio.Task[Any]] | None:
+    """Return the application's task for which a contender has joined its queue, if there is one."""
+    return _tasks.get(contender)
+
+
 def warn_if_loop_is_blocked(what: str) -> None:
     """Warn, once per process, if the acquisition that the current coroutine serves blocks an event loop."""
     global _has_warned

@@ -32,6 +32,7 @@ from recipes.errors import (
     UnavailableError,
 )
 from recipes.locks._blocked_loop import refuse_deadlock, warn_if_loop_is_blocked
+from recipes.locks._self_wait import record_hold, warn_if_waiting_for_itself
 from recipes.locks.acquisition import Acquisition
 from recipes.locks.contender import Contender
 from recipes.locks.keys import queue_of
@@ -214,7 +215,10 @@ class Acquirable(Generic[H]):
         if (again := self._enter_again(who)) is not None:
             return again
         check_wait = partial(refuse_deadlock, self._what, has_timeout=timeout is not None)
-        acquisition = Acquisition(self._client, self._shared, self._ttl, waits=True, check_wait=check_wait)
+        on_long_wait = None if self._traced_as is None else partial(warn_if_waiting_for_itself, self._what, who)
+        acquisition = Acquisition(
+            self._client, self._shared, self._ttl, waits=True, check_wait=check_wait, on_long_wait=on_long_wait
+        )
         if self._traced_as is None:
             return await self._wait(who, acquisition, timeout)
         warn_if_loop_is_blocked(self._what)
@@ -310,7 +314,10 @@ class Acquirable(Generic[H]):
                 held._dismiss()
             await acquisition.abandon()
             raise
-        self._holdings.append(Holding(held, acquisition, who, context_mark(who)))
+        context = context_mark(who)
+        self._holdings.append(Holding(held, acquisition, who, context))
+        if self._traced_as is not None:
+            record_hold(who, context, self._what, acquisition.places)
         self._non_holders.discard(who)
         return held
 

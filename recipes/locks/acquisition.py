@@ -25,6 +25,9 @@ from recipes.locks.contender import Contender
 
 logger = get_logger("recipes._parts.acquisition")
 
+LONG_WAIT_SECONDS = 1.0
+"""How long a contender waits in its queue before ``on_long_wait`` is called."""
+
 Contenders: TypeAlias = Callable[[Session], Sequence[Contender]]
 """Returns the contenders for a session, in acquisition order."""
 
@@ -37,6 +40,7 @@ class Acquisition:
         ttl: The TTL of a created session.
         waits: Whether to wait in the queue.
         check_wait: Raises if a contender that has joined its queue must not wait there.
+        on_long_wait: Called once for a contender that is still waiting after :data:`LONG_WAIT_SECONDS`.
 
     Attributes:
         session: The session that owns the keys.
@@ -45,7 +49,19 @@ class Acquisition:
         was_overdue: Whether the session's keep-alive was overdue when the acquisition was abandoned.
     """
 
-    __slots__ = ("_check_wait", "_client", "_own", "_until", "_waits", "behind", "places", "session", "was_overdue")
+    __slots__ = (
+        "_check_wait",
+        "_client",
+        "_on_long_wait",
+        "_own",
+        "_timer",
+        "_until",
+        "_waits",
+        "behind",
+        "places",
+        "session",
+        "was_overdue",
+    )
 
     def __init__(
         self,
@@ -55,7 +71,10 @@ class Acquisition:
         *,
         waits: bool,
         check_wait: Callable[[Contender], Awaitable[None]] | None = None,
+        on_long_wait: Callable[[Contender], None] | None = None,
     ) -> None:
+        self._on_long_wait = on_long_wait
+        self._timer: asyncio.TimerHandle | None = None
         self._check_wait = check_wait
         self._client = client
         self._waits = waits
@@ -106,7 +125,11 @@ class Acquisition:
             record_contender(place)
             if self._waits:
                 seconds = None if self.behind else self._until - now()
-                await place.acquire(seconds, partial(self._begin_waiting, place, is_spare=is_spare))
+                try:
+                    await place.acquire(seconds, partial(self._begin_waiting, place, is_spare=is_spare))
+                finally:
+                    if self._timer is not None:
+                        self._timer.cancel()
             elif not await place.enter_if_free():
                 self.places.pop()
                 await self.release()
@@ -121,6 +144,8 @@ class Acquisition:
         self.behind = place
         if self._check_wait is not None:
             await self._check_wait(place)
+        if self._on_long_wait is not None:
+            self._timer = asyncio.get_running_loop().call_later(LONG_WAIT_SECONDS, self._on_long_wait, place)
 
     def _check_spare(self, is_spare: bool) -> None:
         """Give up a spare lease whose renewal is overdue, as after an outage, unless a wait has already begun on it."""
@@ -147,6 +172,7 @@ class Acquisition:
             Whether all keys still existed, or None if the release continues in the background.
         """
         for place in self.places:
+            place.is_released = True
             place.stop_following()
         until = now() + self._client._core.config.timeout_seconds
         try:

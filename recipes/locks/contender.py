@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence, Set
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence, Set
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -86,6 +86,7 @@ class Contender(LeasedKey):
 
     Attributes:
         owns_session: Whether the session is closed after a failure, which makes it safe to cancel a write.
+        is_released: Whether its holder has begun to release it.
     """
 
     def __init__(
@@ -116,6 +117,7 @@ class Contender(LeasedKey):
         self._wake_error: ClientError | None = None
         self._saw_nothing = False  # whether a timer or a compaction caused the wake-up, not an event
         self.owns_session = False
+        self.is_released = False
 
     async def acquire(
         self, seconds: float | None = None, before_waiting: Callable[[], Awaitable[None]] | None = None
@@ -467,6 +469,18 @@ class Contender(LeasedKey):
     def _session_changed(self, state: SessionState) -> None:
         if state is SessionState.LOST:
             self._woken(None)
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this contender, which has got its turn, is neither released nor known to be lost."""
+        return not (self.is_released or self.deleted or self._session.state is SessionState.LOST)
+
+    def blockers_among(self, holders: Collection[Contender]) -> list[Contender]:
+        """Return those of some holders that together keep this waiter from ever getting its turn. Sends no request."""
+        # A reader's own queue counts too: it waits for a writer, and that writer waits for the readers that hold.
+        prefixes = tuple(self._client.namespace + prefix for prefix in (self._prefix, *self._turn.prefixes))
+        ahead = [holder for holder in holders if holder._full_key.startswith(prefixes)]
+        return ahead if len(ahead) >= self._turn.places else []
 
     async def is_blocked_by(self, keys: Set[bytes]) -> bool:
         """Return whether this contender cannot get its turn while these keys remain. They include the namespace."""

@@ -10,7 +10,7 @@ the older keys of the mutex.
 
 from __future__ import annotations
 
-from collections.abc import Sequence, Set
+from collections.abc import Collection, Sequence, Set
 from contextlib import ExitStack
 
 from kvserver.proto import rpc_pb2
@@ -78,6 +78,11 @@ class _Permit(Contender):
         if not mutexes:
             return permits
         return [item for item in permits if item.create_revision < mutexes[0].create_revision] or mutexes[:1]
+
+    def blockers_among(self, holders: Collection[Contender]) -> list[Contender]:
+        base = self._client.namespace + self._base
+        mutexes = [holder for holder in holders if holder._client.namespace + holder._prefix == base]
+        return mutexes or super().blockers_among(holders)
 
     async def is_blocked_by(self, keys: Set[bytes]) -> bool:
         mutexes = await self._reliably(self._older_mutexes) if self._turn.may_follow_mutex else []

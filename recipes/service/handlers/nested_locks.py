@@ -3,9 +3,11 @@
 A context variable lists the locks that enclosing calls hold. If a call needs one of them:
 
 - in the task or thread that holds it, it reenters the lock;
-- in another task that the holder started, it waits with a warning. The holder need not be waiting for that task, and
+- in another task that the holder started, it waits. The holder need not be waiting for that task, and
   sharing the lock would let both run concurrently;
 - across a bridge between async and blocking code, such as ``asyncio.to_thread``, it raises, since a bridge waits.
+
+:mod:`recipes.locks._self_wait` warns of the waits that remain, including those that involve a bare recipe.
 """
 
 from __future__ import annotations
@@ -17,14 +19,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
 
-from recipes._base.loggers import get_logger
 from recipes._core.owner import current_caller
 from recipes._core.pooled_caller import PooledCaller
 from recipes._core.stop_signal import current_stop
 from recipes.client.event_loops.loop_bypass import on_calling_thread
+from recipes.locks._self_wait import enclose_in_holds
 from recipes.locks.fencing import Held
-
-logger = get_logger("recipes.service.nested_locks")
 
 T = TypeVar("T")
 
@@ -35,9 +35,6 @@ _enclosing: ContextVar[tuple[LockedCall, ...]] = ContextVar("recipes_locked_call
 
 _pooled: WeakKeyDictionary[object, tuple[LockedCall, ...]] = WeakKeyDictionary()
 """The same for a task's calls on pooled threads, which do not share a context: a dependency and its endpoint."""
-
-_warned: set[str] = set()
-"""The functions that were reported as waiting for the call that started them."""
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -74,7 +71,7 @@ class LockedCall:
             RuntimeError: Acquiring it would deadlock.
             SessionLostError: The enclosing call has lost it.
         """
-        for outer in reversed(_holding()):
+        for outer in reversed(_holding(self.owner)):
             held: Held | None = outer.held
             if held is None:  # an interrupted block is ended by another thread
                 continue
@@ -90,16 +87,6 @@ class LockedCall:
                 raise RuntimeError(
                     f"{self.label}: lock {self.name!r} would wait forever for its caller, {outer.label}, which holds "
                     f"{outer.name!r}; move the shared code to a function without a lock, or use names that do not nest"
-                )
-            site = self.label.partition("(")[0]  # without a block's lock name, of which there may be millions
-            if site not in _warned:
-                _warned.add(site)
-                logger.warning(
-                    "%s waits for lock %r, which is held by the call that started its task, %s; if that call waits "
-                    "for the task they deadlock, so await the function directly",
-                    self.label,
-                    self.name,
-                    outer.label,
                 )
         return None
 
@@ -118,8 +105,10 @@ class LockedCall:
                 signal.check()
             signal.has_begun = True
         self.held = held
-        calls = (*_holding(), self)
+        calls = (*_holding(self.owner), self)
         _enclosing.set(calls)
+        if self.is_blocking:
+            enclose_in_holds(self.owner)
         if isinstance(self.owner, PooledCaller) and (task := self.owner.task()) is not None:
             _pooled[task] = tuple(call for call in calls if call.owner is self.owner)
 
@@ -133,8 +122,7 @@ class LockedCall:
         self.held = None
 
 
-def _holding() -> list[LockedCall]:
-    caller = current_caller()
+def _holding(caller: object) -> list[LockedCall]:
     task = caller.task() if isinstance(caller, PooledCaller) else caller
     pooled = () if task is None else _pooled.get(task, ())
     awaited = [call for call in pooled if not cast(PooledCaller, call.owner).is_abandoned]
@@ -143,14 +131,16 @@ def _holding() -> list[LockedCall]:
 
 
 def with_callers_locks(work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
-    """Let a coroutine reenter the locks of the current thread, which must block until the coroutine ends."""
-    owned = [call for call in _holding() if call.owner is current_caller()]
+    """Let a coroutine reenter the locks of the current thread or task, which must wait until the coroutine ends."""
+    caller = current_caller()
+    enclose_in_holds(caller)
+    owned = [call for call in _holding(caller) if call.owner is caller]
     if not owned:
         return work
 
     async def borrow() -> T:
         borrowed = [replace(call, owner=current_caller(), is_blocking=False) for call in owned]
-        others = [call for call in _holding() if call not in owned]
+        others = [call for call in _holding(current_caller()) if call not in owned]
         _enclosing.set((*others, *borrowed))
         try:
             return await work

@@ -65,7 +65,7 @@ def test_nested_blocking_locked_call_reenters_only_on_the_same_thread(make):
 async def test_asyncio_task_started_by_a_lock_holder_waits_for_the_lock_and_warns(
     make, kv: Client, caplog, monkeypatch
 ):
-    monkeypatch.setattr("recipes.service.handlers.nested_locks._warned", set())
+    monkeypatch.setattr("recipes.locks.acquisition.LONG_WAIT_SECONDS", 0)
     svc, events = make(), []
 
     @svc.locked("orders/7")
@@ -76,13 +76,13 @@ async def test_asyncio_task_started_by_a_lock_holder_waits_for_the_lock_and_warn
     async def cancel():
         later = asyncio.create_task(refund())
         await eventually(Lock(kv, "orders/7").waiters)
+        await eventually(lambda: "held by the call that started its task" in caplog.text)
         events.append("cancel")
         return later
 
     async with svc:
         await (await cancel())
     assert events == ["cancel", "refund"]
-    assert "held by the call that started its task" in caplog.text
 
 
 @pytest.mark.asyncio

@@ -8,7 +8,16 @@ from recipes import Service, sync
 @pytest.fixture
 def make(endpoint, namespace, monkeypatch):
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
-    return lambda kind=Service: kind("shop", endpoints=endpoint, namespace=namespace, ttl=60)
+    services = []
+
+    def make(kind=Service):
+        services.append(kind("shop", endpoints=endpoint, namespace=namespace, ttl=60))
+        return services[-1]
+
+    yield make
+    # A spare lease that outlived its server would log warnings during a later test.
+    for svc in services:
+        svc._connection.override(None)  # closes its connections
 
 
 @pytest.fixture

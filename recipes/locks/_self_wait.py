@@ -1,0 +1,137 @@
+"""Warns of a caller that waits for a lock because of one that it holds itself.
+
+Every lock and semaphore records its keys under their owner, which is a task or a thread. A wait that has lasted for a
+while is compared with the waiter's own keys, and with those under which its task or thread was started. That needs no
+request.
+
+This is a warning and not an error, because such a wait can end. Another thread may release the lock, the holder may be
+a dropped generator, and a holder need not wait for a task that it has started.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator, Sequence
+from contextvars import ContextVar
+from typing import NamedTuple
+from weakref import WeakKeyDictionary, WeakSet, ref
+
+from recipes._base.loggers import get_logger
+from recipes._core.owner import blocking_caller, context_mark, is_running
+from recipes._core.pooled_caller import pooled_caller_of
+from recipes.locks._blocked_loop import task_of
+from recipes.locks.contender import Contender
+
+logger = get_logger("recipes.locks")
+
+
+class _Hold(NamedTuple):
+    """How an owner holds one key.
+
+    Attributes:
+        number: Counts the owner's acquisitions.
+        what: The lock, for messages.
+        context: The context in which a thread acquired it.
+    """
+
+    number: int
+    what: str
+    context: object
+
+
+class _Holder:
+    """The keys that one owner has acquired. A released key stays until its contender is garbage-collected."""
+
+    __slots__ = ("acquisitions", "holds", "owner")
+
+    def __init__(self, owner: object) -> None:
+        self.owner = ref(owner)
+        self.acquisitions = 0
+        self.holds: dict[ref[Contender], _Hold] = {}
+
+    def held(self) -> Iterator[tuple[Contender, _Hold]]:
+        """Yield what is still held. Safe on any thread."""
+        for reference, hold in self.holds.copy().items():
+            if (place := reference()) is not None and place.is_held:
+                yield place, hold
+
+
+_holders: WeakKeyDictionary[object, _Holder] = WeakKeyDictionary()
+
+_enclosing: ContextVar[tuple[tuple[_Holder, int], ...]] = ContextVar("recipes_enclosing_holders", default=())
+"""The holders that have started the current code, each with the number of its acquisitions until then."""
+
+_reported: WeakSet[Contender] = WeakSet()
+"""The holds that a warning has named. A holder may start thousands of tasks that all wait for it."""
+
+
+def record_hold(owner: object, context: object, what: str, places: Sequence[Contender]) -> None:
+    """Record that ``owner`` has acquired a lock. Hot path: the lock benchmarks cover it."""
+    try:
+        holder = _holders[owner]
+    except KeyError:
+        holder = _holders[owner] = _Holder(owner)
+    holder.acquisitions += 1
+    for place in places:
+        holder.holds[ref(place, holder.holds.pop)] = _Hold(holder.acquisitions, what, context)
+    _enclose(holder)
+
+
+def enclose_in_holds(owner: object) -> None:
+    """Record that the tasks and threads that inherit the current context run under the locks that ``owner`` has now.
+
+    A blocking caller needs this, because its locks are acquired in a copy of its context.
+    """
+    if (holder := _holders.get(owner)) is not None:
+        _enclose(holder)
+
+
+def _enclose(holder: _Holder) -> None:
+    others = [(other, count) for other, count in _enclosing.get() if other is not holder and other.holds]
+    _enclosing.set((*others, (holder, holder.acquisitions)))
+
+
+def warn_if_waiting_for_itself(what: str, caller: object, waiter: Contender) -> None:
+    """Warn if ``waiter`` cannot get its turn before its caller releases a lock. Call this in the waiter's context."""
+    own = dict(_own_holds(caller, waiter))
+    if blockers := waiter.blockers_among(own):
+        logger.warning(
+            "%s: the caller is waiting for itself, because it already holds %s; take the lock in only one of the two "
+            "places, or take the same name with svc.lock or @svc.locked in both, since those are reentrant",
+            what,
+            own[blockers[0]],
+        )
+        return
+    enclosing = own | dict(_enclosing_holds())
+    blockers = waiter.blockers_among(enclosing)
+    if blockers and blockers[0] not in _reported:
+        _reported.add(blockers[0])
+        logger.warning(
+            "%s: the caller is waiting for %s, held by the call that started its task or thread; if that call waits "
+            "for it, as a middleware does for an endpoint or a request for its streamed body, they deadlock; take the "
+            "lock in only one of the two places",
+            what,
+            enclosing[blockers[0]],
+        )
+
+
+def _own_holds(caller: object, waiter: Contender) -> Iterator[tuple[Contender, str]]:
+    """Yield the caller's keys. A task also has those of its pooled calls, and of the thread that runs its loop."""
+    owners = [caller]
+    if isinstance(caller, asyncio.Task):
+        owners += [pooled_caller_of(caller), blocking_caller()]
+    for owner in owners:
+        if owner is None or owner not in _holders:
+            continue
+        for place, hold in _holders[owner].held():
+            # One thread owns the blocking locks of all tasks of its loop, and of all calls that a pool has given it.
+            is_other_task = isinstance(owner, threading.Thread) and task_of(place) not in (None, task_of(waiter))
+            if not is_other_task and hold.context is context_mark(owner):
+                yield place, hold.what
+
+
+def _enclosing_holds() -> Iterator[tuple[Contender, str]]:
+    for holder, acquisitions in _enclosing.get():
+        if is_running(holder.owner()):
+            yield from ((place, hold.what) for place, hold in holder.held() if hold.number <= acquisitions)
