@@ -22,6 +22,7 @@ from recipes.service._unawaited import must_be_awaited
 from recipes.service.base import BaseService, ConfigOptions, Model
 from recipes.service.declarations.service_lock import WOULD_BLOCK, ServiceLock, block_spec
 from recipes.service.handlers._dual_view import DualView, has_blocked, settle
+from recipes.service.handlers.lock_name import rejects_name_placeholder
 from recipes.service.handlers.nested_locks import with_callers_locks
 from recipes.service.handlers.workload import Workload
 from recipes.service.shutdown import coordinator
@@ -128,6 +129,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         """
         return self._discover(service, strategy=strategy, tags=tags, ejection=ejection, cache=cache)
 
+    @rejects_name_placeholder
     def lock(
         self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, **values: object
     ) -> ServiceLock:

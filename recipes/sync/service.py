@@ -21,6 +21,7 @@ from recipes.pubsub.arguments import Publishable
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService, ConfigOptions, Model
 from recipes.service.declarations.service_lock import block_spec
+from recipes.service.handlers.lock_name import rejects_name_placeholder
 from recipes.service.handlers.workload import Workload
 from recipes.service.shutdown import coordinator
 from recipes.service.worker_info import WorkerInfo
@@ -98,6 +99,7 @@ class Service(BaseService[str]):
         view = self._discover(service, strategy=strategy, tags=tags, ejection=ejection, cache=cache)
         return cast("hints.Discovery", wrap(view))
 
+    @rejects_name_placeholder
     def lock(
         self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, **values: object
     ) -> ServiceLock:

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
-from functools import lru_cache
+from collections.abc import Mapping, Sequence, Set
+from datetime import datetime
+from enum import Enum
+from functools import lru_cache, wraps
+from numbers import Number, Rational
 from string import Formatter
-from typing import Any
+from typing import Any, cast
 
 from recipes._base.loggers import get_logger
-from recipes.service.handlers.handler_signature import HandlerSignature
+from recipes.service.handlers.handler_signature import F, HandlerSignature
 
 logger = get_logger(__name__)
 
@@ -26,6 +29,29 @@ _WARNED_PREFIXES_MAX = 1024
 def has_memory_address(text: str) -> bool:
     """Return whether a text contains the default ``repr`` of an object."""
     return _ADDRESS.search(text) is not None
+
+
+def _ambiguity_remedy(value: object, format_spec: str = "") -> str | None:
+    """Return what to do if a value that equals this one may have another text, or else None."""
+    if isinstance(value, Enum):
+        is_ambiguous = value == value.value and format(value) != format(value.value)
+        return "use the member's .value" if is_ambiguous else None
+    if isinstance(value, Set | Mapping):
+        return "pass a sorted list of the items"
+    if isinstance(value, list | tuple):
+        return next(filter(None, map(_ambiguity_remedy, value)), None)
+    if isinstance(value, datetime) and value.utcoffset() and not format_spec:
+        return "convert the time to UTC"
+    if isinstance(value, Number) and not isinstance(value, Rational) and not format_spec:  # 1, 1.0 and Decimal("1.00")
+        return "format the number with a fixed precision, such as :.2f"
+    return None
+
+
+@lru_cache(maxsize=_WARNED_PREFIXES_MAX)
+def _warn_of_ambiguous_value(label: str, kind: str, remedy: str) -> None:
+    logger.warning(
+        "%s got a value of type %s, for which equal values can name different locks; %s", label, kind, remedy
+    )
 
 
 class _Template(Formatter):
@@ -57,6 +83,8 @@ class _Template(Formatter):
             raise TypeError(
                 f"{self._label}: a {type(value).__name__} has no stable text; use an attribute, such as its id"
             )
+        if type(value) not in (str, int) and (remedy := _ambiguity_remedy(value, format_spec)) is not None:
+            _warn_of_ambiguous_value(self._label, type(value).__name__, remedy)
         return self._encode(text)
 
     def _encode(self, text: str) -> str:
@@ -154,6 +182,24 @@ def fill_template(template: str, values: Mapping[str, object]) -> str:
             fix = f"pass {name}=" if is_usable else "give the placeholder another name, and pass that keyword"
             raise TypeError(f"{label}: {{{name}}} has no value; {fix}")
     return parsed.vformat(template, (), values)
+
+
+def rejects_name_placeholder(lock: F) -> F:
+    """Make ``svc.lock("users/{name}", name=name)`` say what to do, which Python's "multiple values" error does not.
+
+    The parameter cannot become positional-only, because programs may call ``svc.lock(name="users")``.
+    """
+
+    @wraps(lock)
+    def checked(self: object, /, *args: object, **kwargs: object) -> object:
+        if args and "name" in kwargs:
+            raise TypeError(
+                f"svc.lock({args[0]!r}): name= is the lock's own name, so it cannot fill a placeholder; write "
+                "{name_} and pass name_=, which takes the same lock"
+            )
+        return lock(self, *args, **kwargs)
+
+    return cast(F, checked)
 
 
 def warn_if_unfilled(name: str) -> None:

@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
+from enum import Enum, IntEnum, StrEnum
 from types import SimpleNamespace
+from uuid import UUID
 
 import pytest
 
 from recipes import Service, sync
 from recipes.service.handlers import lock_name
 from recipes.service.recipe_use import RecipeUse
+
+Plan = Enum("Plan", {"FREE": "free"}, type=str)
+NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
+
+
+def warnings_in(caplog) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.name == lock_name.logger.name]
 
 
 def name_of(held) -> str:
@@ -71,6 +82,50 @@ def test_placeholder_without_values_stays_in_the_name_with_one_warning(make, cap
 def test_values_that_do_not_fit_the_template_are_rejected(template, values, message):
     with pytest.raises(TypeError, match=message):
         Service("shop").lock(template, **values)
+
+
+@pytest.mark.parametrize(
+    ("value", "equal", "advice", "follow"),
+    [
+        ({0, 8}, {8} | {0}, "sorted list", sorted),
+        ({"a": 1, "b": 2}, {"b": 2, "a": 1}, "sorted list", lambda value: sorted(value.items())),
+        (Plan.FREE, "free", ".value", lambda value: Plan(value).value),
+        ((Plan.FREE,), ("free",), ".value", lambda value: (Plan(value[0]).value,)),
+        (Decimal("1.00"), 1, ":.2f", "{:.2f}".format),
+        (1.0, 1, ":.2f", "{:.2f}".format),
+        (NOON.astimezone(timezone(timedelta(hours=1))), NOON, "UTC", lambda value: value.astimezone(UTC)),
+    ],
+)
+def test_ambiguous_value_keeps_its_name_and_warns_once_for_each_template(make, caplog, value, equal, advice, follow):
+    lock_name._warn_of_ambiguous_value.cache_clear()
+    svc = make(sync.Service)
+
+    @svc.locked("plans/{value}")
+    def name(held: sync.HeldLock, value):
+        return name_of(held)
+
+    assert name(follow(value)) == name(follow(equal))
+    assert lock_name.fill_template("plans/{value!s}", {"value": value}) == f"plans/{value}"
+    assert not warnings_in(caplog)
+    with svc.lock("plans/{value}", value=value) as held:
+        assert name_of(held) == name(value) == name(value) == f"plans/{value}"
+    assert [advice in message for message in warnings_in(caplog)] == [True, True]
+
+
+def test_values_with_one_text_do_not_warn(caplog):
+    members = [kind("Size", ["SMALL"]).SMALL for kind in (Enum, IntEnum, StrEnum)]
+    for value in (*members, True, None, b"id", UUID(int=7), NOON, NOON.date(), (1, "a")):
+        lock_name.fill_template("sizes/{value}/{price:.2f}", {"value": value, "price": 1.0})
+    assert not warnings_in(caplog)
+
+
+@pytest.mark.parametrize("kind", [Service, sync.Service], ids=["async", "blocking"])
+def test_placeholder_called_name_is_rejected_with_a_form_that_works(make, kind):
+    svc = make(kind)
+    with pytest.raises(TypeError, match=r"write \{name_\} and pass name_="):
+        svc.lock("users/{name}", name="ada")
+    with svc.lock("users/{name_}", name_="ada") as held, svc.lock(name="users/ada") as again:
+        assert held is again
 
 
 def test_template_is_granted_for_all_values():
