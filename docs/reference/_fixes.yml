@@ -525,10 +525,30 @@
       fix: |
         The timeout expired, or `--try` failed. `kvctl locks` shows the holder.
     - messages:
-        - … waits for lock …
+        - "…: the caller is waiting for itself"
       fix: |
-        `@svc.locked` is reentrant only within one task, and `asyncio.gather` and `create_task` start new ones. This is
-        harmless if the caller does not wait for the task.
+        Only the locks of a service [reenter each other](locks.md#nested-and-reentrant-locks). Remove the inner lock, or
+        replace the outer one with `svc.lock`. For a `MultiLock`, nest one block for each name, in sorted order.
+    - messages:
+        - "…: the caller is waiting for …, held by the call"
+      fix: |
+        A lock is reentrant only within one task. Under a middleware or a dependency that holds it, remove the lock from
+        the endpoint or the streamed body. In place of `asyncio.gather` or `create_task`, await a locked function
+        directly. The warning is harmless if the holder does not wait for the task.
+    - messages:
+        - a cancellation is releasing lock
+      fix: |
+        The next holder may run beside a thread of the cancelled one. Use one of the
+        [safe forms](locks.md#cancellation-and-threads). The warning is harmless if the locked code uses no thread.
+    - messages:
+        - … failed after its caller was cancelled
+      fix: |
+        A function with `shield=True` raised this exception. Its caller got the cancellation instead.
+    - messages:
+        - … got a value of type …
+      fix: |
+        Two calls with equal arguments may not exclude each other. See
+        [lock names](locks.md#lock-names-and-placeholders), also for how to keep the current name.
     - messages:
         - "kv_service: kv and sync_kv are not in the namespace of …"
       fix: |

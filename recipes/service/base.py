@@ -450,16 +450,28 @@ class BaseService(Generic[Enqueued]):
 
     @overload
     def locked(  # type: ignore[overload-overlap]
-        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: Literal[False] = False
+        self,
+        name: str,
+        *,
+        timeout: float | timedelta | None = None,
+        limit: int = 1,
+        skip: Literal[False] = False,
+        shield: bool = False,
     ) -> LockedDecorator: ...
 
     @overload
     def locked(
-        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: bool
+        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: bool, shield: bool = False
     ) -> SkippingDecorator: ...
 
     def locked(
-        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: bool = False
+        self,
+        name: str,
+        *,
+        timeout: float | timedelta | None = None,
+        limit: int = 1,
+        skip: bool = False,
+        shield: bool = False,
     ) -> LockedDecorator | SkippingDecorator:
         """Run the decorated function under a distributed lock.
 
@@ -479,12 +491,15 @@ class BaseService(Generic[Enqueued]):
                 change the limit with a deploy. While the old and the new code both run, the larger limit applies.
             skip: If the lock is taken, return None without calling the function. The call returns immediately, unless
                 you also pass a ``timeout``. An unreachable cluster still raises ``ClientError``.
+            shield: If the caller is cancelled, let an async function finish before the lock is released and the
+                cancellation is raised. Use it if the function passes work to a thread, as ``sync_to_async`` does.
+                Losing the lock still cancels the function. A plain function always finishes.
         """
         if not isinstance(name, str) or not name:
             raise TypeError('@locked takes a lock name: write @svc.locked("orders/{order_id}")')
         if skip and timeout is None:
             timeout = 0
-        spec = LockSpec(self._runtime, "@locked", name, timeout, limit, skip)
+        spec = LockSpec(self._runtime, "@locked", name, timeout, limit, skips=skip, shields=shield)
         return cast(LockedDecorator, Locker(spec, self._lock_type))
 
     def register(

@@ -8,13 +8,14 @@ import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, replace
-from functools import update_wrapper
+from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Protocol, TypeVar, overload
 
 from recipes._base.callables import deferred_kind, function_name
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.errors import AcquireTimeoutError, is_outage
+from recipes.service.declarations._lock_cancellation import run_shielded
 from recipes.service.declarations.service_lock import LockSpec
 from recipes.service.handlers._dual_view import ContextAdapter, settle
 from recipes.service.handlers.deferred_code import check_has_run
@@ -124,12 +125,19 @@ class _LockedFunction:
         signature.check_can_run(is_blocking=spec.runtime.is_blocking)
         if signature.is_context_manager and spec.skips:
             raise TypeError(f"{signature.label}: a with block cannot be skipped; replace skip=True with timeout=0")
+        if signature.is_context_manager and spec.shields:
+            raise TypeError(
+                f"{signature.label}: a with block cannot be shielded; move the decorator to the function that "
+                "contains the block"
+            )
         self._template = LockNameTemplate(spec.name, signature)
         spec.create()  # validates the arguments now
         self._function = function
         self._signature = signature
         self._context_adapter = ContextAdapter(signature)
-        self._spec = replace(spec, label=signature.label, is_function=True)
+        # This object cannot identify the declaration, because Django's method_decorator creates one for each call.
+        declaration = f"{getattr(function, '__module__', '')} {function_name(function)} {spec.name}"
+        self._spec = replace(spec, label=signature.label, is_function=True, declaration=declaration)
         self._lock_type = lock_type
         self._has_warned = False
 
@@ -151,7 +159,11 @@ class _LockedFunction:
             lock, body = self._prepare(args, kwargs)
             try:
                 async with lock as held:
-                    return self._checked(await body(held))
+                    if self._spec.shields:
+                        work = run_shielded(partial(body, held), held, self._spec.runtime, self._spec.label)
+                    else:
+                        work = body(held)
+                    return self._checked(await work)
             except AcquireTimeoutError as error:
                 if self._is_skipped(body, error):
                     return None

@@ -20,6 +20,7 @@ from recipes.locks.acquirable import Acquirable
 from recipes.locks.declared_semaphore import DeclaredSemaphore
 from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
+from recipes.service.declarations._lock_cancellation import warn_of_release
 from recipes.service.handlers._dual_view import DualView
 from recipes.service.handlers.lock_name import fill_template, has_memory_address, warn_if_unfilled
 from recipes.service.handlers.nested_locks import LockedCall
@@ -42,7 +43,9 @@ class LockSpec:
     timeout: float | timedelta | None
     limit: int
     skips: bool = False
+    shields: bool = False
     is_function: bool = False
+    declaration: str | None = None  # Identifies the locked function, or the block's template if it has one.
 
     def create(self) -> Acquirable[Any]:
         """Return the recipe, which validates the arguments."""
@@ -64,7 +67,7 @@ def block_spec(
     else:
         template = name.replace("{", "{{").replace("}", "}}")
         warn_if_unfilled(name)
-    spec = LockSpec(runtime, f"svc.lock({name!r})", name, timeout, limit)
+    spec = LockSpec(runtime, f"svc.lock({name!r})", name, timeout, limit, declaration=template if values else None)
     if has_memory_address(name):
         raise TypeError(f"{spec.label}: a memory address differs between processes; use an id in the name")
     if len(runtime.uses) < RECORDED_USES_MAX:
@@ -121,6 +124,11 @@ class LockEntry:
                 self.outer_held.check()
         elif not any(sharer.take_over(self._lock) for sharer in self.call.sharers):
             await self._lock.__aexit__(kind, error, traceback)
+
+    @property
+    def is_last_holder(self) -> bool:
+        """Whether the lock is still held, and no other block shares it."""
+        return self.call.sharers == [self] and not self.call.held.lost.is_set()
 
     def take_over(self, lock: Acquirable[Any]) -> bool:
         """Make this reentry release the lock, unless it is lost or held on another loop. Return whether it will."""
@@ -218,7 +226,10 @@ class ServiceLock(BaseServiceLock):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        await self._callers_entry().__aexit__(kind, error, traceback)
+        entry = self._callers_entry()
+        if kind is asyncio.CancelledError and entry.is_last_holder:
+            warn_of_release(error, self._spec.declaration, self._spec.name)
+        await entry.__aexit__(kind, error, traceback)
 
     def _entry_for_thread(self) -> LockEntry:
         loop = running_loop()

@@ -1,0 +1,227 @@
+"""A cancelled holder either finishes under its lock, or the release is reported."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import anyio
+import pytest
+
+from recipes import Client, HeldLock, Lock, Service, SessionLostError, sync
+from recipes.service.declarations import _lock_cancellation
+from recipes.service.handlers.handler_scope import is_handler_of
+from tests.support.waiting import eventually
+
+
+@pytest.fixture
+def logged(monkeypatch, caplog):
+    monkeypatch.setattr(_lock_cancellation, "_warned", set())
+    return lambda: [record for record in caplog.records if record.name == "recipes.locks.cancellation"]
+
+
+class Work:
+    """A body that runs until the test lets it finish."""
+
+    def __init__(self) -> None:
+        self.has_begun = asyncio.Event()
+        self.may_finish = asyncio.Event()
+        self.has_finished = False
+
+    async def run(self) -> None:
+        self.has_begun.set()
+        await self.may_finish.wait()
+        self.has_finished = True
+
+    async def cancel(self, call) -> asyncio.Task:
+        """Start a call that runs this body, and cancel it there."""
+        self.has_begun.clear()
+        task = asyncio.create_task(call)
+        await self.has_begun.wait()
+        task.cancel()
+        return task
+
+
+async def ends_cancelled(task: asyncio.Task) -> bool:
+    await eventually(task.done)
+    return task.cancelled()
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("options", [{}, {"limit": 2}, {"skip": True}], ids=str)
+async def test_shielded_function_finishes_under_its_lock_and_those_of_its_caller(make, kv: Client, logged, options):
+    svc = make()
+    work = Work()
+
+    async def call():
+        async with svc.lock("locks/outer"):
+            await svc.locked("locks/inner", shield=True, **options)(work.run)()
+
+    task = await work.cancel(call())
+    for _ in range(3):
+        assert len(await kv.range("locks/", prefix=True)) == 2
+        task.cancel()
+    work.may_finish.set()
+    assert await ends_cancelled(task)
+    assert work.has_finished
+    assert not logged()
+    async with Lock(kv, "locks", timeout=30):
+        pass
+
+
+@pytest.mark.asyncio
+async def test_shielded_function_reenters_locks_and_keeps_its_own_timeouts(make):
+    svc = make()
+
+    @svc.locked("x", shield=True, timeout=0)
+    async def descend(held: HeldLock, depth: int):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await asyncio.Future()
+        return await descend(depth - 1) if depth else held
+
+    async with svc.lock("x") as held:
+        assert await descend(2) is held
+
+
+@pytest.mark.asyncio
+async def test_shielded_call_is_cancelled_while_it_waits_for_the_lock(make, kv: Client):
+    async with Lock(kv, "x"):
+        task = asyncio.create_task(make().locked("x", shield=True)(Work().run)())
+        await eventually(Lock(kv, "x").waiters)
+        task.cancel()
+        assert await ends_cancelled(task)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("shield", [False, True])
+async def test_loss_cancels_the_function_without_a_warning(make, logged, shield):
+    @make().locked("x", shield=shield)
+    async def lose(held: HeldLock):
+        await held.session.close()
+        await eventually(lambda: False)
+
+    with pytest.raises(SessionLostError):
+        await lose()
+    assert not logged()
+
+
+@pytest.mark.asyncio
+async def test_failure_of_a_shielded_function_is_logged_only_after_a_cancellation(make, logged):
+    work = Work()
+
+    @make().locked("x", shield=True)
+    async def fail():
+        await work.run()
+        raise KeyError
+
+    task = await work.cancel(fail())
+    work.may_finish.set()
+    assert await ends_cancelled(task)
+    with pytest.raises(KeyError):
+        await fail()
+    assert [record.exc_info[0] for record in logged()] == [KeyError]
+
+
+@pytest.mark.asyncio
+async def test_anyio_does_not_repeat_its_cancellation_during_a_shielded_function(make):
+    caller = asyncio.current_task()
+    cancellations = []
+
+    @make().locked("x", shield=True)
+    async def work():
+        scope.cancel()
+        for _ in range(100):
+            await asyncio.sleep(0)
+        cancellations.append(caller.cancelling())
+
+    with anyio.CancelScope() as scope:
+        await work()
+    assert scope.cancelled_caught
+    assert cancellations == [1]
+
+
+@pytest.mark.slow
+@pytest.mark.asyncio
+async def test_retry_of_a_shielded_task_waits_for_the_attempt_that_timed_out(make, kv: Client):
+    svc = make()
+    work = Work()
+    calls = []
+
+    @svc.task(timeout=1, retry_delay=0.01, max_tries=100)
+    @svc.locked("x", shield=True)
+    async def export():
+        calls.append(is_handler_of(svc._runtime))
+        await work.run()
+
+    async with svc:
+        await export.enqueue()
+        await work.has_begun.wait()
+        await eventually(Lock(kv, "x").waiters)
+        during = calls.copy()
+        work.may_finish.set()
+        await eventually(lambda: len(calls) > 1)
+    assert during == [True]
+
+
+def test_shield_accepts_a_plain_function_and_rejects_a_context_manager(make):
+    @asynccontextmanager
+    async def block():
+        yield
+
+    assert make(sync.Service).locked("x", shield=True)(lambda: 7)() == 7
+    with pytest.raises(TypeError, match="a with block cannot be shielded"):
+        make(Service).locked("x", shield=True)(block)
+
+
+@pytest.mark.asyncio
+async def test_release_by_a_cancellation_warns_once_for_each_declaration(make, logged):
+    svc = make()
+    work = Work()
+
+    async def function(number: int):
+        await work.run()
+
+    async def block(name: str, **values: int):
+        async with svc.lock(name, **values):
+            await work.run()
+
+    for number in (1, 2):
+        decorated = svc.locked("a/function/{number}")(function)
+        for call in (decorated(number), block("a/template/{n}", n=number), block(f"a/{number}"), block(f"b{number}")):
+            assert await ends_cancelled(await work.cancel(call))
+    assert [record.args[0] for record in logged()] == ["a/function/1", "a/template/1", "a/1", "b1"]
+
+
+@pytest.mark.asyncio
+async def test_cancelled_reentry_and_cancelled_future_do_not_warn(make, logged):
+    svc = make()
+    async with svc.lock("x"):
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0), svc.lock("x"):
+                await asyncio.Future()
+    future = asyncio.Future()
+    future.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        async with svc.lock("x"):
+            await future
+    assert not logged()
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_documented_forms_lose_no_deposit_after_a_disconnect_or_a_timeout(node, namespace):
+    command = [sys.executable, "-m", f"{__package__}.cancelled_requests", node.endpoint, namespace]
+    output = subprocess.check_output(command, cwd=Path(__file__).parents[4], timeout=240)
+    safe = {"disconnect": [120, False], "timeout": [120, False]}
+    assert json.loads(output) == {
+        "fastapi deposit": safe,
+        "fastapi shielded-deposit": safe,
+        "django deposit": safe,
+        "django shielded-deposit": safe,
+        "django unsafe-deposit": {"disconnect": [110, True], "timeout": [110, True]},
+    }
