@@ -217,7 +217,7 @@ class Harness:
 
     async def data(self, name: str) -> str:
         """Put a key without a lease into a queue, and return it."""
-        key = f"{name}/data-{next(self._numbers)}"
+        key = f"{name}/field-{next(self._numbers)}"  # sorts after the hex digits of every lease ID
         self._foreign_keys.add(key)
         await self.other.put(key, "data")
         return key
