@@ -1418,7 +1418,8 @@
         - "serving unhealthy: …"
       fix: |
         Half of the members or more are down or partitioned from this one. **Do not delete any data directory.**
-        [Restore the quorum](../troubleshooting.md#quorum-lost).
+        [Restore the quorum](../troubleshooting.md#quorum-lost). If the other members work, the one that responds with
+        "no leader" may be [stale](server.md#stale-members); its log and its `/health` name the cause.
 
 - heading: "### Member unreachable"
   fixes:

@@ -65,19 +65,26 @@ class NodeStatus(Protocol):
     def is_leaderless(self) -> bool:
         """Whether there has been no leader for an election timeout, or this member cannot keep up with it."""
 
+    @property
+    def reaches_leader(self) -> bool:
+        """Whether this member can forward a request to the leader, which it may do even while it is stale."""
+
     def on_leaderless(self, callback: Callable[[], None]) -> None:
         """Register a callback that runs repeatedly while this member is stale, or has long been without a leader."""
 
 
-def metadata_error(node: NodeStatus, metadata: Mapping[bytes, bytes]) -> KvError | None:
-    """Check a call's metadata: ``hasleader`` requires a leader, and the client API version must be UTF-8."""
+def metadata_error(node: NodeStatus, metadata: Mapping[bytes, bytes], *, is_forwarded: bool = False) -> KvError | None:
+    """Check a call's metadata: ``hasleader`` requires a leader, and the client API version must be UTF-8.
+
+    If the call ``is_forwarded`` to the leader, this member need not be current.
+    """
     if VERSION in metadata:
         try:
             metadata[VERSION].decode()
         except UnicodeDecodeError:
             return errors.InvalidClientApiVersionError()
     if HAS_LEADER in metadata and metadata[HAS_LEADER] == b"true" and node.is_leaderless:
-        return errors.NoLeaderError()
+        return None if is_forwarded and node.reaches_leader else errors.NoLeaderError()
     return None
 
 

@@ -103,6 +103,6 @@ def methods(node: NodeService) -> dict[bytes, UnaryMethod | StreamMethod]:
             read_call(node, "LeaseLeases", LeaseLeasesRequest.FromString, unchecked, node.lease_leases)
         ),
         PREFIX + b"LeaseKeepAlive": StreamMethod(
-            checked(node, lambda stream: KeepAliveCall(node, stream)), endless=True, urgent=True
+            checked(node, lambda stream: KeepAliveCall(node, stream), is_forwarded=True), endless=True, urgent=True
         ),
     }

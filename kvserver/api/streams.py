@@ -86,9 +86,12 @@ class LeaderRequiredCalls:
     """The open calls of one method that require a leader (``hasleader``).
 
     They fail after a long time without one, or when this member cannot keep up with it, so that clients fail over.
+    If the method ``is_forwarded`` to the leader, its calls continue for as long as this member reaches the leader.
     """
 
-    def __init__(self, node: NodeStatus) -> None:
+    def __init__(self, node: NodeStatus, *, is_forwarded: bool = False) -> None:
+        self._node = node
+        self._is_forwarded = is_forwarded
         self._calls: list[StreamCall] = []
         self._size_after_prune = 0
         node.on_leaderless(self._end_all)
@@ -101,6 +104,8 @@ class LeaderRequiredCalls:
         self._calls.append(call)
 
     def _end_all(self) -> None:
+        if self._is_forwarded and self._node.reaches_leader:
+            return
         calls = self._calls
         self._calls = []
         for call in calls:
@@ -207,14 +212,21 @@ class AuthorizedCall(StreamCall):
 
 
 def checked(
-    node: NodeStatus, factory: Callable[[ServerStream], StreamCall], *, for_learners: bool = False
+    node: NodeStatus,
+    factory: Callable[[ServerStream], StreamCall],
+    *,
+    for_learners: bool = False,
+    is_forwarded: bool = False,
 ) -> StreamFactory:
-    """Wrap a stream factory with the metadata and auth checks. Learners reject the call unless ``for_learners``."""
-    bound = LeaderRequiredCalls(node)
+    """Wrap a stream factory with the metadata and auth checks. Learners reject the call unless ``for_learners``.
+
+    A call that ``is_forwarded`` to the leader needs no disk here, so a stale member serves it too.
+    """
+    bound = LeaderRequiredCalls(node, is_forwarded=is_forwarded)
 
     def begin(stream: ServerStream) -> StreamCall:
         metadata = stream.head.metadata
-        error = metadata_error(node, metadata)
+        error = metadata_error(node, metadata, is_forwarded=is_forwarded)
         if error is None and node.is_learner and not for_learners:
             error = learner_error(metadata)
         if error is not None:

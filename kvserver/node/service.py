@@ -836,6 +836,11 @@ class NodeService:
         engine = self._engine
         return engine.staleness.reason != "" or (not engine.leader.id and engine.is_leaderless)
 
+    @property
+    def reaches_leader(self) -> bool:
+        """Whether this member can forward a request to the leader, which it may do even while it is stale."""
+        return self.leader_id != 0 and not self._engine.staleness.is_cut_off
+
     def on_leaderless(self, callback: Callable[[], None]) -> None:
         """Register a callback that runs repeatedly while this member is stale, or has long been without a leader."""
         self._engine.leader.on_leaderless.append(callback)

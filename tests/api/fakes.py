@@ -111,6 +111,7 @@ class FakeNode:
         self.headers = HeaderEncoder(7, 8)
         self.headers.set_term(2)
         self.is_leaderless = False
+        self.reaches_leader = False
         self.is_learner = False
         self.is_restricted = False
         self.users = FakeUsers()

@@ -5,8 +5,12 @@ from __future__ import annotations
 import pytest
 
 from kvserver import errors, limits
+from kvserver.api import lease
+from kvserver.node.core._staleness import StalenessDetector
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.raft import Message, MessageType
+from kvserver.wire.server import StreamMethod
+from tests.api.fakes import FakeHead, FakeStream, as_stream
 from tests.node.cluster import Cluster, running
 from tests.node.shell import Shell, Ticket, failed
 
@@ -176,3 +180,52 @@ def test_leader_whose_main_connections_stall_is_replaced_although_it_confirms_re
         leader.service.confirm_read(Ticket(leader))
         cluster.tick()
     assert any(member.raft.is_leader for member in followers)
+
+
+def send_renewal(member: Shell, lease_id: int) -> FakeStream:
+    """Open a keepalive stream that requires a leader, as the library does, and send one renewal."""
+    method = lease.methods(member.service)[lease.PREFIX + b"LeaseKeepAlive"]
+    assert isinstance(method, StreamMethod)
+    stream = FakeStream(FakeHead({b"hasleader": b"true"}))
+    method.factory(as_stream(stream)).on_message(pb.LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
+    return stream
+
+
+@pytest.mark.parametrize("hears_leader", [True, False])
+def test_stale_member_forwards_renewals_until_it_cannot_reach_the_leader(
+    monkeypatch: pytest.MonkeyPatch, hears_leader: bool
+) -> None:
+    cluster, leader = running()
+    member = cluster.followers()[0]
+    cluster.see_through(leader.propose(pb.LeaseGrantRequest(ID=7, TTL=600)))
+    earlier = send_renewal(member, 7)
+    delay_appends(member, monkeypatch)
+    leader.put(b"k")
+    cluster.until(lambda: member.service.is_leaderless)
+    later = send_renewal(member, 7)
+    cluster.tick(ELECTION_TICKS)
+    assert [earlier.ending, later.ending] == [None, None]
+    assert leader.engine.leases_renewed == 2
+    if hears_leader:
+        cluster.cut = {(member.member_id, leader.member_id)}
+    else:
+        cluster.isolate(member.member_id)
+    cluster.tick(3 * ELECTION_TICKS)
+    assert {stream.ending for stream in (earlier, later, send_renewal(member, 7))} == {(14, "etcdserver: no leader")}
+
+
+@pytest.mark.parametrize(
+    ("size", "entries_per_tick", "is_stale"), [(1, 1, False), (1, 0, False), (3, 1, False), (3, 0, True)]
+)
+def test_leader_with_a_backlog_is_stale_only_if_it_is_stuck_and_has_peers(
+    size: int, entries_per_tick: int, is_stale: bool
+) -> None:
+    cluster, leader = running(size)
+    ticks = 2 * limits.LAGGING_ELECTION_TIMEOUTS * ELECTION_TICKS
+    cluster.see_through(*(leader.put(b"k") for _ in range(ticks)))
+    detector = StalenessDetector(leader.raft, ELECTION_TICKS)
+    for tick in range(ticks):
+        detector.tick(tick * entries_per_tick, is_disk_full=False, is_alone=leader.engine.is_alone)
+        if detector.reason:
+            break
+    assert bool(detector.reason) is is_stale

@@ -44,9 +44,14 @@ class StalenessDetector:
         self._current_ticks = 0
         self.reason = ""
 
-    def tick(self, applied_index: int, *, is_disk_full: bool) -> None:
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether this member's messages do not reach the leader, whatever first made it stale."""
+        return self._unheard_ticks >= self._election_ticks
+
+    def tick(self, applied_index: int, *, is_disk_full: bool, is_alone: bool) -> None:
         """Advance by one tick during which a leader is known."""
-        self._measure(applied_index)
+        self._measure(applied_index, is_alone)
         problem = self._problem(is_disk_full)
         is_current = not problem and not self._unheard_ticks and self._lag_ticks < self._election_ticks
         self._current_ticks = self._current_ticks + 1 if is_current else 0
@@ -57,9 +62,11 @@ class StalenessDetector:
             self.reason = ""
             log.info("this member has caught up with the leader, and accepts clients again")
 
-    def _measure(self, applied_index: int) -> None:
+    def _measure(self, applied_index: int, is_alone: bool) -> None:
         raft = self._raft
-        if applied_index >= self._target_index:
+        # Every member has to apply the leader's backlog, so its clients would be no better off elsewhere.
+        is_busy_leader = raft.is_leader and applied_index > self._applied_index
+        if applied_index >= self._target_index or is_busy_leader or is_alone:
             self._target_index = max(raft.leader_commit_index, raft.commit_index)
             self._lag_ticks = 0
         else:
@@ -72,7 +79,7 @@ class StalenessDetector:
     def _problem(self, is_disk_full: bool) -> str:
         if is_disk_full and self._stuck_ticks:
             return "its disk is full"
-        if self._unheard_ticks >= self._election_ticks:
+        if self.is_cut_off:
             return "its messages do not reach the leader"
         if self._stuck_ticks >= limits.STUCK_ELECTION_TIMEOUTS * self._election_ticks:
             return "it is behind the leader and applies nothing"

@@ -784,7 +784,7 @@ class Engine:
         if not self.raft.leader_id or is_busy_applying:
             return
         was_stale = bool(self.staleness.reason)
-        self.staleness.tick(self.machine.applied_index, is_disk_full=self.is_disk_full)
+        self.staleness.tick(self.machine.applied_index, is_disk_full=self.is_disk_full, is_alone=self.is_alone)
         if self.staleness.reason and not was_stale:
             # Not "no leader", which would promise that the writes have not been executed.
             self._fail_proposals(self._proposals.expire(self._ticks), errors.TimeoutConnectionLostError())
