@@ -1246,6 +1246,7 @@
         - cancelled by the caller
         - the call has ended
         - the client was closed
+        - … was closed before the condition was met
         - the watch was closed before it had started
         - the subscription was closed before it had started
         - registration of … stopped because its client was closed

@@ -192,6 +192,10 @@ class Condition:
         self.error = error
         self.notify_all()
 
+    def close(self, view: object) -> None:
+        """Fail the waiters of a view that will not change again. An earlier error is kept, since it names the cause."""
+        self.end(self.error or RuntimeError(f"{view!r} was closed before the condition was met"))
+
     def resume(self) -> None:
         """Undo :meth:`end` for future waiters."""
         self.error = None

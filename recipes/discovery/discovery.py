@@ -139,7 +139,7 @@ class Discovery(Openable):
         self._opening = None
         self._loop = None
         self._lock = _thread.RLock()
-        self._known = InstanceSet(self._known.by_id, object())
+        self._known = InstanceSet(self._known.by_id, object(), self._grace.last_resort)
         if self._grace.records:
             self._client._core.resume_in_child(self._grace.restart_timers)
 
@@ -201,6 +201,8 @@ class Discovery(Openable):
         known = self._known
         wanted = _NO_TAGS if tags == () else frozenset(as_tuple(tags))
         matching = known.available(wanted)
+        if known.last_resort is not None and not (without(matching, exclude) if exclude else matching):
+            matching = known.last_resort.available(wanted) or matching
         if not matching:
             raise NoInstanceError(self._no_instance_message(known, wanted))
         candidates = matching if self._outliers is None else self._outliers.keep(matching)
@@ -309,6 +311,7 @@ class Discovery(Openable):
 
         Raises:
             TimeoutError: The condition was not met in time.
+            RuntimeError: The view was closed before the condition was met.
         """
         if (loop := self._loop) is not None and loop is not asyncio.get_running_loop():
             return await run_on_loop(self.wait_for(condition, timeout=timeout), loop)
@@ -341,7 +344,7 @@ class Discovery(Openable):
         events = self._apply(changes, instances)
         events += self._apply(self._grace.take_replaced(instances.values()), instances)
         self._grace.review_soon()
-        self._known = InstanceSet(instances, self._known.view_key)
+        self._known = InstanceSet(instances, self._known.view_key, self._grace.last_resort)
         self._mirror.publish_revision()
         if self._cache is not None:
             self._cache.save(self._grace.records | self._mirror.state)
@@ -362,10 +365,11 @@ class Discovery(Openable):
                 instances[instance_id] = after
                 if before != after:
                     events.append(InstanceChange("changed" if before else "added", after, change.revision))
-            elif before is not None:
+                continue
+            if self._outliers is not None:  # An unlisted instance may have been called as a last resort.
+                self._outliers.forget(instance_id)
+            if before is not None:
                 del instances[instance_id]
-                if self._outliers is not None:
-                    self._outliers.forget(instance_id)
                 events.append(InstanceChange("removed", before, change.revision))
         return events
 
@@ -424,6 +428,7 @@ class Discovery(Openable):
         self._loop = None
         self._listeners.close()
         self._grace.close()
+        self._condition.close(self)
         await self._mirror.close()
         if self._cache is not None:
             await self._cache.close()

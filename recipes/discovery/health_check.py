@@ -45,16 +45,18 @@ HUNG_CALLS_MAX = 64
 """Calls that may hang at a time. One outage would need years to reach it; many separate ones can."""
 
 
-def check_of(check: Check | str | None, address: str, timeout: float) -> Check | None:
+def check_of(check: Check | str | None, address: str, timeout: float, service: str = "") -> Check | None:
     """Return the function for a ``check=`` argument, which may be ``"tcp"``, a URL or a path."""
     if not isinstance(check, str):
         return check
     target = check
+    virtual_host = ""
     if check.startswith("/"):
+        virtual_host = service  # Callers send the service's name as the host.
         scheme, _, rest = address.rpartition("://")
         target = f"{'https' if scheme.lower() == 'https' else 'http'}://{rest.partition('/')[0]}{check}"
     try:
-        return NetworkCheck(target, address, timeout * CHECK_SHARE_MAX).verify
+        return NetworkCheck(target, address, timeout * CHECK_SHARE_MAX, virtual_host=virtual_host).verify
     except ValueError as error:
         hint = "" if "://" in target else ", or a path that starts with a slash"
         raise ValueError(f"check={hide_url_passwords(check)!r}: {error}{hint}") from None

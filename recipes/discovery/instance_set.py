@@ -60,14 +60,20 @@ class InstanceSet:
     Args:
         by_id: The instances. It must not change afterwards.
         view_key: Distinguishes this view's filters from those of other views that share a strategy.
+        last_resort: Unlisted instances, for calls that no listed one can take.
     """
 
     # Hot: tests/bench/reads.py.
-    __slots__ = ("_sorted", "_tagged", "by_id", "view_key")
+    __slots__ = ("_sorted", "_tagged", "by_id", "last_resort", "view_key")
 
-    def __init__(self, by_id: Mapping[str, Instance], view_key: Hashable) -> None:
+    def __init__(
+        self, by_id: Mapping[str, Instance], view_key: Hashable, last_resort: Mapping[str, Instance] | None = None
+    ) -> None:
         self.by_id = by_id
         self.view_key = view_key
+        self.last_resort: InstanceSet | None = None
+        if last_resort:
+            self.last_resort = InstanceSet(last_resort, (view_key, "last resort"))
         self._sorted: tuple[Instance, ...] | None = None
         self._tagged: dict[frozenset[str], Candidates] = {}
 

@@ -7,7 +7,7 @@ import logging
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
 from functools import partial
-from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
+from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 
 from recipes._base.loggers import get_logger
 from recipes._base.url_passwords import hide_url_passwords
@@ -84,13 +84,21 @@ class NetworkCheck(Probe):
         seconds: The timeout of one check.
         label: What the log calls the check.
         log: The logger for failures.
+        virtual_host: A ``Host`` header to try if the application rejects the URL's own.
 
     Raises:
         ValueError: The target is none of these.
     """
 
     def __init__(
-        self, target: str, address: str, seconds: float, label: str = "", log: logging.Logger = logger
+        self,
+        target: str,
+        address: str,
+        seconds: float,
+        label: str = "",
+        log: logging.Logger = logger,
+        *,
+        virtual_host: str = "",
     ) -> None:
         if target.lower() == "tcp":
             target = f"tcp://{address.rpartition('://')[2]}"
@@ -100,10 +108,11 @@ class NetworkCheck(Probe):
         except ValueError:  # its message may quote a part of the password
             raise ValueError("invalid host or port; in a password, percent-encode special characters") from None
         host = url.hostname
+        problem: Callable[[], Awaitable[str]]
         if url.scheme == "tcp" and host and port:
             problem = partial(_connect, host, port)
         elif url.scheme in ("http", "https") and host:
-            problem = partial(_request, url, seconds)
+            problem = _HttpCheck(url, seconds, virtual_host).problem
         else:
             raise ValueError("expected http://HOST:PORT/PATH, https://..., tcp://HOST:PORT or tcp")
         super().__init__(problem, seconds, label or f"the health check {target}", log)
@@ -123,22 +132,47 @@ def _authorization(url: SplitResult) -> dict[str, str]:
     return {"Authorization": f"Basic {b64encode(credentials).decode()}"}
 
 
-async def _request(url: SplitResult, seconds: float) -> str:
+class _HttpCheck:
+    """Requests a URL with the ``Host`` header that the application last accepted, since it may log each rejection."""
+
+    def __init__(self, url: SplitResult, seconds: float, virtual_host: str) -> None:
+        self._url = url
+        self._seconds = seconds
+        self._host_headers: list[dict[str, str]] = [{}]
+        if virtual_host:
+            self._host_headers.append({"Host": quote(virtual_host)})
+
+    async def problem(self) -> str:
+        rejections: dict[str, str] = {}  # the first description of each distinct response
+        for header in self._host_headers:
+            status, problem = await _request(self._url, self._seconds, header)
+            # Frameworks respond to an unknown host with a redirect, 400, 403, 404 or 421.
+            if not 300 <= status < 500:
+                self._host_headers = [header, *(other for other in self._host_headers if other != header)]
+                return problem
+            rejections.setdefault(problem, f"{problem} (with Host: {header['Host']})" if header else problem)
+        return "; ".join(rejections.values())
+
+
+async def _request(url: SplitResult, seconds: float, headers: dict[str, str]) -> tuple[int, str]:
+    """Return the status, or 0 without a response, and what is wrong."""
     from tornado.httpclient import AsyncHTTPClient, HTTPClientError
     from tornado.httputil import HTTPInputError
 
-    async def fetch() -> str:
+    async def fetch() -> tuple[int, str]:
         try:
-            await AsyncHTTPClient().fetch(
+            response = await AsyncHTTPClient().fetch(
                 url._replace(netloc=url.netloc.rpartition("@")[2]).geturl(),
-                headers=_authorization(url),
+                headers=_authorization(url) | headers,
                 request_timeout=seconds,
                 follow_redirects=False,
                 user_agent="kvctl",
                 streaming_callback=lambda _: None,
             )
-        except (HTTPClientError, HTTPInputError, OSError) as error:
-            return str(error) or type(error).__name__
-        return ""
+        except HTTPClientError as error:
+            return error.code, str(error)
+        except (HTTPInputError, OSError) as error:
+            return 0, str(error) or type(error).__name__
+        return response.code, ""
 
     return await asyncio.shield(fetch())  # Tornado cannot cancel a request, and logs the failure of an abandoned one

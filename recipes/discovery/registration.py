@@ -249,6 +249,7 @@ class Registration(Openable):
         session = await self._live_session()
         # 3. Put the record.
         instance = self._instance
+        self._stored = None  # registered() waits for this put even if it only restores the same record.
         self._put_revision = await self._put(session)
         self.registrations += 1
         # 4. Watch its key. A deletion, a foreign write or the loss of the session marks the record as dirty.

@@ -2,7 +2,8 @@
 
 The outage may have cut off the instances too. Their leases have then expired although they keep serving, and they
 register again when they reconnect. A view that reconnects first must not drop them all in the meantime. Once most
-instances have a record again, the view stops using the rest: they may have withdrawn, and their ports may be reused.
+instances have a record again, the view stops listing the rest: they may have withdrawn, and their ports may be reused.
+Until their grace period ends they remain a last resort, for calls that no listed instance can take.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ class _Kept:
     instance: Instance
     record: kv_pb2.KeyValue
     timer: asyncio.TimerHandle
+    is_listed: bool = True
 
 
 class RemovalGrace:
@@ -36,8 +38,8 @@ class RemovalGrace:
 
     Args:
         mirror: The view's mirror.
-        remove: Applies the removals when the grace period ends.
-        count_available: Returns how many instances of the view are up, including those that are kept.
+        remove: Applies the removals when instances become a last resort, and when their grace period ends.
+        count_available: Returns how many instances of the view are up, including those that are kept and listed.
     """
 
     def __init__(
@@ -54,6 +56,11 @@ class RemovalGrace:
         """The last records of the instances that are kept."""
         return {key: kept.record for key, kept in self._kept.items()}
 
+    @property
+    def last_resort(self) -> dict[str, Instance]:
+        """The instances that are kept but no longer listed, by ID."""
+        return {kept.instance.id: kept.instance for kept in self._kept.values() if not kept.is_listed}
+
     def delays(self, change: Change, instance: Instance | None) -> bool:
         """Return whether a change is a removal that has to wait. Any other change ends its key's grace period.
 
@@ -61,6 +68,8 @@ class RemovalGrace:
             change: A change that the mirror reports.
             instance: What the view has for that key.
         """
+        if change.old is None and change.new is None:  # The removal comes from this class, not from the store.
+            return False
         self._forget(change.key)
         if change.new is not None or change.old is None or instance is None:
             return False
@@ -81,17 +90,23 @@ class RemovalGrace:
         return [self._take(key) for key, kept in list(self._kept.items()) if kept.instance.address in addresses]
 
     def review_soon(self) -> None:
-        """Plan to end the grace periods if most instances are registered by then."""
-        if self._kept and self._review is None:
+        """Plan to stop listing the kept instances if most instances are registered by then."""
+        if self._review is None and self._listed_keys():
             loop = asyncio.get_running_loop()
             self._review = loop.call_later(SETTLE_SECONDS, self._remove_minority, context=Context())
 
+    def _listed_keys(self) -> list[bytes]:
+        return [key for key, kept in self._kept.items() if kept.is_listed]
+
     def _remove_minority(self) -> None:
         self._review = None
+        listed = self._listed_keys()
         if self._mirror.stale_seconds:  # the view may not have seen all removals
             self.review_soon()
-        elif 0 < 2 * len(self._kept) < self._count_available():
-            self._remove([self._take(key) for key in list(self._kept)])
+        elif 0 < 2 * len(listed) < self._count_available():
+            for key in listed:
+                self._kept[key].is_listed = False
+            self._remove([self._removal(key) for key in listed])
 
     def _cancel_review(self) -> None:
         if self._review is not None:
@@ -121,8 +136,11 @@ class RemovalGrace:
             self._remove([self._take(key)])
 
     def _take(self, key: bytes) -> Change:
-        """Return a removal that is not delayed again, since it has no previous record."""
         self._forget(key)
+        return self._removal(key)
+
+    def _removal(self, key: bytes) -> Change:
+        """Return a removal that is not delayed again, since it has no previous record."""
         return Change(key, None, None, self._mirror.revision)
 
     def _forget(self, key: bytes) -> None:

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from datetime import timedelta
 from types import MappingProxyType
-from typing import Any
+from typing import Any, NamedTuple
 
 from recipes._base.instance import Instance, Status
 from recipes._base.loggers import get_logger
@@ -42,9 +42,18 @@ REPLACEMENT_SECONDS = 30
 _STATUS_BY_VALUE = {status.value.encode(): status for status in Status}
 
 
+class _Write(NamedTuple):
+    """The values that a worker has stored under a lease. None stands for a key that does not exist."""
+
+    lease_id: int = 0
+    record: bytes | None = None
+    request: bytes | None = None
+
+
 class SharedRegistration(Registration):
     """A registration that the worker processes of one server share."""
 
+    _last_write = _Write()
     _saw_undo = False  # a worker of release 0.4.0 removes the undo from the record, and leaves the request's key
 
     @classmethod
@@ -70,7 +79,7 @@ class SharedRegistration(Registration):
         )
         ttl = check_ttl(ttl)
         interval = check_interval or ttl / 3
-        function = check_of(check, address, check_timeout or interval)
+        function = check_of(check, address, check_timeout or interval, service)
         return cls(client, instance, ttl, Native(), function, interval, wait=False, check_timeout=check_timeout)
 
     def change(self, fields: Mapping[str, Any]) -> None:
@@ -90,30 +99,39 @@ class SharedRegistration(Registration):
         return f"{self._workers}{session.lease_id:x}"
 
     async def _write(self, instance: Instance, session: Session) -> int:
-        """Put the record with the status that an operator has requested, and this worker's key."""
+        """Put the record with the status that an operator has requested, and this worker's key.
+
+        The first attempt assumes that both keys are as this worker left them. A conflict returns their real values.
+        """
         request_key = requested_status_key(instance.service, instance.id)
+        lease_id, record, request = self._last_write
+        if lease_id != session.lease_id:  # The record has probably ended with the previous lease.
+            record = None
         while True:
             was_undone = self._saw_undo
-            found = await self._client.txn(then=[Get(self._key), Get(request_key)])
-            record = found.range(0).first
-            request = found.range(1).first
-            wish = None if record is None else self._requested_status_in(record.value)
+            wish = None if record is None else self._requested_status_in(record)
             if wish is None and request is not None and not was_undone:
-                wish = _STATUS_BY_VALUE.get(request.value)
+                wish = _STATUS_BY_VALUE.get(request)
             self._requested_status = None if wish is Status.UP else wish
+            new_record = self._encode(self.instance)
+            new_request = None if self._requested_status is None else self._requested_status.value.encode()
             then: list[Operation] = [
-                Put(self._key, self._encode(self.instance), lease=session),
+                Put(self._key, new_record, lease=session),
                 Put(self._worker_key(session), own_identity(), lease=session),
             ]
-            if self._requested_status is not None:
-                then.append(Put(request_key, self._requested_status.value))
+            if new_request is not None:
+                then.append(Put(request_key, new_request))
             elif request is not None:
                 then.append(Delete(request_key))
-            when = [_has_same_value(self._key, record), _has_same_value(request_key, request)]
-            if written := await self._client.txn(when=when, then=then):
+            when = [_has_value(self._key, record), _has_value(request_key, request)]
+            result = await self._client.txn(when=when, then=then, otherwise=[Get(self._key), Get(request_key)])
+            if result.succeeded:
+                self._last_write = _Write(session.lease_id, new_record, new_request)
                 if was_undone:
                     self._saw_undo = False
-                return written.revision
+                return result.revision
+            record = _value_of(result.range(0).first)
+            request = _value_of(result.range(1).first)
 
     def _encode(self, instance: Instance) -> bytes:
         return self._format.encode(instance, self._ttl) or b""
@@ -169,7 +187,7 @@ class SharedRegistration(Registration):
         workers = list(found.range(1))
         record = found.range(2).first
         siblings = [worker for worker in workers if not has_exited(worker.value.decode(errors="replace"))]
-        when = [_has_same_value(self._key, record)]  # an operator's request must not be overwritten
+        when = [_has_value(self._key, _value_of(record))]  # an operator's request must not be overwritten
         if not siblings:
             if record is not None:
                 wish = self._requested_status_in(record.value)
@@ -192,6 +210,10 @@ class SharedRegistration(Registration):
         return is_replaced or bool(siblings)
 
 
-def _has_same_value(key: str | bytes, item: KeyValue | None) -> Compare:
+def _value_of(item: KeyValue | None) -> bytes | None:
+    return None if item is None else item.value
+
+
+def _has_value(key: str | bytes, value: bytes | None) -> Compare:
     """Compare values, not revisions: workers that start together write the same one, and need not conflict."""
-    return CreateRevision(key) == 0 if item is None else Value(key) == item.value
+    return CreateRevision(key) == 0 if value is None else Value(key) == value

@@ -512,7 +512,8 @@ class BaseService(Generic[Enqueued]):
                 stands for this machine's address.
             check: The health check. The instance is listed only while it passes. ``"tcp"`` checks that the port accepts
                 connections. A URL, or a path such as ``"/healthz"``, must respond with 2xx. A function must return
-                True, or a response object with a status below 400. None disables the check.
+                True, or a response object with a status below 400. None disables the check. If a path responds with 3xx
+                or 4xx, the check also tries the service's name as the ``Host`` header, which is what callers send.
             drain: Seconds that callers get to stop choosing the instance before its port closes.
             metadata: Key-value labels.
             tags: Tags that callers can filter by.

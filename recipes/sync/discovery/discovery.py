@@ -176,6 +176,7 @@ class Discovery(Openable):
 
         Raises:
             TimeoutError: The condition was not met in time.
+            RuntimeError: The view was closed before the condition was met.
         """
         return cast(
             "Discovery",

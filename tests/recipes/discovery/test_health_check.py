@@ -7,7 +7,7 @@ import logging
 import threading
 from base64 import b64encode
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from typing import Any
 
 import pytest
@@ -15,6 +15,7 @@ import pytest
 import recipes
 from recipes import sync
 from recipes.discovery import health_check
+from recipes.discovery.network_check import ProbeFailedError
 from recipes.testing import EmbeddedNode
 from tests.recipes.discovery.both_apis import both_apis, entered
 from tests.support.waiting import eventually
@@ -166,3 +167,49 @@ async def test_invalid_url_is_rejected_without_its_password(url: str) -> None:
     with pytest.raises(ValueError, match="ops:<secret>@localhost") as raised:
         recipes.Service("web").register(port=80, check=url)
     assert "hunter" not in str(raised.value)
+
+
+@asynccontextmanager
+async def virtual_hosts(**statuses: int) -> AsyncIterator[tuple[str, list[str]]]:
+    """Serve one status for the host ``web``, and one for the ``address``. Yield the address and the hosts requested."""
+    hosts = []
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        hosts.append("web" if b"Host: web\r\n" in await reader.readuntil(b"\r\n\r\n") else "address")
+        writer.write(b"HTTP/1.1 %d Status\r\nContent-Length: 0\r\n\r\n" % statuses[hosts[-1]])
+        writer.close()
+
+    async with await asyncio.start_server(respond, "127.0.0.1") as server:
+        yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}", hosts
+
+
+@pytest.mark.parametrize(
+    ("address_status", "web_status", "requested", "problem"),
+    [
+        (200, 400, "address address", ""),
+        (400, 200, "address web web", ""),
+        (301, 200, "address web web", ""),
+        (503, 200, "address address", "HTTP 503"),
+        (400, 503, "address web web", "HTTP 503"),
+        (400, 404, "address web address web", "HTTP 400.*HTTP 404.*Host: web"),
+    ],
+)
+async def test_path_check_sends_the_service_name_as_the_host_if_the_address_is_rejected(
+    address_status: int, web_status: int, requested: str, problem: str
+) -> None:
+    async with virtual_hosts(address=address_status, web=web_status) as (address, hosts):
+        check: Any = health_check.check_of("/healthz", address, 30, "web")
+        for _ in range(2):
+            with pytest.raises(ProbeFailedError, match=problem) if problem else nullcontext():
+                await check()
+    assert hosts == requested.split()
+
+
+@both_apis
+async def test_instance_that_accepts_only_its_service_name_is_listed(api: Any, svc: Any) -> None:
+    async with virtual_hosts(address=400, web=200) as (address, _):
+        svc.register(address=address, check="/healthz", check_interval=60, drain=0)
+        bare = api.Registry(svc.client).register("web", address, check="/healthz", check_interval=60)
+        view = svc.discover("web")
+        async with entered(svc), entered(bare):
+            await eventually(lambda: len(view.available) == 2)

@@ -336,3 +336,15 @@ async def test_unexpected_error_stops_the_registration_and_fails_its_waiters(
         await registration.update(weight=2, timeout=SECONDS_MAX)
     assert scene.requests.sent == ["Txn"]
     assert warning_levels(caplog) == ["ERROR"]
+
+
+async def test_registered_waits_for_the_put_that_restores_the_record(scene: Scene, registration: Registration) -> None:
+    released = asyncio.Event()
+    scene.requests.before("Txn", released.wait)
+    await scene.delete()
+    await eventually(lambda: scene.requests.in_flight)
+    with pytest.raises(TimeoutError):
+        await registration.registered(timeout=0.01)
+    released.set()
+    await registration.registered(timeout=SECONDS_MAX)
+    assert await scene.kv.get(KEY) is not None

@@ -15,6 +15,7 @@ import pytest_asyncio
 from recipes import Client, Registry, Session, SessionState
 from recipes._core import prefix_mirror
 from recipes.discovery import removal_grace
+from recipes.errors import NoInstanceError
 from recipes.testing import FaultProxy, compact
 from tests.recipes.discovery.both_apis import both_apis, entered
 from tests.support.platforms import needs_fork
@@ -31,7 +32,7 @@ class Fleet:
         self.session = session
         self.link = link
 
-    async def add(self, name: str, **fields: str) -> None:
+    async def add(self, name: str, **fields: object) -> None:
         await self.kv.put(f"services/web/{name}", {"address": f"{name}:1", **fields}, lease=self.session)
 
     async def remove(self, names: str) -> None:
@@ -183,10 +184,12 @@ async def test_grace_period_ends_in_a_forked_child(endpoint: str, namespace: str
 
 
 @both_apis
-async def test_grace_period_ends_once_most_instances_are_registered_again(
+async def test_missing_instance_is_a_last_resort_once_most_are_registered_again(
     fleet: Fleet, view: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(removal_grace, "SETTLE_SECONDS", 0.3)
+    await fleet.add("c", tags=["gpu"])
+    await eventually(lambda: view.instances[2].tags)
     async with fleet.outage(view):
         await fleet.remove("abc")
     await eventually(lambda: not view.stale_seconds)
@@ -195,3 +198,11 @@ async def test_grace_period_ends_once_most_instances_are_registered_again(
     assert len(view.instances) == 3
     await fleet.add("b")
     await lists(view, "ab")
+    assert {view.pick().id for _ in range(6)} == {"a", "b"}
+    assert view.pick(exclude=view.available[:1]).id == "b"
+    assert view.pick(exclude=view.available).id == "c"
+    assert view.pick(tags=["gpu"]).id == "c"
+    await fleet.add("c", tags=["gpu"], status="draining")
+    await lists(view, "abc")
+    with pytest.raises(NoInstanceError):
+        view.pick(tags=["gpu"])

@@ -118,7 +118,20 @@ def test_each_missed_removal_postpones_the_count_but_other_changes_do_not(view: 
     assert view.removed_after(0.75) == ""
     view.register("c")
     assert view.removed_after(0.25) == "ab"
-    assert view.timers.pending == 0
+    assert view.timers.pending == 2  # the two grace periods
+
+
+def test_minority_is_a_last_resort_until_it_registers_or_is_replaced_or_its_grace_period_ends(view: View) -> None:
+    view.available = 7
+    view.miss("abc")
+    assert not view.grace.last_resort
+    assert view.removed_after(1) == "abc"
+    view.register("b")
+    view.grace.take_replaced([Instance("web", "d", "c:1")])
+    assert view.removed_after(13.5) == "abc"
+    assert view.grace.last_resort == {"a": UP}
+    view.timers.advance(0.5)
+    assert not view.grace.last_resort
 
 
 def test_minority_is_not_counted_during_an_outage(view: View) -> None:

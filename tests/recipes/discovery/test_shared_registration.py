@@ -18,6 +18,7 @@ from recipes.discovery.keys import requested_status_key, workers_prefix
 from recipes.discovery.process_identity import own_identity
 from recipes.discovery.shared_registration import SharedRegistration
 from recipes.errors import UnavailableError
+from recipes.testing import expire_session
 from tests.recipes.discovery.interception import (
     Requests,
     has_seen,
@@ -128,7 +129,7 @@ async def test_check_interval_defaults_to_a_third_of_the_ttl_and_the_timeout_to_
     client: Client, monkeypatch: pytest.MonkeyPatch, options: dict[str, float], interval: float, timeout: float
 ) -> None:
     seconds = []
-    monkeypatch.setattr(shared_registration, "check_of", lambda check, address, limit: seconds.append(limit) or bool)
+    monkeypatch.setattr(shared_registration, "check_of", lambda check, address, limit, _: seconds.append(limit) or bool)
     monkeypatch.setattr(registration, "HealthCheck", lambda client, check, period, *rest: seconds.append(period))
     create(client, check="tcp", **options).discard()
     assert seconds == [timeout, interval]
@@ -178,16 +179,15 @@ async def test_request_in_the_record_overrides_the_stored_one(server: Server) ->
 
 @pytest.mark.parametrize("has_record", [False, True])
 @pytest.mark.parametrize("place", ["record", "key"])
-async def test_request_between_a_read_and_its_write_is_not_overwritten(
-    server: Server, place: str, has_record: bool
-) -> None:
+async def test_request_just_before_a_write_is_not_overwritten(server: Server, place: str, has_record: bool) -> None:
     sibling = await server.add_sibling()
     if has_record:
         await server.write(sibling)
+        server.requests.allow("Txn")  # This attempt conflicts, and reads the record.
     if place == "record":
-        server.requests.after("Txn", lambda: server.write(sibling, wish="draining"))
+        server.requests.before("Txn", lambda: server.write(sibling, wish="draining"))
     else:
-        server.requests.after("Txn", lambda: server.kv.put(REQUEST_KEY, "draining"))
+        server.requests.before("Txn", lambda: server.kv.put(REQUEST_KEY, "draining"))
     await server.start()
     assert await server.record() == ("draining", "draining", server.lease)
     assert await server.request() == "draining"
@@ -199,9 +199,26 @@ async def test_sibling_that_writes_the_same_value_causes_no_conflict(server: Ser
     await server.start()
     item: Any = await server.kv.get(KEY)
     server.requests.sent.clear()
-    server.requests.after("Txn", lambda: server.kv.put(KEY, item.value, lease=sibling))
+    server.requests.before("Txn", lambda: server.kv.put(KEY, item.value, lease=sibling))
     await server.worker.update(weight=2, timeout=SECONDS_MAX)
-    assert len(server.requests.sent) <= 2
+    assert server.requests.sent == ["Txn"]
+
+
+@pytest.mark.parametrize(("request_", "conflicts"), [(None, 0), ("draining", 1)])
+async def test_registration_update_and_new_lease_take_one_txn_each(
+    server: Server, request_: str | None, conflicts: int
+) -> None:
+    if request_:
+        await server.kv.put(REQUEST_KEY, request_)
+    await server.start()
+    with withheld_events(server.client):
+        await server.worker.update(weight=2, timeout=SECONDS_MAX)
+        assert server.worker.session is not None
+        await expire_session(server.worker.session)
+        await server.worker.registered(timeout=SECONDS_MAX)
+    assert server.worker.registrations == 3
+    assert server.requests.sent.count("Txn") == 3 + conflicts
+    assert await server.request() == request_
 
 
 @pytest.mark.parametrize(("wish", "expected"), [("up", None), ("down", "draining"), (None, "draining")])

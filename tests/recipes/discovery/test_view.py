@@ -12,6 +12,7 @@ import pytest_asyncio
 
 from kvserver.errors import Code
 from recipes import (
+    Cache,
     Client,
     ClientError,
     Discovery,
@@ -397,3 +398,15 @@ async def test_forked_child_ends_the_grace_period_on_its_own_timer(
     monkeypatch.setattr(removal_grace, "GRACE_SECONDS", 0.001)
     simulate_fork(client, monkeypatch, Discovery, Mirror)
     await eventually(lambda: ids(in_grace.instances) == "ab")
+
+
+@pytest.mark.parametrize("kind", [Discovery, Cache])
+async def test_close_fails_the_waiters_whose_condition_is_not_met(client: Client, kind: Any) -> None:
+    async with kind(client, "web") as view:
+        waiting = asyncio.ensure_future(view.wait_for(lambda _: False, timeout=SECONDS_MAX))
+        await asyncio.sleep(0)
+    with pytest.raises(RuntimeError, match="was closed before"):
+        await waiting
+    with pytest.raises(RuntimeError, match="was closed before"):
+        await view.wait_for(lambda _: False, timeout=SECONDS_MAX)
+    assert await view.wait_for(lambda _: True) is view
