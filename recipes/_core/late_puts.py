@@ -26,7 +26,10 @@ def delete_if_put_late(
     value_hashes: Set[int] | None = None,
     is_in_use: Callable[[bytes], bool] = lambda _: False,
 ) -> None:
-    """For :data:`LATE_SECONDS`, delete a key in the background whenever a delayed put attaches it to a lease.
+    """Delete a key in the background whenever a delayed put attaches it to a lease.
+
+    A unique key, such as a lock's, is watched until the lease ends: a member can stay frozen for any time, and the key
+    would block every other contender. Other keys may be put again on purpose, so they get :data:`LATE_SECONDS`.
 
     Args:
         client: The client.
@@ -55,11 +58,13 @@ class _LatePut:
         self._lease = lease
         self._key = key
         self._value_hashes = value_hashes
+        self._is_unique = value_hashes is None
         self._is_in_use = is_in_use
 
     async def run(self) -> None:
         try:
-            await first_of(self._retry(self._watch), asyncio.sleep(LATE_SECONDS), self._lease.lost.wait())
+            time_limit = [] if self._is_unique else [asyncio.sleep(LATE_SECONDS)]
+            await first_of(self._retry(self._watch), *time_limit, self._lease.lost.wait())
             await self._retry(self._delete_if_orphaned)  # an outage may have hidden a put from the watch
         except (RuntimeError, StopAsyncIteration):
             if not self._client._core.channel.closed:  # otherwise the key expires with the lease
@@ -89,6 +94,7 @@ class _LatePut:
             poll,
             puts=True,
             is_absolute=True,
+            has_fallback=not self._is_unique,  # A watch without a time limit must cause no requests.
             skip_while=lambda: self._is_in_use(self._key),
             timeout=None,
             what=f"a delayed put of {self._key!r} may still arrive",

@@ -30,6 +30,7 @@ async def wait_until(
     puts: bool = False,
     deletes: bool = False,
     is_absolute: bool = False,
+    has_fallback: bool = True,
     skip_while: Callable[[], bool] = lambda: False,
     timeout: float | timedelta | None,
     what: str,
@@ -42,6 +43,7 @@ async def wait_until(
         puts: Whether a put of that key triggers a poll.
         deletes: Whether a deletion triggers a poll.
         is_absolute: Whether the key already includes its namespace.
+        has_fallback: Whether to poll periodically while the watch is silent.
         skip_while: While this returns True, nothing triggers a poll.
         timeout: Seconds to wait, or None to wait forever.
         what: Describes the unmet condition, for the error message.
@@ -59,13 +61,13 @@ async def wait_until(
                 return found
             spec = WatchSpec(key if is_absolute else client.namespace + key, puts=puts, deletes=deletes)
             async with Watcher(client._core.watches, spec, revision + 1, 0) as events:
-                await _until_poll_is_due(events, skip_while)
+                await _until_poll_is_due(events, skip_while, has_fallback)
 
 
-async def _until_poll_is_due(events: Watcher, skip_while: Callable[[], bool]) -> None:
+async def _until_poll_is_due(events: Watcher, skip_while: Callable[[], bool], has_fallback: bool) -> None:
     while True:
         try:
-            await events.next(POLL_SECONDS * random.uniform(0.5, 1))
+            await events.next(POLL_SECONDS * random.uniform(0.5, 1) if has_fallback else None)
         except CompactedError:
             return
         except TimeoutError:

@@ -1,13 +1,16 @@
-"""``put(ttl=, if_absent=)``: keys that expire on shared leases, and a create that survives a lost response.
+"""``put(ttl=, if_absent=)``: keys that expire on shared leases, and a create that recognizes its own write.
 
-The retry of a create may find the key. Its value cannot show who put it, since competing clients often put the same
+A create whose response is lost is never resent. The first attempt could still arrive after the key has been deleted,
+and create it again. Fencing that attempt would take a key of the library's among the application's own.
+
+The client reads the key instead. Its value cannot show who put it, since competing clients often put the same
 one. So creates use leases that only this client knows, and the key is the call's own if it was created
 
 - on such a lease;
 - after every create that this client has completed before the call.
 
 For that, the client runs one create per key at a time, and changes its leases when a create ends without an outcome.
-A key without ``ttl`` has no such mark: if it has the same value, the outcome stays unknown.
+A key without ``ttl`` has no such mark: its outcome stays unknown.
 """
 
 from __future__ import annotations
@@ -21,16 +24,15 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Protocol
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from recipes._base.arguments import duration, in_seconds
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.loop_bypass import to_loop
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
-from recipes.client.retry import AttemptTimeout, Retry
+from recipes.client.retry import Retry
 from recipes.client.shared_lease import KEEP_SECONDS_MAX, LeaseClient, SharedLease
-from recipes.client.txn import Compare, CreateRevision, Get, Operation, Put
+from recipes.client.txn import Compare, CreateRevision, Operation, Put
 from recipes.client.types import KeyValue, PutResult, TxnResult, lease_id_of
 from recipes.errors import (
     ClientError,
@@ -121,9 +123,8 @@ class _PutCall:
         self._ttl = ttl
         self._retry = Retry(logger, f"put of {put.key!r}", on=is_outage, seconds=seconds)
         self._deadline = now() + seconds
-        self._leases_used: set[int] = set()
-        self._doubt: ClientError | None = None  # the error of an attempt that may have been applied
-        self._is_in_flight = False
+        self._lease_id = 0  # of the latest attempt
+        self._may_have_written = False
 
     @property
     def _timeout(self) -> float:
@@ -145,7 +146,7 @@ class _PutCall:
         try:
             result = await self._create(creates.scope, after=creates.revision)
         except BaseException:
-            if self._doubt is not None or self._is_in_flight:
+            if self._may_have_written:
                 creates.scope = secrets.token_hex()  # a later call must not take this call's key for its own
             raise
         finally:
@@ -156,35 +157,37 @@ class _PutCall:
 
     async def _create(self, scope: str, *, after: int) -> PutResult | None:
         absent = CreateRevision(self._put.key) == 0
-        try:
-            result = await self._retry.call(lambda: self._commit([absent], scope))
-            if result.succeeded:
-                return _put_result(result)
-            if self._doubt is None:
-                return None
-            created = await self._as_created(result.range(0)[0])
-        except ClientError as error:
-            if isinstance(self._doubt, OutcomeUnknownError) and error is not self._doubt:
-                raise self._doubt from error
-            raise
-        if created is None or created.value != self._put.value or created.lease_id not in self._leases_used:
-            return None
+        while True:
+            try:
+                result = await self._commit([absent], scope)
+            except OutcomeUnknownError as doubt:
+                return await self._confirm(doubt, after=after)
+            except ClientError as error:
+                await self._retry.after(error)
+                if self._retry.remaining <= 0:
+                    raise
+            else:
+                return _put_result(result) if result.succeeded else None
+
+    async def _confirm(self, doubt: OutcomeUnknownError, *, after: int) -> PutResult:
+        """Return the result of an attempt whose response was lost. Raise ``doubt`` unless it has created the key."""
         if self._ttl is None:
-            raise OutcomeUnknownError(
-                Code.UNAVAILABLE,
-                f"{self._put.key!r} has the value that was put, but the response was lost, so another client may have "
-                "put it; pass ttl= to tell them apart",
-            ) from self._doubt
-        if after > result.revision:  # the store was replaced, so revisions prove nothing
-            raise self._doubt
-        if created.create_revision <= after:
-            return None
+            raise doubt
+        try:
+            created = await self._retry.call(self._first_version)
+        except ClientError as error:
+            raise doubt from error
+        if created is None or created.create_revision <= after:
+            raise doubt
+        if created.value != self._put.value or created.lease_id != self._lease_id:
+            raise doubt
         header = rpc_pb2.ResponseHeader(revision=created.create_revision)
         return PutResult(rpc_pb2.PutResponse(header=header), 0)
 
-    async def _as_created(self, item: KeyValue) -> KeyValue | None:
-        """Return the first version of a key."""
-        if item.version == 1:
+    async def _first_version(self) -> KeyValue | None:
+        """Return the key as it was created, if it exists."""
+        item = await self._client.get(self._put.key, revision=0, timeout=self._timeout)
+        if item is None or item.version == 1:
             return item
         return await self._client.get(self._put.key, revision=item.create_revision, timeout=self._timeout)
 
@@ -208,20 +211,13 @@ class _PutCall:
             raise UnavailableError(f"no lease was granted: {error.message}") from error
 
     async def _send(self, when: Sequence[Compare], put: Put) -> TxnResult:
-        self._leases_used.add(lease_id_of(put.lease))
-        reads = [Get(put.key, keys_only=self._doubt is None)] if when else []
-        is_resolvable = bool(when) and self._ttl is not None  # only a lease tells this call's key from another's
-        timeout = AttemptTimeout(self._timeout) if is_resolvable else self._timeout
-        self._is_in_flight = True
+        self._lease_id = lease_id_of(put.lease)
+        self._may_have_written = True
         try:
-            result = await self._client.txn(when, [put], reads, timeout=timeout)
+            return await self._client.txn(when, [put], [], timeout=self._timeout)
         except ClientError as error:
-            self._is_in_flight = False
-            if may_have_written(error):
-                self._doubt = self._doubt or error
+            self._may_have_written = may_have_written(error)
             raise
-        self._is_in_flight = False
-        return result
 
 
 def _put_result(result: TxnResult) -> PutResult:

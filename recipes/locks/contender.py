@@ -14,7 +14,7 @@ Invariants under cancellation, lost responses and delays:
 
 - the key is chosen before the first attempt, so a retry recognises an earlier attempt whose response was lost;
 - a step that may create the key completes before it is undone, unless the lease is revoked anyway;
-- an attempt whose response was lost may be applied after its key was removed, so the key is watched for a while and
+- an attempt whose response was lost may be applied after its key was removed, so the key is watched and
   removed again (:mod:`recipes._core.late_puts`);
 - if the server rejects the key's removal, the session is closed;
 - after waking, a request verifies that the contender's key still exists;

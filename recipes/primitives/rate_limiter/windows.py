@@ -6,6 +6,7 @@ A txn cannot add, but it can compare a key's version, which every put increments
 - ``<id>.first``: written by the call that opens a window. The value starts with the window's end, in digits of fixed
   width, so that the server can compare it with the time;
 - ``<id>.later``: deleted by that call, and written by each further one, so its version counts them;
+- ``voided.<mark>.<number>``: fences an attempt whose response was lost, so that it cannot count after its retry;
 - ``opened.<time>``: its version counts the windows that were opened in one period, which bounds the number of keys.
 
 The id is a hash of the caller's key, or ``shared.<number>`` for the windows that keys share once a period is full.
@@ -16,13 +17,14 @@ from __future__ import annotations
 
 import math
 import secrets
+from contextlib import suppress
 from dataclasses import dataclass
 
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import seconds_until
 from recipes.client.txn import Delete, Get, Operation, Put, Txn, Value, Version
 from recipes.client.types import RangeResult, TxnResult
-from recipes.errors import CompactedError
+from recipes.errors import CompactedError, LeaseNotFoundError
 from recipes.primitives.keys import LIMIT_WINDOWS
 
 QUOTA_SHARE = 0.1
@@ -89,7 +91,13 @@ class CountedCall:
         self._window = self._prefix + digest.hex()
         self._shared = f"{self._prefix}shared.{int.from_bytes(digest) % SHARED_WINDOWS}"
         self._mark = secrets.token_hex(6).encode()
+        self._attempts = 0
+        self._lease_id = 0  # of the latest attempt, until it is fenced
         self.is_sharing = False
+
+    @property
+    def _fence_key(self) -> str:
+        return f"{self._prefix}voided.{self._mark.decode()}.{self._attempts}"
 
     def share(self) -> None:
         """Switch to the shared window."""
@@ -105,14 +113,19 @@ class CountedCall:
             capacity: How many windows may be opened per period.
             deadline: For the request.
         """
+        self._attempts += 1
+        self._lease_id = lease_id
+        is_unfenced = Version(self._fence_key) == 0
         first = f"{self._window}.first"
         later = f"{self._window}.later"
         is_open = Value(first) > _encode_time(time)
-        add = Txn([Version(later) < self._calls - 1], [Put(later, self._mark, lease_id)], [Get(first)])
+        add = Txn([Version(later) < self._calls - 1, is_unfenced], [Put(later, self._mark, lease_id)], [Get(first)])
         opening: list[Operation] = [Put(first, _encode_time(time + self._per) + self._mark, lease_id), Delete(later)]
-        if not self.is_sharing:
+        if self.is_sharing:
+            opening = [Txn([is_unfenced], opening)]
+        else:
             opened = f"{self._prefix}opened.{math.floor(time // self._per * self._per * 1000)}"
-            if_room = Txn([Version(opened) < capacity], [*opening, Put(opened, "", lease_id)])
+            if_room = Txn([Version(opened) < capacity, is_unfenced], [*opening, Put(opened, "", lease_id)])
             # The key may have calls in the shared window, which a window of its own would not count.
             opening = [Txn([Value(f"{self._shared}.first") > _encode_time(time)], [], [if_room])]
         result = await self._client.txn([is_open], [add], opening, timeout=seconds_until(deadline))
@@ -124,8 +137,16 @@ class CountedCall:
             return Verdict(rejected_until=int(result.range(0)[0].value[:_TIME_DIGITS]) / 1000)
         return Verdict(is_allowed=True)
 
+    async def _fence(self, deadline: float) -> None:
+        """Void the latest attempt. Its puts need its lease, so the fence has to last only as long as that lease."""
+        if self._lease_id:
+            with suppress(LeaseNotFoundError):
+                await self._client.put(self._fence_key, "", lease=self._lease_id, timeout=seconds_until(deadline))
+            self._lease_id = 0
+
     async def was_counted(self, deadline: float) -> bool:
-        """Return whether an attempt without a response is known to have been applied."""
+        """Return whether an attempt without a response is known to have been applied. It cannot be applied later."""
+        await self._fence(deadline)
         later = f"{self._window}.later"
         found = await self._client.txn(then=[Get(f"{self._window}.first"), Get(later)], timeout=seconds_until(deadline))
         if any(item.value.endswith(self._mark) for item in found.range(0)):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from datetime import timedelta
 
 import pytest
@@ -83,9 +84,9 @@ async def test_put_with_ttl_replaces_a_revoked_shared_lease(kv: Client, if_absen
 @pytest.mark.asyncio
 @pytest.mark.parametrize(
     ("steps", "is_created"),
-    [("", True), ("deliver", True), ("deliver overwrite", True), ("compete", False), ("compete deliver", False)],
+    [("", False), ("deliver", True), ("deliver overwrite", True), ("compete", False), ("compete deliver", False)],
 )
-async def test_put_if_absent_recognizes_its_own_write_after_a_lost_response(
+async def test_put_if_absent_succeeds_after_a_lost_response_only_if_it_finds_its_own_write(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch, steps: str, is_created: bool
 ) -> None:
     other = await connect()
@@ -100,26 +101,30 @@ async def test_put_if_absent_recognizes_its_own_write_after_a_lost_response(
             await actions[step]()
 
     lost = lose_response(monkeypatch, b"seen", meanwhile)
-    result = await kv.put("seen", "1", ttl=HOUR, if_absent=True)
+    with nullcontext() if is_created else pytest.raises(OutcomeUnknownError):
+        result = await kv.put("seen", "1", ttl=HOUR, if_absent=True)
+        assert result.revision == (await kv.get("seen")).create_revision
     assert lost
-    assert (result and result.revision) == ((await kv.get("seen")).create_revision if is_created else None)
 
 
 @pytest.mark.asyncio
-async def test_put_if_absent_retry_does_not_claim_the_write_of_another_call(
+async def test_put_if_absent_does_not_claim_the_write_of_another_call(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert await kv.put("earlier", "1", ttl=HOUR, if_absent=True)
     lose_response(monkeypatch, b"earlier", lambda deliver: deliver())
-    assert await kv.put("earlier", "1", ttl=HOUR, if_absent=True) is None
+    with pytest.raises(OutcomeUnknownError):
+        await kv.put("earlier", "1", ttl=HOUR, if_absent=True)
 
     lose_response(monkeypatch, b"together", lambda _: kv.get("round trip"))
-    results = await asyncio.gather(*(kv.put("together", "1", ttl=HOUR, if_absent=True) for _ in range(2)))
-    assert sum(map(bool, results)) == 1
+    puts = [kv.put("together", "1", ttl=HOUR, if_absent=True) for _ in range(2)]
+    first, second = await asyncio.gather(*puts, return_exceptions=True)
+    assert isinstance(first, OutcomeUnknownError)
+    assert second.revision == (await kv.get("together")).create_revision
 
 
 @pytest.mark.asyncio
-async def test_put_if_absent_retry_does_not_claim_the_write_of_a_cancelled_call(
+async def test_put_if_absent_does_not_claim_the_write_of_a_cancelled_call(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def cancel(deliver: Deliver) -> None:
@@ -130,18 +135,19 @@ async def test_put_if_absent_retry_does_not_claim_the_write_of_a_cancelled_call(
     with pytest.raises(asyncio.CancelledError):
         await kv.put("seen", "1", ttl=HOUR, if_absent=True)
     lose_response(monkeypatch, b"seen", lambda deliver: deliver())
-    assert await kv.put("seen", "1", ttl=HOUR, if_absent=True) is None
+    with pytest.raises(OutcomeUnknownError):
+        await kv.put("seen", "1", ttl=HOUR, if_absent=True)
 
 
 @pytest.mark.asyncio
-async def test_put_if_absent_after_a_lost_response_raises_outcome_unknown_only_if_the_value_matches(
-    kv: Client, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_delivered", [False, True])
+async def test_put_if_absent_without_a_ttl_is_neither_resent_nor_confirmed(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, is_delivered: bool
 ) -> None:
-    lose_response(monkeypatch, b"seen", lambda deliver: deliver())
-    with pytest.raises(OutcomeUnknownError, match="another client may have put it"):
+    lose_response(monkeypatch, b"seen", lambda deliver: deliver() if is_delivered else asyncio.sleep(0))
+    with pytest.raises(OutcomeUnknownError):
         await kv.put("seen", "1", if_absent=True)
-    lose_response(monkeypatch, b"seen", lambda deliver: deliver())
-    assert await kv.put("seen", "2", if_absent=True) is None
+    assert (await kv.get("seen") is not None) is is_delivered
 
 
 @pytest.mark.asyncio

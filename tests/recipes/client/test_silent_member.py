@@ -153,7 +153,7 @@ async def test_plain_and_large_writes_keep_waiting_for_the_member_after_a_failov
     plain = asyncio.ensure_future(client.put("plain", ""))
     large = asyncio.ensure_future(client.put("large", bytes(100_000), timeout=AttemptTimeout(NEVER)))
     async with asyncio.timeout(SECONDS):
-        assert await client.put("resent", "", ttl=NEVER, if_absent=True)
+        assert await client.put("after the failover", "", ttl=NEVER, if_absent=True)
         await open_session(client)
         members.used.restore()
         await asyncio.gather(plain, large)

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 import pytest_asyncio
 
-from recipes import Client, LeaseNotFoundError, OutcomeUnknownError, Put, Session, Txn, Version
+from recipes import Client, LeaseNotFoundError, Lock, OutcomeUnknownError, Put, Session, Txn, Version
 from recipes._base import serialization
 from recipes._base.lifecycle import first_of
 from recipes._core import late_puts
@@ -16,7 +16,7 @@ from recipes.client import tracked_lease_id
 from recipes.client.transport.channel import Channel
 from recipes.testing import FaultProxy
 from tests.recipes.unreliable import Deliver, lose_response
-from tests.support.waiting import eventually
+from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -277,3 +277,17 @@ async def test_txn_on_a_shared_lease_serializes_each_value_once(kv: Client, shar
     await kv.txn(then=[nested([Version("a") > 0], otherwise=puts)] if nested else puts)
     assert serialized == [put.value for put in puts] == [[1], [2]]
     assert [(await kv.get(key)).value for key in "ab"] == [b"[1]", b"[2]"]
+
+
+async def test_request_for_a_released_lock_is_undone_however_late_it_arrives(kv: Client, monkeypatch):
+    monkeypatch.setattr(late_puts, "LATE_SECONDS", 0)
+    checks = record_checks(monkeypatch)
+    async with Session(kv, ttl=600) as session:
+        lost = lose_response(monkeypatch, b"report/", lambda _: asyncio.sleep(0))
+        async with Lock(kv, "report", session=session):
+            pass
+        await eventually(lambda: checks)
+        await lost[0]()
+        async with asyncio.timeout(SECONDS_MAX), Lock(kv, "report"):
+            assert len(await kv.range("report/", prefix=True)) == 1
+    await eventually(lambda: len(kv._core.unfinished) == 0)

@@ -196,3 +196,23 @@ def test_service_rate_limit_rejects_invalid_arguments() -> None:
         svc.limit("login", 5, per=60, on_outage="open")
     with pytest.raises(TypeError, match="not NoneType"):
         svc.limit("login", 5, per=60).allow(None)
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("is_sharing", [False, True])
+@pytest.mark.parametrize("is_reset", [False, True])
+async def test_rate_limit_ignores_a_request_that_arrives_after_its_retry(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, is_sharing: bool, is_reset: bool
+) -> None:
+    limit = Limit(kv, "login", 3, per=DAY)
+    if is_sharing:
+        monkeypatch.setattr(limit_module, "windows_max", lambda quota: 1)
+        monkeypatch.setattr(windows, "SHARED_WINDOWS", 1)
+        assert await limit.allow("first")
+    lost = lose_response(monkeypatch, b"shared.0.later" if is_sharing else b".later", lambda _: asyncio.sleep(0))
+    assert await limit.allow("ada")
+    for item in await kv.range("", prefix=True):
+        if is_reset and item.key.endswith(".first"):  # The late request would then open a window.
+            await kv.delete(item.key)
+    await lost[0]()
+    assert await allowed(limit, "ada", 5) == (3 if is_reset else 2)
