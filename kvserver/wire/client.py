@@ -242,6 +242,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
     """An HTTP/2 connection to a gRPC server. Create it with :meth:`connect`. Not thread-safe."""
 
     __slots__ = (
+        "_activity",
         "_close_callbacks",
         "_closed_future",
         "_deadline_timer",
@@ -287,6 +288,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         self._keepalive_timeout_seconds = keepalive_timeout_seconds
         self._on_silence: Callable[[GrpcConnection], None] | None = None
         self._silence_seconds = 0.0
+        self._activity: asyncio.Event | None = None
         self._ping_at_last_tick: float | None = None
 
     @classmethod
@@ -471,6 +473,12 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         self._silence_seconds = seconds
         self._on_silence = callback
 
+    def next_activity(self) -> asyncio.Event:
+        """Return an event that is set when this open connection next receives data, or is lost."""
+        if self._activity is None:
+            self._activity = asyncio.Event()
+        return self._activity
+
     def on_close(self, callback: Callable[[GrpcConnection], None]) -> None:
         """Call ``callback`` once when the transport closes, or soon if it is already closed."""
         if self._closed_future.done():
@@ -518,6 +526,9 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         self._dirty = True
+        if self._activity is not None:
+            self._activity.set()
+            self._activity = None
         self.receive(bytes(data))  # Python 3.11 on Windows gives a bytearray; bytes are not copied
         if self._greeted_future is not None and (self.greeted or self.closing):
             greeted = self._greeted_future
@@ -533,6 +544,8 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         self._transport = None
         reason = f"connection lost: {error}" if error else "connection closed by the server"
         self.connection_failed(reason)
+        if self._activity is not None:
+            self._activity.set()
         for timer in (self._deadline_timer, self._tick_timer):
             if timer is not None:
                 timer.cancel()

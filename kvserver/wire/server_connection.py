@@ -67,6 +67,9 @@ _HEADERS_WORD_MAX = frames.FRAME_BYTES_DEFAULT << 8 | 1
 _NEVER = 1 << 62
 
 _DRAIN_PING = b"drain-ok"
+_UPLOAD_PROGRESS_BYTES = 16 * 1024
+"""The least progress that is acknowledged, so that a few small requests cause no extra frames."""
+
 _KEEPALIVE_PING = b"alive?\x00\x00"
 
 _Request = tuple[int, RoutedHead | None, bytes | None, int, float]
@@ -669,6 +672,7 @@ class ServerConnection(RespondingConnection):
             self._seen_bytes = self.bytes_received
             self._last_active = now
             self._keepalive_sent_at = None
+            self._acknowledge_upload()
         elif self._keepalive_sent_at is not None:
             if now - self._keepalive_sent_at > limits.keepalive_timeout_seconds and not self._paused:
                 return "keep-alive ping not answered"
@@ -682,6 +686,13 @@ class ServerConnection(RespondingConnection):
         elif now - self._stalled_since > limits.stall_seconds:
             return "the client stopped reading its responses"
         return None
+
+    def _acknowledge_upload(self) -> None:
+        """Replenish the connection window early, as a sign of life: a client's ping waits behind its own upload."""
+        if self._streams and self._recv_unacked >= _UPLOAD_PROGRESS_BYTES and not (self._paused or self.closing):
+            self._out.append(frames.window_update(0, self._recv_unacked))
+            self._recv_unacked = 0
+            self._wake()
 
 
 def _second_message() -> GrpcError:

@@ -13,7 +13,8 @@ from kvserver.errors import Code
 AUTH_DISABLED_TEXT = "etcdserver: authentication is not enabled"
 LEARNER_TEXT = "etcdserver: rpc not supported for learner"
 
-_FAILOVER_TEXTS = ("etcdserver: no leader", LEARNER_TEXT, "not a primary lessor")
+NO_LEADER_TEXT = "etcdserver: no leader"
+_FAILOVER_TEXTS = (NO_LEADER_TEXT, LEARNER_TEXT, "not a primary lessor")
 
 _OVERLOAD_TEXTS = (
     "etcdserver: too many requests",

@@ -196,10 +196,11 @@ class Mirror(WatchSink):
     def was_missed(self, change: Change) -> bool:
         """Return whether a change that is being reported happened while the mirror was cut off.
 
-        A stall that breaks no connection shows only in the renewals of the client's leases, if it has any.
+        A stall that breaks no connection shows in an unanswered ping, or in the renewals of the client's leases.
         """
-        hubs = self._client._core.keepalive_hubs()
-        return change.revision <= self._missed_through or any(hub.was_stalled() for hub in hubs)
+        core = self._client._core
+        was_stalled = core.watches.was_silent() or any(hub.was_stalled() for hub in core.keepalive_hubs())
+        return change.revision <= self._missed_through or was_stalled
 
     def check_started(self) -> None:
         """Reject reads before the first listing, because an unknown state is not an empty state.
@@ -353,6 +354,9 @@ class Mirror(WatchSink):
     def on_resumed(self) -> None:
         self._end_outage()
         self._recheck_soon()
+
+    def on_silence_ended(self) -> None:
+        self._mark_current()  # The same server has kept the watch, so there is nothing to recheck.
 
     def _end_outage(self) -> None:
         if self._stale_since is not None and self._subscription is not None:

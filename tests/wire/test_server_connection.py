@@ -904,3 +904,18 @@ def test_server_writes_a_large_message_in_bounded_pieces_despite_huge_client_win
     assert max(len(item.payload) for item in frames) <= 65_536
     for stream_id in (1, 3):
         assert b"".join(item.payload for item in of(frames, DATA, stream_id)) == message(b"".join(parts))
+
+
+def test_server_acknowledges_the_progress_of_an_upload_at_each_tick() -> None:
+    server = Server()
+    server.feed(frame(HEADERS, 4, 1, server.block()))
+    request = message(bytes(100_000))
+
+    def acknowledged_after(part: bytes) -> list[tuple[int, int]]:
+        server.feed(frame(DATA, 0, 1, part))
+        server.machine.on_tick(server.clock.now)
+        return [(item.stream_id, int.from_bytes(item.payload)) for item in of(server.out(), WINDOW)]
+
+    assert acknowledged_after(request[:1000]) == []
+    assert acknowledged_after(request[1000:17_000]) == [(0, 17_000)]
+    assert acknowledged_after(request[17_000:33_384]) == [(0, 16_384)]

@@ -37,6 +37,7 @@ from recipes._base.embedded.user import POLL_SECONDS
 from recipes._base.error_classification import (
     AUTH_DISABLED_TEXT,
     LEARNER_TEXT,
+    NO_LEADER_TEXT,
     is_definite_failure,
     is_overload,
     needs_failover,
@@ -51,6 +52,7 @@ from recipes.client.event_loops.loop_shutdown import sweep_at_end
 from recipes.client.event_loops.write_order import WriteOrder
 from recipes.client.lease_clock import now
 from recipes.client.retry import BACKOFF_SECONDS_MAX, AttemptTimeout, StreamBackoff, backoff_seconds
+from recipes.client.transport._silence import find_replacement
 from recipes.client.transport.connection_pool import Pool
 from recipes.client.transport.direct_connection import DirectCalls, DirectWrite
 from recipes.client.transport.embedded import RestartError
@@ -113,8 +115,10 @@ class Channel:
         "_loop",
         "_metadata",
         "_on_failover",
+        "_on_silence",
         "_pool",
         "_redial_seconds_max",
+        "_replacing",
         "_resuming",
         "_rng",
         "_round_failed_at",
@@ -145,6 +149,7 @@ class Channel:
         self._in_background = False
         self._resuming: list[Callable[[], None]] = []
         self._on_failover: Callable[[GrpcConnection, Endpoint], None] | None = None
+        self._on_silence: Callable[[GrpcConnection, bool], None] | None = None
         self._begin()
         register_after_fork(self)
 
@@ -153,6 +158,7 @@ class Channel:
         self._connection: GrpcConnection | None = None
         self._connecting: asyncio.Task[GrpcConnection] | None = None
         self._authenticating: asyncio.Task[None] | None = None
+        self._replacing: dict[GrpcConnection, asyncio.Task[None]] = {}
         self._rounds_failed = 0
         self._round_failed_at = 0.0
         self._last_failure = ""
@@ -565,7 +571,7 @@ class Channel:
             self._last_failure = ""
             self._connection = connection
             if self.config.keepalive is None:  # otherwise the caller's ping timeout applies
-                connection.on_silence(SILENCE_SECONDS, self._on_unresponsive)
+                connection.on_silence(SILENCE_SECONDS, self._on_ping_overdue)
             if self._several:
                 self._health_check.follow(connection)
             if self._in_background:
@@ -601,18 +607,48 @@ class Channel:
             logger.info("failing over from %s: %s", endpoint, reason)
             self._connection = None
             self._health_check.on_failover()
-        self._pool.leave(connection, silent=silent)
-        if endpoint is not None and (self._several or silent) and self._on_failover is not None:
+        is_discarded = self._pool.leave(connection, silent=silent, has_no_leader=reason.endswith(NO_LEADER_TEXT))
+        if endpoint is not None and (self._several or is_discarded) and self._on_failover is not None:
             self._on_failover(connection, endpoint)
 
     def on_failover(self, listener: Callable[[GrpcConnection, Endpoint], None]) -> None:
         """Set the function that is called on the loop when the channel leaves a server for a new connection."""
         self._on_failover = listener
 
+    def on_silence(self, listener: Callable[[GrpcConnection, bool], None]) -> None:
+        """Set the function that is told when a connection that stays in use falls silent, and when it answers again."""
+        self._on_silence = listener
+
     def suspect(self, endpoint: Endpoint) -> None:
         """Probe the connection if it goes to an endpoint that another channel has left. Safe on any thread."""
         if self.connected_to == endpoint:
             self._health_check.suspect()
+
+    def _on_ping_overdue(self, connection: GrpcConnection) -> None:
+        if self._several or connection is not self._connection:
+            self._on_unresponsive(connection)
+        elif connection not in self._replacing:
+            self._replacing[connection] = start_detached(self._replace_if_dead(connection, connection.next_activity()))
+
+    async def _replace_if_dead(self, connection: GrpcConnection, activity: asyncio.Event) -> None:
+        """Leave the only endpoint's silent connection as soon as a new one answers."""
+        self._report_silence(connection, is_silent=True)
+        replacement = await find_replacement(activity, self._pool.dial_again)
+        if replacement is not None and connection is self._connection:
+            self._on_unresponsive(connection)
+            self._pool.adopt(replacement)
+        else:
+            if replacement is not None:  # The calls have left for another reason, but the watches may not have.
+                replacement.abort()
+                await activity.wait()
+            if connection.transport is not None:
+                connection.on_silence(SILENCE_SECONDS, self._on_ping_overdue)
+                self._report_silence(connection, is_silent=False)
+        del self._replacing[connection]
+
+    def _report_silence(self, connection: GrpcConnection, *, is_silent: bool) -> None:
+        if self._on_silence is not None:
+            self._on_silence(connection, is_silent)
 
     def _on_unresponsive(self, connection: GrpcConnection) -> None:
         self._leave(connection, "it is not responding", silent=True)
@@ -645,7 +681,7 @@ class Channel:
         self._connection = None
         self._direct.abort()
         await self._health_check.close()
-        for task in (self._connecting, self._authenticating):
+        for task in (self._connecting, self._authenticating, *self._replacing.values()):
             if task is not None:
                 task.cancel()
                 await asyncio.wait({task})

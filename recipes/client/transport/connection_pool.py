@@ -2,7 +2,8 @@
 
 One connection carries all calls until the channel fails over. The next endpoint is one that has not failed recently, or
 else the one whose failure is oldest. A failed endpoint is avoided with exponential backoff. The old connection stays
-open for its calls in flight, and is reused if its endpoint is chosen again, unless it stopped responding.
+open for its calls in flight, and is reused if its endpoint is chosen again, unless it stopped responding or its member
+has no leader. The endpoint may be a load balancer, which sends a new connection to a healthy member.
 
 Connection attempts are staggered, as in Happy Eyeballs: each starts shortly after the previous one, or as soon as that
 one fails, and the first to succeed wins. A refused connection therefore costs nothing, and a black-holed endpoint costs
@@ -57,6 +58,11 @@ AVOID_SECONDS_MAX = 30.0
 FAILURE_RESET_SECONDS = 60.0
 """An endpoint's failure count is reset after this long without a failure."""
 
+REDIAL_SECONDS_MIN = 1.0
+REDIAL_SECONDS_MAX = 16.0
+"""Bounds of the exponential backoff between new connections to an endpoint that keeps responding with "no leader".
+Without it, a cluster that has lost its quorum would get a handshake for every retry."""
+
 SPARE_SECONDS = 30.0
 """How long an unused connection stays open; longer if it has calls in flight."""
 
@@ -88,7 +94,7 @@ class _LimitedConnection(GrpcConnection):
 class Server:
     """An endpoint with its connection and failure state."""
 
-    __slots__ = ("avoid_until", "connection", "endpoint", "failed_at", "failures")
+    __slots__ = ("avoid_until", "connection", "endpoint", "failed_at", "failures", "redial_at", "redial_seconds")
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
@@ -96,16 +102,27 @@ class Server:
         self.failures = 0
         self.failed_at = 0.0
         self.avoid_until = 0.0
+        self.redial_at = 0.0
+        self.redial_seconds = REDIAL_SECONDS_MIN
 
     def failed(self, now: float) -> None:
         """Record a failure and avoid the endpoint for a while. Concurrent failures count as one."""
         if now - self.failed_at > FAILURE_RESET_SECONDS:
             self.failures = 0
+            self.redial_seconds = REDIAL_SECONDS_MIN
         self.failed_at = now
         if now < self.avoid_until:
             return
         self.avoid_until = now + min(AVOID_SECONDS_MAX, AVOID_SECONDS_MIN * (1 << min(self.failures, 16)))
         self.failures += 1
+
+    def take_redial(self, now: float) -> bool:
+        """Return whether a working connection may be replaced now, and back off if so."""
+        if now < self.redial_at:
+            return False
+        self.redial_at = now + self.redial_seconds
+        self.redial_seconds = min(REDIAL_SECONDS_MAX, 2 * self.redial_seconds)
+        return True
 
     @property
     def open_connection(self) -> GrpcConnection | None:
@@ -254,6 +271,17 @@ class Pool:
             self._spare(server.connection)  # it accepts no new calls, but some may be in flight
         server.connection = connection
 
+    async def dial_again(self) -> GrpcConnection:
+        """Open a second connection to the only endpoint. The caller aborts it or passes it to :meth:`adopt`."""
+        server = Server(self._servers[0].endpoint)
+        await self._open(server)
+        assert server.connection is not None
+        return server.connection
+
+    def adopt(self, connection: GrpcConnection) -> None:
+        """Make the result of :meth:`dial_again` the only endpoint's connection, after leaving the previous one."""
+        self._servers[0].connection = connection
+
     def _adapt_pings(self, connection: GrpcConnection) -> None:
         """Double the ping interval if a server has rejected it, as gRPC's keepalive specification requires."""
         if connection.pinged_too_often and (seconds := connection.options.keepalive_seconds) is not None:
@@ -262,22 +290,30 @@ class Pool:
                 "a server has rejected pings every %g s, so a silent connection will be noticed later", seconds
             )
 
-    def leave(self, connection: GrpcConnection, *, silent: bool) -> None:
+    def leave(self, connection: GrpcConnection, *, silent: bool, has_no_leader: bool = False) -> bool:
         """Stop using a connection after a failure, and avoid its endpoint for a while.
 
         Args:
             silent: The connection stopped responding, so never reuse it. A new one to the same endpoint may work.
+            has_no_leader: Its member has no leader or is stale. A new connection may reach another member.
+
+        Returns:
+            Whether the connection will not be used again.
         """
+        is_discarded = silent
         now = lease_clock.now()
         for server in self._servers:
             if server.connection is not connection:
                 continue
             server.failed(now)
-            if silent:
+            if has_no_leader and self.in_use is server and server.take_redial(now):
+                is_discarded = True
+            if is_discarded:
                 server.connection = None
             if self.in_use is server:
                 self.in_use = None
                 self._spare(connection)
+        return is_discarded
 
     def _spare(self, connection: GrpcConnection) -> None:
         """Keep an unused connection open until its calls in flight have finished."""

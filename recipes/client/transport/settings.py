@@ -14,7 +14,8 @@ PING_SECONDS = 5.1
 """A connection with open calls or watches is pinged after this much silence. etcd allows a ping every 5 s."""
 
 SILENCE_SECONDS = 2.0
-"""When a ping has been unanswered for this long, watches and later calls move to a new connection."""
+"""When a ping has been unanswered for this long, watches and later calls move to another endpoint, or to a new
+connection on which the only endpoint answers."""
 
 PING_TIMEOUT_SECONDS = 15.0
 PING_TIMEOUT_SECONDS_WITH_OTHERS = 5.0

@@ -23,6 +23,7 @@ import random
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import inf
 from typing import TYPE_CHECKING
 
 from kvserver.errors import Code
@@ -33,7 +34,9 @@ from recipes._base.instruments import instruments
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
+from recipes.client.lease_clock import now
 from recipes.client.retry import StreamBackoff
+from recipes.client.transport.keepalive import CATCH_UP_SECONDS
 from recipes.client.transport.permission_errors import missing_permission
 from recipes.client.transport.store_identity import StoreIdentity
 from recipes.errors import (
@@ -92,10 +95,14 @@ class WatchSink:
         """Events of whole revisions, in order."""
 
     def on_interrupted(self) -> None:
-        """The stream broke or could not be opened; the watch will resume or start without a gap. May repeat."""
+        """The stream broke, is silent or could not be opened; the watch will continue without a gap. May repeat."""
 
     def on_resumed(self) -> None:
         """The watch resumed."""
+
+    def on_silence_ended(self) -> None:
+        """The server answers again on the same stream, so the watch was not created again."""
+        self.on_resumed()
 
     def on_failed(self, error: ClientError) -> None:
         """The watch ended with an error.
@@ -180,6 +187,7 @@ class WatchHub:
         self._closed = False
         self._begin()
         channel.on_failover(self._leave)
+        channel.on_silence(self._silence_changed)
         register_after_fork(self)
 
     def _begin(self) -> None:
@@ -193,6 +201,7 @@ class WatchHub:
         self._task: asyncio.Task[None] | None = None
         self._checking: set[asyncio.Task[None]] = set()
         self._was_interrupted = False
+        self._catches_up_until = -inf
         self.silent_seconds = 0.0
         """During ``on_interrupted``: how long the stream had already been silent when that was noticed."""
         self.unread_bytes = 0
@@ -411,7 +420,26 @@ class WatchHub:
         if self._stream is not None and self._stream.machine is connection:
             self._stream.cancel()
 
+    def _silence_changed(self, connection: GrpcConnection, is_silent: bool) -> None:
+        """Let views report their staleness while the watches stay on a silent connection."""
+        if self._stream is None or self._stream.machine is not connection:
+            return
+        self._catches_up_until = inf if is_silent else now() + CATCH_UP_SECONDS
+        self.silent_seconds = connection.silent_seconds
+        instruments()  # as in _interrupt
+        for subscription in list(self._subscriptions):
+            if is_silent and (subscription.created or not subscription._started):
+                subscription.sink.on_interrupted()
+            elif subscription.created:
+                subscription.sink.on_silence_ended()
+        self.silent_seconds = 0.0
+
+    def was_silent(self) -> bool:
+        """Return whether the events that arrive now may have been held up on a silent connection."""
+        return now() < self._catches_up_until
+
     def _lost(self, stream: ClientStream) -> None:
+        self._catches_up_until = -inf
         self._stream = None
         stream.cancel()
         self._forget_ids()

@@ -249,6 +249,9 @@ class _StableMirror(Mirror):
         self._on_back()
         super().on_resumed()
 
+    def on_silence_ended(self) -> None:
+        self.on_resumed()  # The interruption may have cancelled a recheck.
+
     def on_failed(self, error: ClientError) -> None:
         self._on_back()
         if isinstance(error, StoreReplacedError):  # no jitter needed: a machine has few such views

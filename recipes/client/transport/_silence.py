@@ -1,0 +1,44 @@
+"""Tells a dead connection from a stalled server, for a client that has only one endpoint.
+
+Both leave a ping unanswered, but a stalled server does not answer on a new connection either. If its clients left their
+connections, it would have to create all their watches again just as it recovers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from kvserver.wire.client import GrpcConnection, GrpcError
+from recipes._base.lifecycle import first_of
+from recipes._base.loggers import get_logger
+from recipes.client.retry import Retry
+from recipes.errors import ClientError
+
+logger = get_logger("recipes.client.channel")
+
+LAST_CHANCE_SECONDS = 0.25
+"""How long the old connection may lag behind the new one. A server that resumes answers on both, in any order."""
+
+
+async def find_replacement(
+    activity: asyncio.Event, dial: Callable[[], Awaitable[GrpcConnection]]
+) -> GrpcConnection | None:
+    """Return a new connection on which the server answers, or None once the old one shows ``activity``."""
+    dialed: list[GrpcConnection] = []
+
+    async def connect() -> None:
+        retry = Retry(logger, "replacing a silent connection")
+        while not dialed:
+            try:
+                dialed.append(await dial())
+            except (ClientError, GrpcError, OSError) as error:
+                await retry.backoff(error)
+        await asyncio.sleep(LAST_CHANCE_SECONDS)
+
+    try:
+        await first_of(activity.wait(), connect())
+        return None if activity.is_set() else dialed.pop()
+    finally:
+        for unused in dialed:
+            unused.abort()

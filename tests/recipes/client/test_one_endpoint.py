@@ -1,0 +1,145 @@
+"""A client whose only endpoint stalls, loses a connection silently, or is a load balancer."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+import pytest_asyncio
+
+from recipes import Cache, Client, Registry, Session, sync
+from recipes._core import prefix_mirror
+from recipes.client.transport import _silence, channel, connection_pool
+from recipes.discovery import removal_grace
+from recipes.testing import FaultProxy
+from tests.recipes.client.members import FakeMember
+from tests.recipes.conftest import not_through_proxy
+from tests.recipes.discovery.interception import watching
+from tests.support.waiting import SECONDS_MAX, eventually
+
+pytestmark = [pytest.mark.asyncio, not_through_proxy("keeps its own connections to the server")]
+
+NEVER = 600
+
+
+@pytest_asyncio.fixture
+async def link(endpoint: str) -> AsyncIterator[FaultProxy]:
+    async with FaultProxy(endpoint) as proxy:
+        yield proxy
+
+
+@pytest_asyncio.fixture
+async def client(link: FaultProxy, namespace: str, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Client]:
+    monkeypatch.setattr(connection_pool, "PING_SECONDS", NEVER)
+    monkeypatch.setattr(connection_pool, "PING_TIMEOUT_SECONDS", NEVER)
+    monkeypatch.setattr(channel, "SILENCE_SECONDS", 0)
+    monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", NEVER)
+    async with Client(link.endpoint, namespace=namespace, timeout=SECONDS_MAX) as client:
+        yield client
+
+
+async def miss_ping(client: Client, view: Cache) -> None:
+    """Ping, and run the connection's timer early until the view is stale."""
+    connection = client._core.channel.open_connection
+
+    def tick() -> float:
+        connection.probe()
+        connection._notice_silence()
+        return view.stale_seconds
+
+    await eventually(tick)
+
+
+async def test_stalled_server_keeps_its_watches(client: Client, link: FaultProxy, kv: Client, monkeypatch) -> None:
+    monkeypatch.setattr(_silence, "LAST_CHANCE_SECONDS", NEVER)
+    async with Cache(client, "flags") as flags:
+        await watching(client)
+        stream = client._core.watches._stream
+        for count in (1, 2):
+            link.freeze()
+            await miss_ping(client, flags)
+            await kv.put(f"flags/{count}", "off")
+            link.restore()
+            await eventually(lambda count=count: len(flags) == count and not flags.stale_seconds)
+        assert client._core.watches._stream is stream
+        assert flags._mirror._rechecking is None
+        await eventually(lambda: len(link._pairs) == 1)
+
+
+async def test_dead_connection_is_left_for_one_that_answers(client: Client, link: FaultProxy, kv: Client) -> None:
+    async with Cache(client, "flags") as flags:
+        await watching(client)
+        client._core.channel.open_connection.transport.pause_reading()
+        await kv.put("flags/payments", "off")
+        await miss_ping(client, flags)
+        await eventually(lambda: len(flags) == 1 and not flags.stale_seconds)
+        assert link.connections == 2
+
+
+async def test_instance_that_expires_during_a_stall_gets_its_grace_period(
+    client: Client, link: FaultProxy, kv: Client, monkeypatch
+) -> None:
+    monkeypatch.setattr(_silence, "LAST_CHANCE_SECONDS", NEVER)
+    monkeypatch.setattr(removal_grace, "GRACE_SECONDS", NEVER)
+    monkeypatch.setattr("recipes.client.transport.watch.CATCH_UP_SECONDS", NEVER)
+    async with Session(kv, ttl=NEVER) as session:
+        await kv.put("services/web/a", {"address": "a:1"}, lease=session)
+        async with Registry(client).discover("web") as view:
+            await watching(client)
+            listed_at = view.revision
+            link.freeze()
+            await miss_ping(client, view)
+            await kv.delete("services/web/a")
+            link.restore()
+            await eventually(lambda: view.revision > listed_at)
+            assert view.pick().id == "a"
+
+
+async def test_close_stops_looking_for_another_connection(client: Client, link: FaultProxy) -> None:
+    async with Cache(client, "flags") as flags:
+        await watching(client)
+        link.freeze()
+        await miss_ping(client, flags)
+    (replacing,) = client._core.channel._replacing.values()
+    await client.close()
+    assert replacing.done()
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+async def test_client_behind_a_balancer_dials_again_after_no_leader(is_blocking: bool) -> None:
+    async with FakeMember("stale") as stale, FakeMember("good") as good, FaultProxy(stale.endpoint) as balancer:
+        client = (sync.Client if is_blocking else Client)(balancer.endpoint, timeout=SECONDS_MAX)
+
+        async def call(method, *arguments):
+            return await (asyncio.to_thread(method, *arguments) if is_blocking else method(*arguments))
+
+        try:
+            assert (await call(client.get, "k")).text == "stale"
+            balancer._target = FaultProxy(good.endpoint)._target  # Open connections stay where they are.
+            stale.mood = "no leader"
+            await call(client.put, "k", "v")
+            assert (await call(client.get, "k")).text == "good"
+        finally:
+            await call(client.close)
+
+
+async def test_lasting_loss_of_the_leader_does_not_cause_a_connection_for_each_retry(monkeypatch) -> None:
+    monkeypatch.setattr(connection_pool, "REDIAL_SECONDS_MIN", NEVER)
+    async with FakeMember("a") as member, FaultProxy(member.endpoint) as link, Client(link.endpoint) as client:
+        member.mood = "no leader"
+        write = asyncio.ensure_future(client.put("k", "v", timeout=SECONDS_MAX))
+        await eventually(lambda: member.calls >= 5)
+        member.mood = "answer"
+        await write
+        assert link.connections == 2
+
+
+async def test_interval_between_redials_doubles_and_is_reset_after_a_quiet_minute() -> None:
+    server = connection_pool.Server(None)
+    redials = []
+    for second in (*range(50), *range(200, 204)):
+        server.failed(second)
+        if server.take_redial(second):
+            redials.append(second)
+    assert redials == [0, 1, 3, 7, 15, 31, 47, 200, 201, 203]
