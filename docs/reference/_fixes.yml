@@ -1251,6 +1251,7 @@
         - cancelled by the caller
         - the call has ended
         - the client was closed
+        - … was closed before the condition was met
         - the watch was closed before it had started
         - the subscription was closed before it had started
         - registration of … stopped because its client was closed
@@ -1296,10 +1297,8 @@
         - "no lease was granted: …"
         - no lease was granted in … s
         - "the write was not sent: another put of this key is still in flight"
-        - … has the value that was put
       fix: |
-        A `put` with `ttl` or `if_absent` met an outage. Only after the last may the key have been written. Then a value
-        that is unique to the caller proves that the write was its own.
+        A `put` with `ttl` or `if_absent` met an outage. The key was not written, so it is safe to repeat the call.
     - messages:
         - "topic …: this process may have missed broadcasts: …"
         - "…: … failed, and is not retried"
@@ -1423,7 +1422,8 @@
         - "serving unhealthy: …"
       fix: |
         Half of the members or more are down or partitioned from this one. **Do not delete any data directory.**
-        [Restore the quorum](../troubleshooting.md#quorum-lost).
+        [Restore the quorum](../troubleshooting.md#quorum-lost). If the other members work, the one that responds with
+        "no leader" may be [stale](server.md#stale-members); its log and its `/health` name the cause.
 
 - heading: "### Member unreachable"
   fixes:
