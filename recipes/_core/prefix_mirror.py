@@ -4,9 +4,10 @@
 from an event or from the diff of two listings. The mirror stays readable while the cluster is unreachable;
 ``stale_seconds`` is the time since it lost contact, and a view that stays stale reports a problem.
 
-The mirror relists and reports the diff after a compaction of events it needs, after the store is replaced, shortly
-after each outage, and in a forked child. If the cluster is unreachable at startup, it can start from a cache file
-(:mod:`recipes._core.file_cache`).
+After a reconnect the mirror keeps its watch, and is verified against the store (:mod:`recipes._core._mirror_proof`). It
+relists and reports the diff if that leaves a doubt, after a compaction of events it needs, after the store is replaced,
+and in a forked child. A slow response alone causes neither, since that would add to the load of a busy server. If the
+cluster is unreachable at startup, it can start from a cache file (:mod:`recipes._core.file_cache`).
 
 This module does not interpret values. It holds them all in memory, so :mod:`recipes.inventory.live_catalog`, which
 summarizes the whole store, does not use it.
@@ -26,11 +27,13 @@ from kvserver.proto.conventions import prefix_end
 from recipes._base.instruments import forget_view, report_staleness
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
+from recipes._core._mirror_proof import MirrorProof
 from recipes._core.file_cache import Snapshot, State
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
 from recipes.client.event_loops.loop_shutdown import start_later
+from recipes.client.internals import ExpectedRead
 from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import now
 from recipes.client.pagination import list_range
@@ -44,7 +47,7 @@ CACHED_START_SECONDS = 2.0
 """Timeout of the first listing when a cached state is available."""
 
 RECHECK_SECONDS_MAX = 5.0
-"""Maximum jitter before the extra listing after an outage, to avoid a thundering herd."""
+"""Maximum jitter before the verification after a reconnect, to avoid a thundering herd."""
 
 RELIST_SECONDS_MAX = 1.0
 """Maximum jitter before relisting after the store was replaced, for the same reason."""
@@ -54,9 +57,6 @@ DENIED_RETRY_SECONDS = 4.0
 
 STALE_PROBLEM_SECONDS = 10.0
 """A view that cannot resume for this long has a problem. A failover, an election or a restart takes less."""
-
-PROMPT_SECONDS = 0.5
-"""If the watch starts later than this after the listing, assume there was an outage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +133,8 @@ class Mirror(WatchSink):
         self._closed = False
         self._stale_since: float | None = None
         self._stale_timer: asyncio.TimerHandle | None = None
-        self._listed_at = 0.0
+        self._listed_on: object = None  # the connection of the last listing, until its watch starts
+        self._proof = MirrorProof(self._key, self._end, 0)
         self._missed_through = 0
         self._was_current_at_fork = False
         self._started = False
@@ -150,7 +151,7 @@ class Mirror(WatchSink):
 
     def after_fork(self) -> None:
         """Schedule a resync in a forked child; the inherited watch belongs to the parent."""
-        keep((self._subscription, self._relisting, self._rechecking))
+        keep((self._subscription, self._relisting, self._rechecking, self._listed_on))
         self._subscription = None
         self._relisting = None
         self._rechecking = None
@@ -280,7 +281,7 @@ class Mirror(WatchSink):
         self._start_stale_timer()
 
     def cancel_recheck(self) -> None:
-        """Cancel the pending post-outage listing. The next watch resumption schedules another."""
+        """Cancel the pending verification. The next watch resumption schedules another."""
         if self._rechecking is not None:
             self._rechecking.cancel()
             self._rechecking = None
@@ -320,7 +321,8 @@ class Mirror(WatchSink):
         self._unreported = [change.key for change in changes]
         self.state = state
         self.revision = revision
-        self._listed_at = now()
+        self._listed_on = self._client._core.channel.open_connection
+        self._proof = MirrorProof(self._key, self._end, revision)
         self._missed_through = 0 if self._was_current_at_fork else revision
         self._was_current_at_fork = False
         if self._subscription is not None:
@@ -348,8 +350,9 @@ class Mirror(WatchSink):
             self._denied.clear()
         if self._on_watching is not None:
             self._on_watching()
-        if now() - self._listed_at > PROMPT_SECONDS:
+        if self._listed_on is None or self._listed_on is not self._client._core.channel.open_connection:
             self._recheck_soon()
+        self._listed_on = None
 
     def on_resumed(self) -> None:
         self._end_outage()
@@ -389,23 +392,51 @@ class Mirror(WatchSink):
             )
 
     def _recheck_soon(self) -> None:
-        if self._rechecking is None and not self._closed:
+        self._proof.note_reconnect(self.revision)
+        is_running = self._rechecking is not None and not self._rechecking.done()
+        if not is_running and not self._closed:
             self._rechecking = start_detached(self._recheck())
 
     async def _recheck(self) -> None:
-        """Relist once after an outage.
+        """Verify the mirror after a reconnect, and relist if it may differ from the store.
 
         A restored store may have changed keys at revisions that the watch has already passed. On etcd before 3.4.34 and
         3.5.16, a watch that resumes exactly at the compact revision misses that revision's deletions (etcd #18089).
         """
+        retry = Retry(logger, self._subject)
+        while self._needs_proof():
+            try:
+                if await self._verify():
+                    self._proof.confirm()
+                elif self._needs_proof() and not await self._list_and_take():
+                    await self._list_without_events()
+            except ClientError as error:
+                if not is_transient(error):
+                    logger.info("%s: %s", self._subject, error)  # The next resumption tries again.
+                    return
+                await retry.backoff(error)
+
+    def _needs_proof(self) -> bool:
+        """Return whether to verify. A mirror whose watch has ended either relists anyway or has stopped."""
+        return self._proof.is_needed and self._subscription is not None and not self._subscription.closed
+
+    async def _verify(self) -> bool:
+        """Return whether the store confirms the mirror's state. Raise only transient errors."""
         try:
-            await asyncio.sleep(random.random() * RECHECK_SECONDS_MAX)
-            if not await self._list_and_take():
-                await self._list_without_events()
+            return await self._client._core.verifier.verify(self._plan_proof, random.random() * RECHECK_SECONDS_MAX)
         except ClientError as error:
-            logger.info("%s: %s", self._subject, error)  # disconnected again: the next resumption rechecks
-        finally:
-            self._rechecking = None
+            if is_transient(error):
+                raise
+            if isinstance(error, CompactedError) and self._proof.uses_old_revisions:
+                self._proof.uses_old_revisions = False
+                return await self._verify()
+            logger.info("%s could not be verified: %s; relisting", self._subject, error)
+            return False
+
+    def _plan_proof(self) -> list[ExpectedRead] | None:
+        if self._subscription is None or self._subscription.closed:
+            return None
+        return self._proof.plan(self.state, self._subscription.next_revision - 1)
 
     async def _list_without_events(self) -> None:
         """Relist with the watch paused: under a busy prefix, newer events could supersede every listing."""
@@ -431,6 +462,8 @@ class Mirror(WatchSink):
             kv = event.kv
             if event.type == kv_pb2.Event.DELETE:
                 old = state.pop(kv.key, None)
+                if old is not None:
+                    self._proof.note_deletion(old, kv.mod_revision)
                 changes.append(Change(kv.key, old, None, kv.mod_revision))
             else:
                 old = state.get(kv.key)

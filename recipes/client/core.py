@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import NoReturn, Protocol
 
 from recipes._base.problem import ProblemList
+from recipes.client._read_verifier import ReadVerifier
 from recipes.client.event_loops.background import lease_loop
 from recipes.client.event_loops.background_cleanup import CLOSE_SECONDS_MAX, BackgroundTasks
 from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
@@ -40,6 +41,7 @@ class Core:
         self.channel = Channel(config, rng=rng)
         self.rpc = Rpc(self.channel)
         self.watches = WatchHub(self.channel, rng=rng)
+        self.verifier = ReadVerifier(self.rpc)
         self.unfinished = BackgroundTasks()
         self.problems = ProblemList()
         self._loop_keepalives: KeepaliveHub | None = None
@@ -57,6 +59,7 @@ class Core:
     def after_fork(self) -> None:
         """Reset in a forked child; the channel and the watch hub reset themselves."""
         keep((self._loop_keepalives, self._thread_keepalives, self.unfinished))
+        self.verifier = ReadVerifier(self.rpc)
         self.unfinished = BackgroundTasks()
         self.problems.after_fork()
         self._loop_keepalives = None

@@ -12,9 +12,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from recipes.client._read_verifier import ExpectedRead
+
 if TYPE_CHECKING:
     from kvserver.proto import kv_pb2
     from recipes.client.types import RangeResult
+
+__all__ = ["ExpectedRead", "create_revisions", "raw_records"]
 
 
 def raw_records(found: RangeResult) -> list[kv_pb2.KeyValue]:

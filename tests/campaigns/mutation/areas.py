@@ -36,7 +36,7 @@ AREAS = {
     "discovery": Area(
         (
             *_in("discovery", "registration shared_registration discovery instance_set removal_grace outlier_ejection"),
-            *_in("_core", "prefix_mirror leased_key"),
+            *_in("_core", "prefix_mirror _mirror_proof leased_key"),
         ),
         ("tests/recipes/discovery/", "tests/recipes/core/"),
     ),

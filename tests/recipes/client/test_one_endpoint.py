@@ -9,7 +9,6 @@ import pytest
 import pytest_asyncio
 
 from recipes import Cache, Client, Registry, Session, sync
-from recipes._core import prefix_mirror
 from recipes.client.transport import _silence, channel, connection_pool
 from recipes.discovery import removal_grace
 from recipes.testing import FaultProxy
@@ -34,7 +33,6 @@ async def client(link: FaultProxy, namespace: str, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(connection_pool, "PING_SECONDS", NEVER)
     monkeypatch.setattr(connection_pool, "PING_TIMEOUT_SECONDS", NEVER)
     monkeypatch.setattr(channel, "SILENCE_SECONDS", 0)
-    monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", NEVER)
     async with Client(link.endpoint, namespace=namespace, timeout=SECONDS_MAX) as client:
         yield client
 

@@ -63,8 +63,7 @@ class Network:
 
         monkeypatch.setattr(Channel, "unary", intercepted)
         monkeypatch.setattr(Mirror, "start", tracked)
-        # On a slow machine, these would add reads of their own.
-        monkeypatch.setattr("recipes._core.prefix_mirror.PROMPT_SECONDS", 3600)
+        # On a slow machine, this would add a read of its own.
         monkeypatch.setattr("recipes.client.transport.watch.LEARN_SECONDS", 3600)
         # On a slow machine, these would make a start give up on a healthy server.
         monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", SECONDS_MAX)

@@ -16,7 +16,7 @@ from kvserver.proto import kv_pb2
 from recipes import Client, ClientError, Session
 from recipes._core import prefix_mirror
 from recipes._core.file_cache import Snapshot
-from recipes._core.prefix_mirror import PROMPT_SECONDS, Change, Mirror
+from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.transport.keepalive import KeepaliveHub
 from recipes.client.txn import Delete, Put
 from recipes.errors import CompactedError, StoreReplacedError, UnavailableError
@@ -117,7 +117,6 @@ class Scene:
 async def scene(kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     for name in ("RECHECK_SECONDS_MAX", "RELIST_SECONDS_MAX", "DENIED_RETRY_SECONDS", "CACHED_START_SECONDS"):
         monkeypatch.setattr(prefix_mirror, name, NEVER)
-    monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", NEVER)  # A slow machine must not look like an outage.
     client = await connect()
     scene = Scene(kv, client, Requests(client, monkeypatch))
     monkeypatch.setattr(prefix_mirror, "start_later", scene.timers.call_later)
@@ -175,12 +174,11 @@ async def test_mirror_of_a_single_key_ignores_longer_keys(scene: Scene) -> None:
     assert scene.names() == "a"
 
 
-async def test_start_without_an_outage_takes_one_request(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_start_of_the_watch_takes_one_request(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
-    monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", PROMPT_SECONDS)
     monkeypatch.setattr(prefix_mirror, "now", lambda: 1000.0)
     await scene.mirror.start()
-    monkeypatch.setattr(prefix_mirror, "now", lambda: 1000.0 + PROMPT_SECONDS)
+    monkeypatch.setattr(prefix_mirror, "now", lambda: 2000.0)
     await watching(scene.client)
     await round_trips(scene.kv)
     assert scene.requests.sent == ["Range"]
@@ -381,16 +379,14 @@ async def test_lost_event_is_found_after_each_reconnect(scene: Scene, monkeypatc
         await watching(scene.client)
 
 
-async def test_lost_event_is_found_if_the_watch_starts_long_after_the_listing(
+async def test_lost_event_is_found_if_the_watch_starts_on_another_connection_than_the_listing(
     scene: Scene, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
     await scene.write(a="1")
-    monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", PROMPT_SECONDS)
-    monkeypatch.setattr(prefix_mirror, "now", lambda: 1000.0)
     await scene.mirror.start()
     scene.mirror.state.clear()
-    monkeypatch.setattr(prefix_mirror, "now", lambda: 1001.0)
+    drop_connection(scene.client)
     await eventually(scene.names)
 
 
@@ -410,6 +406,56 @@ async def test_mirror_keeps_watching_if_its_check_after_a_reconnect_fails(
     await asyncio.gather(*tasks_in(prefix_mirror.__name__))
     await eventually(lambda: scene.names() == "ab")
     await scene.reaches(await scene.write(c="1"))
+
+
+@pytest.mark.parametrize(
+    ("errors", "sent"),
+    [
+        ([], ["Txn"]),
+        ([UnavailableError("no leader")] * 2, ["Txn", "Txn", "Txn"]),
+        ([CompactedError()] * 2, ["Txn", "Txn", "Range"]),
+        ([denied()], ["Txn", "Range"]),
+    ],
+    ids=["confirmed", "unavailable", "compacted", "denied"],
+)
+async def test_mirror_relists_only_if_its_verification_is_rejected(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, errors: list[ClientError], sent: list[str]
+) -> None:
+    monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
+    mirror = await scene.start()
+    for error in errors:
+        scene.requests.fail("Txn", error)
+    scene.requests.before("Txn", lambda: scene.write(a="written meanwhile"))
+    mirror.on_resumed()
+    await eventually(lambda: not tasks_in(prefix_mirror.__name__))
+    assert scene.requests.sent == sent
+
+
+async def test_reconnect_during_a_verification_is_verified_too(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
+    mirror = await scene.start()
+
+    async def reconnect() -> None:
+        await scene.lose_event("a")
+        mirror.on_resumed()
+
+    scene.requests.after("Txn", reconnect)
+    mirror.on_resumed()
+    await eventually(scene.names)
+
+
+async def test_large_mirror_keeps_its_watch_if_its_newest_record_is_older_than_a_compaction(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
+    async with Session(scene.kv, ttl=600) as session:
+        await scene.kv.txn(then=[Put(f"app/{number}", "1", lease=session) for number in range(20)])
+        await scene.kv.put("unrelated", "")
+        await compact(scene.kv)
+        mirror = await scene.start()
+        mirror.on_resumed()
+        await eventually(lambda: not tasks_in(prefix_mirror.__name__))
+        assert scene.requests.sent == ["Txn", "Txn"]
 
 
 async def test_reconnects_share_one_delayed_check_that_can_be_cancelled(scene: Scene) -> None:
@@ -629,6 +675,7 @@ async def test_forked_child_replaces_the_tasks_and_the_timer_of_its_parent(
 ) -> None:
     mirror = await scene.start(**VIEW)
     mirror.on_resumed()
+    await round_trips(scene.kv)
     fail_watches(scene.client, StoreReplacedError())
     of_parent = tasks_in(prefix_mirror.__name__)
     kept = simulate_fork(scene.client, monkeypatch, Mirror)

@@ -42,7 +42,6 @@ async def test_resumed_mirror_of_a_busy_prefix_finds_a_key_that_its_watch_missed
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
-    monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", SECONDS)
     await kv.put("mirrored/missed", "value")
     mirror = BusyMirror(kv)
     await mirror.start()

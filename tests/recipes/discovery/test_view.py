@@ -80,12 +80,6 @@ def denied() -> ClientError:
     return ClientError(Code.PERMISSION_DENIED, "permission denied")
 
 
-@pytest.fixture(autouse=True)
-def _no_recheck(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A slow machine must not look like an outage, after which a view sends further requests."""
-    monkeypatch.setattr(prefix_mirror, "PROMPT_SECONDS", NEVER)
-
-
 @pytest_asyncio.fixture
 async def view(kv: Client, client: Client) -> AsyncIterator[Discovery]:
     """A view of the instances a and b."""

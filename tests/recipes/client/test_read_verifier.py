@@ -1,0 +1,45 @@
+"""The checks of one client share their txns."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvserver.proto.rpc_pb2 import RangeRequest
+from recipes import Client
+from recipes.client import _read_verifier
+from recipes.client._read_verifier import TXN_READS_MAX, ExpectedRead
+from recipes.client.internals import raw_records
+from tests.recipes.discovery.interception import NEVER, Requests, round_trips
+
+pytestmark = pytest.mark.asyncio
+
+
+def start_check(kv: Client, count: int, delay: float = 0) -> asyncio.Task[bool]:
+    read = ExpectedRead(RangeRequest(key=kv.namespace + b"missing"), count)
+    return asyncio.create_task(kv._core.verifier.verify(lambda: [read], delay))
+
+
+async def test_checks_fill_each_txn_and_get_their_own_outcomes(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    requests = Requests(kv, monkeypatch)
+    counts = [number % 3 for number in range(2 * TXN_READS_MAX)]
+    assert await asyncio.gather(*(start_check(kv, count) for count in counts)) == [count == 0 for count in counts]
+    assert requests.sent == ["Txn", "Txn"]
+
+
+async def test_next_check_takes_over_from_a_cancelled_one(kv: Client) -> None:
+    first = start_check(kv, 0, NEVER)
+    second = start_check(kv, 0)
+    await round_trips(kv)
+    assert not second.done()
+    first.cancel()
+    assert await second
+
+
+async def test_check_that_exceeds_a_txn_is_not_confirmed(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    await kv.put("large", "x" * 100)
+    read = ExpectedRead(RangeRequest(key=kv.namespace + b"large"), 1, raw_records(await kv.range("large")))
+    assert await kv._core.verifier.verify(lambda: [read], 0)
+    monkeypatch.setattr(_read_verifier, "TXN_BYTES_MAX", 100)
+    assert not await kv._core.verifier.verify(lambda: [read], 0)

@@ -1,0 +1,58 @@
+"""What an instance asks of the server after a reconnect. A fleet multiplies these counts when the server is busiest."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from recipes import Cache, Client, Registry, Session
+from recipes._core import prefix_mirror
+from recipes.client import _read_verifier
+from recipes.client.transport.channel import Channel
+from recipes.testing import drop_connection
+from tests.recipes.conftest import Connect
+from tests.recipes.discovery.interception import NEVER, tasks_in, watches, watching
+from tests.support.waiting import eventually
+
+
+@pytest.mark.asyncio
+async def test_reconnect_takes_two_small_reads_and_replaces_no_watch(
+    kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client = await connect()
+    registry = Registry(client)
+    monkeypatch.setattr("recipes.client.transport.watch.LEARN_SECONDS", NEVER)
+    # The random delay of the verification lasts exactly until all the watches have resumed.
+    monkeypatch.setattr(_read_verifier, "asyncio", SimpleNamespace(Lock=asyncio.Lock, sleep=lambda _: watching(client)))
+    sizes = []
+    unary = Channel.unary
+
+    async def measured(channel: Channel, *args: Any, **options: Any) -> bytes:
+        response = await unary(channel, *args, **options)
+        if channel is client._core.channel:
+            sizes.append(len(response))
+        return response
+
+    async with Session(kv, ttl=600) as session:
+        for port in range(1, 41):
+            await kv.put(f"services/payments/{port}", {"address": f"10.0.0.1:{port}"}, lease=session)
+        await kv.put("flags/dark-mode", "on")
+        async with (
+            registry.register("web", "a:1", ttl=600),
+            registry.discover("web"),
+            registry.discover("payments"),
+            Cache(client, "flags"),
+        ):
+            await watching(client)
+            before = set(watches(client))
+            monkeypatch.setattr(Channel, "unary", measured)
+            drop_connection(client)
+            await eventually(lambda: len(sizes) >= 2)
+            await watching(client)
+            await eventually(lambda: not tasks_in(prefix_mirror.__name__))
+            assert len(sizes) == 2
+            assert sum(sizes) < 1000
+            assert before == set(watches(client))
