@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
+
+from recipes.client.lease_clock import LeaseClock, SessionState, now
 from recipes.client.session import Listener, Session
+from recipes.client.transport.keepalive import LeaseKeeper
 from recipes.client.types import unnamed_leases
 
 
@@ -14,6 +19,62 @@ def unnamed_lease_id(session: Session) -> int:
 def add_unchecked_listener(session: Session, listener: Listener) -> None:
     """Like :meth:`Session.add_listener`, without inspecting the function, which is too slow for every acquisition."""
     session._listeners.append(listener)
+
+
+def set_resumable(session: Session, is_resumable: bool) -> None:
+    """Choose whether an open session's lease outlives its deadline, for :func:`resume_lease`. Safe on any thread.
+
+    The session itself is lost at the deadline either way. Use this only if none of the lease's keys confers a right:
+    the holder of a lost lock relies on the end of the lease to delete its key.
+    """
+    if (keeper := session._keeper) is not None:
+        keeper.is_resumable = is_resumable
+
+
+def can_resume_lease(session: Session) -> bool:
+    """Return whether a resumable session is lost, although no server has said that its lease has ended."""
+    keeper = session._keeper
+    is_lost = session.state is SessionState.LOST
+    return is_lost and keeper is not None and keeper.is_resumable and not session.client._core.channel.closed
+
+
+async def resume_lease(lost: Session) -> Session | None:
+    """Try for half a TTL to renew the lease of a lost session. Return a new session that owns it, or None."""
+    assert lost._keeper is not None
+    hub = lost._hub()
+    hub.remove(lost._keeper)
+    lost._changed(SessionState.LOST)  # The hub may not have reported it yet.
+
+    # The successor starts as overdue, so the hub renews it immediately and reports the first response. Its deadline is
+    # a fiction until then, so it gets its clock, and counts as open, only afterwards.
+    successor = Session(lost.client, ttl=lost.ttl, tied_to_loop=lost._tied)
+    successor._loop = asyncio.get_running_loop()
+    successor._lease_id = lost._lease_id
+    overdue_since = now() - lost.ttl / 2
+    clock = LeaseClock(lost.ttl, overdue_since)
+    keeper = LeaseKeeper(lost._lease_id, clock, successor._notify)
+    keeper.is_resumable = True
+    changed = asyncio.Event()
+    successor.add_listener(lambda _: changed.set())
+    hub.add(keeper)
+    try:
+        while clock.acknowledged_at == overdue_since and clock.state(now()) is not SessionState.LOST:
+            # No state changes if the client is closed meanwhile, or if a proxy's grace period hides the suspension.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(clock.deadline - now()):
+                    await changed.wait()
+            changed.clear()
+        if not keeper.is_resumable:
+            set_resumable(lost, False)
+        if clock.state(now()) is SessionState.LOST or not can_resume_lease(lost):
+            return None
+        lost._keeper = None  # Closing the lost session must not revoke the lease any more.
+        successor._clock = clock
+        successor._keeper = keeper
+        return successor
+    finally:
+        if successor._keeper is None:
+            hub.remove(keeper)
 
 
 def pause_keepalive(session: Session) -> None:

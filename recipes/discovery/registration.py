@@ -4,6 +4,9 @@ A background task reconciles the stored record with the desired one. After any c
 overwritten key, local update) it opens a session if needed and puts the *current* record. Updates are puts, never a
 delete followed by a create, so watchers see no gap.
 
+A record confers no right, so its lease is kept until a server says that it has ended. After an outage that the lease
+has survived, a new session takes it over, and no view gets an event. Meanwhile the registration counts as pending.
+
 The console can request a status, such as draining, in the record's ``wish`` field. The override lasts until it is
 cleared or the process exits.
 
@@ -42,6 +45,7 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.retry import Retry
 from recipes.client.session import Session
+from recipes.client.session_internals import can_resume_lease, resume_lease, set_resumable
 from recipes.client.transport.watch import Subscription, WatchSink, WatchSpec
 from recipes.client.txn import Delete, Lease, Operation, Put
 from recipes.discovery.health_check import CHECK_FAILURES, Check, HealthCheck
@@ -162,8 +166,15 @@ class Registration(Openable):
 
     @property
     def session(self) -> Session | None:
-        """The session that holds the record. None between sessions and while the instance is unhealthy."""
-        return self._session
+        """The session that holds the record. None between sessions and while the instance is unhealthy.
+
+        You may attach locks or other keys to it. So once you have read this property, that session's lease is revoked
+        when the session is lost, even if the server still has it, and the instance is registered again.
+        """
+        session = self._session
+        if session is not None:
+            set_resumable(session, False)
+        return session
 
     @property
     def healthy(self) -> bool:
@@ -245,16 +256,20 @@ class Registration(Openable):
         if not self.healthy:
             await self._withdraw()
             return
-        # 2. Get a lease, so that the record disappears if this process dies.
+        # 2. Get a lease, so that the record disappears if this process dies. Prefer the one that it already has.
+        self._stored = None  # registered() waits for the following steps even if the record stays the same.
+        if self._session is not None and can_resume_lease(self._session):
+            await self._resume(self._session)
+            return
         session = await self._live_session()
-        # 3. Put the record.
+        # 3. Put the record, unless it has survived with its lease.
         instance = self._instance
-        self._stored = None  # registered() waits for this put even if it only restores the same record.
-        self._put_revision = await self._put(session)
-        self.registrations += 1
-        # 4. Watch its key. A deletion, a foreign write or the loss of the session marks the record as dirty.
+        if self._dirty or not await self._has_survived():
+            self._put_revision = await self._put(session)
+            self.registrations += 1
+        # 4. Watch its key. A deletion or a foreign write marks the record as dirty.
         if self._subscription is None or self._subscription.closed:
-            spec = WatchSpec(self._client.namespace + self._key)
+            spec = WatchSpec(self._client.namespace + self._key, progress=True)
             self._subscription = self._client._core.watches.add(spec, _Sink(self), self._put_revision + 1)
         # 5. Wake the callers of registered().
         self._stored = instance
@@ -286,6 +301,18 @@ class Registration(Openable):
                 asyncio.get_running_loop().call_soon(self._condition.notify_all)
                 return
 
+    async def _resume(self, lost: Session) -> None:
+        """Make one attempt to continue with the lease of a lost session."""
+        if (session := await resume_lease(lost)) is not None:
+            logger.info("registration of %s: its lease has survived the outage", self._instance)
+            session.add_listener(self._session_changed)
+            self._session = session
+
+    async def _has_survived(self) -> bool:
+        """Return whether the desired record is stored. A restored backup may have the lease with an older record."""
+        record = await self._client.get(self._key)
+        return record is not None and record.value == self._format.encode(self.instance, self._ttl)
+
     async def _live_session(self) -> Session:
         """Return the session, after replacing it if it is lost or missing."""
         session = self._session
@@ -297,7 +324,9 @@ class Registration(Openable):
         session = Session(self._client, ttl=self._ttl, tied_to_loop=self._check is not None)
         session.add_listener(self._session_changed)
         await session.open()
+        set_resumable(session, True)
         self._session = session
+        self._dirty = True
         return session
 
     async def _put(self, session: Session) -> int:
@@ -342,8 +371,8 @@ class Registration(Openable):
         self._wakeup.notify_all()
 
     def _session_changed(self, state: SessionState) -> None:
-        if state is SessionState.LOST and self._state is RegistrationState.PENDING:
-            self._mark_dirty()
+        if state is SessionState.LOST:
+            self._wakeup.notify_all()
 
     def _unwatch(self) -> None:
         subscription = self._subscription

@@ -85,15 +85,20 @@ class LeaseKeeper:
     Args:
         clock: The lease's local state, shared with the session.
         notify: Called on the hub's loop with each new state.
+
+    Attributes:
+        is_resumable: Whether the lease is left to the server at its deadline, instead of being revoked. The hub clears
+            this when the server says that the lease has ended.
     """
 
-    __slots__ = ("clock", "due_at", "hedged_at", "lease_id", "notify", "state", "timer", "unanswered")
+    __slots__ = ("clock", "due_at", "hedged_at", "is_resumable", "lease_id", "notify", "state", "timer", "unanswered")
 
     def __init__(self, lease_id: int, clock: LeaseClock, notify: Callable[[SessionState], None]) -> None:
         self.lease_id = lease_id
         self.clock = clock
         self.notify = notify
         self.state = SessionState.CONNECTED
+        self.is_resumable = False
         self.due_at = 0.0
         self.hedged_at = 0.0
         self.unanswered: deque[float] = deque()
@@ -293,8 +298,9 @@ class KeepaliveHub:
                 self._end_stall()
             elif state is SessionState.LOST:
                 self._remove(keeper)
-                if not gone:  # the server may still hold it; spare other clients the wait
-                    self._begin_revoke(keeper.lease_id, keeper.clock.ttl)
+                if not gone:
+                    if not keeper.is_resumable:  # the server may still hold it; spare other clients the wait
+                        self._begin_revoke(keeper.lease_id, keeper.clock.ttl)
                     if self._stream is not None and keeper.unanswered and not self._keepers:
                         self._stream.cancel()  # the next lease must not start on a silent stream
             keeper.notify(state)
@@ -351,6 +357,7 @@ class KeepaliveHub:
         if keeper is None:
             return
         if response.TTL <= 0:
+            keeper.is_resumable = False
             keeper.clock.lose("the server says that the lease expired or was revoked")
             self._report(keeper, SessionState.LOST, gone=True)
             return
