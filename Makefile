@@ -223,8 +223,8 @@ bench-recipes: $(VENV)/.dev ## locks and queues on kvserver and etcd, with one a
 bench-round-trips: $(VENV)/.dev ## the sequential round trips of a service's start, calls and stop, beside the last release; takes 2 minutes
 	$(BIN)/python -m tests.bench.round_trips
 
-bench-fleet: $(VENV)/.dev ## what 1,000 services cost at their start and while idle, and how they recover from server failures, beside earlier releases; takes 20 minutes
-	$(BIN)/python -m tests.bench.fleet --runs $(ROUNDS)
+bench-fleet: $(VENV)/.dev ## what 1,000 services cost at their start and while idle, and how they recover from server failures, beside earlier releases; takes about two hours (ONLY=registered)
+	$(BIN)/python -m tests.bench.fleet$(if $(ONLY), --kinds $(ONLY))
 
 bench-schedules: $(VENV)/.dev ## the idle cost of 10,000 stored schedules, and a burst of 1,000; takes 2 minutes
 	$(BIN)/python -m tests.bench.schedules

@@ -12,8 +12,6 @@ from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
 
-PROGRAM = Path(__file__).with_name("instances.py")
-
 WAIT_SECONDS_MAX = 600.0
 
 
@@ -26,6 +24,7 @@ class Fleet:
     """The processes. The first one runs a tenth of the instances, and starts first, so that it gets every role.
 
     Args:
+        program: The script of each process.
         endpoints: The members.
         size: The number of instances.
         processes: The number of processes.
@@ -35,7 +34,7 @@ class Fleet:
         last_sender: The number of the process whose event was consumed last.
     """
 
-    def __init__(self, endpoints: str, size: int, processes: int, library: Path | None) -> None:
+    def __init__(self, program: Path, endpoints: str, size: int, processes: int, library: Path | None) -> None:
         doomed = max(1, size // 10)
         others = processes - 1
         self.sizes = [doomed, *(len(range(number, size - doomed, others)) for number in range(others))]
@@ -45,7 +44,7 @@ class Fleet:
         self._readers: list[threading.Thread] = []
         self.processes: list[subprocess.Popen[str]] = []
         for number in range(processes):
-            command = [sys.executable, "-P", str(PROGRAM), endpoints]
+            command = [sys.executable, "-P", str(program), endpoints]
             # In a session of its own, as on a machine of its own. It exits when its input closes.
             process = subprocess.Popen(
                 command,

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 from statistics import median
 
 from tests.bench.fleet.dead_holder import TTL_SECONDS
+from tests.bench.fleet.handler_scenario import Costs
 from tests.bench.fleet.processes import WAIT_SECONDS_MAX
-from tests.bench.fleet.scenario import Costs, Recovery, Start
+from tests.bench.fleet.scenario import Recovery, Start
 
 CURRENT = "current"
 
@@ -20,9 +21,10 @@ FAILURE_LABELS = {
 }
 
 RECOVERY_LABELS = {
-    "works": "every task and shard works",
+    "works": "the fleet works",
     "resumed": "every watch has resumed",
-    "cpu": "server CPU time",
+    "cpu": "the server's CPU time",
+    "client_cpu": "the clients' CPU time",
 }
 
 START_LABELS = {
@@ -60,9 +62,10 @@ RESTART_RATIO_MAX = 0.5
 
 @dataclass
 class Results:
-    """The figures of one release with one number of instances. Rows that were not run are empty."""
+    """The figures of one release with one kind and size of fleet. Rows that were not run are empty."""
 
     release: str
+    kind: str
     size: int
     start: Start | None = None
     costs: Costs | None = None
@@ -99,8 +102,8 @@ class Results:
 def table(columns: list[Results]) -> str:
     """Return the figures in Markdown. Times of recoveries are medians."""
     cells = [column.cells() for column in columns]
-    heads = " | ".join(f"{column.size:,}, {column.release}" for column in columns)
-    lines = [f"| instances, release | {heads} |", "|---|" + "--:|" * len(columns)]
+    heads = " | ".join(f"{column.size:,}, {column.kind}, {column.release}" for column in columns)
+    lines = [f"| instances, kind, release | {heads} |", "|---|" + "--:|" * len(columns)]
     for label in dict.fromkeys(label for column in cells for label in column):
         lines.append(f"| {label} | {' | '.join(column.get(label, '') for column in cells)} |")
     return "\n".join(lines)
@@ -109,10 +112,10 @@ def table(columns: list[Results]) -> str:
 def missed_targets(columns: list[Results]) -> list[str]:
     """Return a line for each target that the current release misses."""
     return [
-        f"{results.size} instances: {label}: {figure:g}, above {limit:g}"
+        f"{results.size} instances ({results.kind}): {label}: {figure:g}, above {limit:g}"
         for results in columns
         if results.release == CURRENT
-        for label, figure, limit in _targets(results, columns)
+        for label, figure, limit in _targets(results, [each for each in columns if each.kind == results.kind])
         if figure > limit
     ]
 
@@ -125,6 +128,10 @@ def _targets(results: Results, columns: list[Results]) -> Iterator[tuple[str, fl
     if results.lock_seconds is not None:
         yield "a dead holder's lock is free", results.lock_seconds, LOCK_SECONDS_MAX
     for earlier in columns:
+        if earlier.release != CURRENT and earlier.size == results.size == COMPARED_SIZE:
+            for failure in sorted(earlier.recoveries.keys() & results.recoveries.keys()):
+                label = f"{FAILURE_LABELS[failure]}: seconds until the fleet works, against {earlier.release}"
+                yield label, results.median(failure, "works"), earlier.median(failure, "works")
         is_compared = earlier.release == COMPARED_RELEASE and earlier.size == results.size == COMPARED_SIZE
         if is_compared and "restart" in earlier.recoveries.keys() & results.recoveries.keys():
             for figure in ("works", "cpu"):

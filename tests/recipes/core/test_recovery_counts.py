@@ -14,7 +14,7 @@ from recipes.client import _read_verifier
 from recipes.client.transport.channel import Channel
 from recipes.testing import drop_connection
 from tests.recipes.conftest import Connect
-from tests.recipes.discovery.interception import NEVER, tasks_in, watches, watching
+from tests.recipes.discovery.interception import NEVER, round_trips, tasks_in, watches, watching
 from tests.support.waiting import eventually
 
 
@@ -25,8 +25,13 @@ async def test_reconnect_takes_two_small_reads_and_replaces_no_watch(
     client = await connect()
     registry = Registry(client)
     monkeypatch.setattr("recipes.client.transport.watch.LEARN_SECONDS", NEVER)
-    # The random delay of the verification lasts exactly until all the watches have resumed.
-    monkeypatch.setattr(_read_verifier, "asyncio", SimpleNamespace(Lock=asyncio.Lock, sleep=lambda _: watching(client)))
+
+    async def until_resumed(_: float) -> None:
+        """Replace the verification's random delay, which could end before every mirror has joined it."""
+        await watching(client)
+        await round_trips(kv)
+
+    monkeypatch.setattr(_read_verifier, "asyncio", SimpleNamespace(Lock=asyncio.Lock, sleep=until_resumed))
     sizes = []
     unary = Channel.unary
 
