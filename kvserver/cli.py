@@ -26,6 +26,7 @@ from kvserver import limits
 from kvserver.config import IGNORED, Config, Flag, UsageError
 from kvserver.config.flag_parsing import LOG_STREAMS
 from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
+from kvserver.system._log_pipe import stream_handler
 from kvserver.system.processes import on_stop_signals, run_on_fastest_loop
 from kvserver.system.runtime import freeze_heap, platform_notices
 from kvserver.system.sd_notify import notify_ready
@@ -163,7 +164,7 @@ def set_up_logging(level: str = "info", log_format: str = "", outputs: Sequence[
         stream = LOG_STREAMS.get(output)
         handler: logging.Handler
         if stream is not None:
-            handler = logging.StreamHandler(getattr(sys, stream))
+            handler = stream_handler(getattr(sys, stream))
         else:
             try:
                 handler = logging.FileHandler(output, encoding="utf-8", errors="backslashreplace")

@@ -239,6 +239,9 @@ ACCEPT_BATCH_TLS = 16
 ACCEPT_PAUSE_SECONDS = 0.5
 """Backoff after accept fails for lack of descriptors or memory. Retrying immediately would spin."""
 
+LOG_BACKLOG_BYTES_MAX = 1024 * 1024
+"""How much of the log waits in memory while its pipe is full: several thousand lines. Further lines are dropped."""
+
 DESCRIPTORS_IF_UNLIMITED = 1 << 20
 """The descriptor limit that a server asks for if the hard limit is infinite: the usual maximum of Linux."""
 

@@ -1553,6 +1553,11 @@
         - "--log-outputs=…: …"
       fix: |
         Check the log file's directory. After SIGHUP the old file stays in use.
+    - messages:
+        - dropped … log lines because their reader did not keep up
+      fix: |
+        The program that reads the server's output, such as a log collector, stopped reading. Repair it, or log to a
+        file with `--log-outputs`.
 
 - heading: "### Unbounded growth"
   introduction: |

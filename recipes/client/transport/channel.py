@@ -52,6 +52,7 @@ from recipes.client.event_loops.loop_shutdown import sweep_at_end
 from recipes.client.event_loops.write_order import WriteOrder
 from recipes.client.lease_clock import now
 from recipes.client.retry import BACKOFF_SECONDS_MAX, AttemptTimeout, StreamBackoff, backoff_seconds
+from recipes.client.transport._repeat_log import RepeatLog
 from recipes.client.transport._silence import find_replacement
 from recipes.client.transport.connection_pool import Pool
 from recipes.client.transport.direct_connection import DirectCalls, DirectWrite
@@ -116,6 +117,7 @@ class Channel:
         "_metadata",
         "_on_failover",
         "_on_silence",
+        "_outage_log",
         "_pool",
         "_redial_seconds_max",
         "_replacing",
@@ -145,6 +147,7 @@ class Channel:
         self._timeout = config.timeout_seconds
         self._several = len(config.endpoints) > 1
         self._rng = rng if rng is not None else random.Random()
+        self._outage_log = RepeatLog(logger)
         self._closed = False
         self._in_background = False
         self._resuming: list[Callable[[], None]] = []
@@ -604,7 +607,7 @@ class Channel:
         endpoint = None
         if self._connection is connection:
             endpoint = self.connected_to
-            logger.info("failing over from %s: %s", endpoint, reason)
+            self._outage_log.info("failing over from %s: %s", endpoint, reason)
             self._connection = None
             self._health_check.on_failover()
         is_discarded = self._pool.leave(connection, silent=silent, has_no_leader=reason.endswith(NO_LEADER_TEXT))

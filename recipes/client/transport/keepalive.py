@@ -31,6 +31,7 @@ from recipes.client.event_loops.background import close_at_exit, lease_loop
 from recipes.client.event_loops.cross_thread import run_on_loop
 from recipes.client.lease_clock import LeaseClock, SessionState, now
 from recipes.client.retry import Retry, StreamBackoff
+from recipes.client.transport._repeat_log import RepeatLog
 from recipes.client.transport.settings import PING_SECONDS, PING_TIMEOUT_SECONDS
 from recipes.errors import ClientError, LeaseNotFoundError
 
@@ -128,6 +129,7 @@ class KeepaliveHub:
     ) -> None:
         self._loop = loop if loop is not None else asyncio.get_running_loop()
         self._rng = rng if rng is not None else random.Random()
+        self._outage_log = RepeatLog(logger)
         self._channel = channel
         self._keepers: dict[int, LeaseKeeper] = {}
         self._stream: ClientStream | None = None
@@ -316,7 +318,7 @@ class KeepaliveHub:
                         backoff.reset()
                         self._receive(rpc_pb2.LeaseKeepAliveResponse.FromString(message))
                 except GrpcError as error:
-                    logger.info("keepalive stream broke: %s", error.message)
+                    self._outage_log.info("keepalive stream broke: %s", error.message)
                     if not self._channel.stream_failed(stream, error) and error.code in _REJECTIONS:
                         self._defer_rejected(error)
                 finally:

@@ -36,6 +36,7 @@ from recipes._base.loggers import get_logger
 from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.client.retry import StreamBackoff
+from recipes.client.transport._repeat_log import RepeatLog
 from recipes.client.transport.keepalive import CATCH_UP_SECONDS
 from recipes.client.transport.permission_errors import missing_permission
 from recipes.client.transport.store_identity import StoreIdentity
@@ -184,6 +185,7 @@ class WatchHub:
         self._channel = channel
         self._store = StoreIdentity(channel)
         self._rng = rng if rng is not None else random.Random()
+        self._outage_log = RepeatLog(logger)
         self._closed = False
         self._begin()
         channel.on_failover(self._leave)
@@ -379,7 +381,7 @@ class WatchHub:
                 if failure.code in _FINAL and not retryable:
                     self._fail_all(client_error(failure.code, failure.message))
                     return
-                logger.info("watch stream broke: %s", failure.message)
+                self._outage_log.info("watch stream broke: %s", failure.message)
                 await backoff.wait()
         except Exception as error:  # a bug: do not leave readers waiting forever for events
             logger.exception("watch: the reader failed")

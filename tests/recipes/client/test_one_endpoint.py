@@ -10,7 +10,7 @@ import pytest_asyncio
 
 from recipes import Cache, Client, Registry, Session, sync
 from recipes._core import prefix_mirror
-from recipes.client.transport import _silence, channel, connection_pool
+from recipes.client.transport import _repeat_log, _silence, channel, connection_pool
 from recipes.discovery import removal_grace
 from recipes.testing import FaultProxy
 from tests.recipes.client.members import FakeMember
@@ -143,3 +143,20 @@ async def test_interval_between_redials_doubles_and_is_reset_after_a_quiet_minut
         if server.take_redial(second):
             redials.append(second)
     assert redials == [0, 1, 3, 7, 15, 31, 47, 200, 201, 203]
+
+
+@pytest.mark.parametrize(("seconds", "later_level"), [(NEVER, "DEBUG"), (0, "INFO")])
+async def test_repeated_failover_is_logged_at_info_once_per_interval(
+    monkeypatch, caplog: pytest.LogCaptureFixture, seconds: float, later_level: str
+) -> None:
+    monkeypatch.setattr(_repeat_log, "REPEAT_SECONDS", seconds)
+    caplog.set_level("DEBUG", "recipes.client.channel")
+    async with FakeMember("a") as member, Client(member.endpoint, timeout=SECONDS_MAX) as client:
+        line = f"failing over from {member.endpoint}: etcdserver: no leader"
+        member.mood = "no leader"
+        write = asyncio.ensure_future(client.put("k", "v"))
+        await eventually(lambda: member.calls >= 3)
+        member.mood = "answer"
+        await write
+    levels = [record.levelname for record in caplog.records if record.getMessage() == line]
+    assert levels[:3] == ["INFO", later_level, later_level]
