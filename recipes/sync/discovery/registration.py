@@ -77,7 +77,11 @@ class Registration(Openable):
 
     @property
     def session(self) -> Session | None:
-        """The session that holds the record. None between sessions and while the instance is unhealthy."""
+        """The session that holds the record. None between sessions and while the instance is unhealthy.
+
+        You may attach locks or other keys to it. So once you have read this property, that session's lease is revoked
+        when the session is lost, even if the server still has it, and the instance is registered again.
+        """
         return cast("Session | None", self._wrap(self._inner.session))
 
     @property
