@@ -239,10 +239,10 @@ async def test_lost_session_is_replaced_without_a_watch_event_and_despite_a_fail
     assert (await scene.record()).lease_id == registration.session.lease_id
 
 
-async def test_session_past_its_deadline_counts_as_lost_and_its_lease_is_revoked(
+async def test_exposed_session_past_its_deadline_counts_as_lost_and_its_lease_is_revoked(
     scene: Scene, registration: Registration, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    expired = (await scene.record()).lease_id
+    expired = registration.session.lease_id
 
     async def is_revoked() -> bool:
         return expired not in await scene.kv.leases()
