@@ -1,7 +1,8 @@
 """Bases: read-only documents beneath a configuration's own, which several services may share. No I/O.
 
-From weakest to strongest, the layers are the bases in order and then the own document. Mappings merge by key, and all
-other values replace. Tools that lack the model learn of the bases from two marks in the stored schemas.
+From weakest to strongest, the layers are the bases in order and then the own document. A base behaves as if its fields
+stood in the own document, so groups and mappings merge by key. All other values replace, and so does a group that
+chooses another variant of a union. Tools that lack the model learn of the bases from two marks in the stored schemas.
 """
 
 from __future__ import annotations
@@ -12,11 +13,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple, TypeVar, cast
 
 from recipes.client.types import Json
+from recipes.config._field_type import FieldType
 from recipes.config.document import DocumentFormat, Path, format_of
-from recipes.config.field_names import has_field
-from recipes.config.rollout import decode_paths
-from recipes.config.schema import PRESETS_MARK, Schema, properties_at, rules_at, without_values
-from recipes.config.secret_fields import ALIASES_MARK
+from recipes.config.field_names import field_at, has_field
+from recipes.config.merging import with_field
+from recipes.config.schema import PRESETS_MARK, Schema, properties_at, without_values
 
 T = TypeVar("T")
 
@@ -66,49 +67,10 @@ def merge(layers: Sequence[Json], schema: Schema) -> Json:
     {'db': {'host': 'a', 'port': 2}, 'tags': ['y']}
     """
     merged: Json = None
+    kind = FieldType.of(schema)
     for layer in layers:
-        merged = _overlaid(merged, layer, schema, ())
+        merged, _ = _overlaid(merged, layer, kind)
     return merged
-
-
-def _overlaid(weak: Json, strong: Json, schema: Schema, path: Path) -> Json:
-    if not (isinstance(weak, dict) and isinstance(strong, dict)):
-        return strong
-    main_names = _main_names(schema, path)
-    merged = dict(weak)
-    for name, value in strong.items():
-        # If two layers spell one field differently, the model would choose by spelling and not by strength.
-        main = main_names[name] if main_names.get(name) in weak else name
-        merged[main] = _overlaid(weak.get(main), value, schema, (*path, main))
-    return merged
-
-
-def declared_only(plain: Json, schema: Schema, path: Path = ()) -> Json:
-    """Return a base without the fields that a model does not declare, and with the main names of the others.
-
-    >>> declared_only({"size": 1, "other": 2}, {"properties": {"size": {}}})
-    {'size': 1}
-    """
-    if isinstance(plain, list):
-        return [declared_only(item, schema, (*path, str(index))) for index, item in enumerate(plain)]
-    if not isinstance(plain, dict):
-        return plain
-    is_mapping = any(rules.get("type") == "object" and "properties" not in rules for rules in rules_at(schema, path))
-    if is_mapping or not properties_at(schema, path):
-        return {name: declared_only(value, schema, (*path, name)) for name, value in plain.items()}
-    main_names = _main_names(schema, path)
-    named = {main_names[name]: value for name, value in plain.items() if name in main_names}
-    return {name: declared_only(value, schema, (*path, name)) for name, value in named.items()}
-
-
-def _main_names(schema: Schema, path: Path) -> dict[str, str]:
-    """Map each name that a model accepts in a group to the name in its schema."""
-    fields = {name: rules for group in properties_at(schema, path) for name, rules in group.items()}
-    names = {}
-    for name, rules in fields.items():
-        for first, *inner in decode_paths(rules.get(ALIASES_MARK)) if isinstance(rules, dict) else ():
-            names[first] = first if inner else name  # with AliasPath, the field is somewhere inside that name
-    return names | {name: name for name in fields}
 
 
 def sources(layers: Mapping[T, Json], schema: Schema) -> dict[Path, T]:
@@ -117,13 +79,91 @@ def sources(layers: Mapping[T, Json], schema: Schema) -> dict[Path, T]:
     >>> sources({"base": {"a": 1, "b": 1}, "own": {"b": [2]}}, {})
     {('a',): 'base', ('b',): 'own'}
     """
-    labels = list(layers)
-    tagged = merge([_tagged(plain, index) for index, plain in enumerate(layers.values())], schema)
-    return {path: labels[index] for path, index in leaves(tagged) if isinstance(index, int)}
+    merged: Json = None
+    kind = FieldType.of(schema)
+    suppliers: dict[Path, T] = {}
+    for label, layer in layers.items():
+        merged, supplied = _overlaid(merged, layer, kind)
+        suppliers |= {path: label for path, _ in leaves(supplied)}
+    return {path: suppliers[path] for path, value in leaves(merged) if path in suppliers and value != {}}
 
 
-def _tagged(plain: Json, index: int) -> Json:
-    return {name: _tagged(value, index) for name, value in plain.items()} if isinstance(plain, dict) else index
+def _overlaid(weak: Json, strong: Json, kind: FieldType) -> tuple[Json, Json]:
+    """Return the merged value, and the stronger value with the names that it has in the merged one."""
+    if not (isinstance(weak, dict) and isinstance(strong, dict)) or kind.are_different_variants(weak, strong):
+        return strong, strong
+    kind = kind.narrowed(strong).narrowed(weak)
+    # If two layers spelled one field differently, the model would choose by spelling and not by strength.
+    for field, synonyms in kind.synonyms():
+        strong = _renamed(strong, field.path_in(strong), field.path_in(weak), synonyms)
+    merged = dict(weak)
+    supplied: dict[str, Json] = {}
+    for name, value in strong.items():
+        merged[name], supplied[name] = _overlaid(weak.get(name), value, kind.field(name))
+    return merged, supplied
+
+
+def declared_only(plain: Json, schema: Schema, *, keeps_raw_input: bool = False) -> Json:
+    """Return a base without the fields that a model does not read, and with the main names of the others.
+
+    Args:
+        plain: The base.
+        schema: The model's schema.
+        keeps_raw_input: Whether to keep all that a validator sees before pydantic does, since it may read any name.
+
+    >>> declared_only({"size": 1, "other": 2}, {"properties": {"size": {}}})
+    {'size': 1}
+    """
+
+    def visit(value: Json, kind: FieldType) -> Json:
+        if isinstance(value, list):
+            return [visit(item, kind.item(index)) for index, item in enumerate(value)]
+        if not isinstance(value, dict):
+            return value
+        kind = kind.narrowed(value)
+        for field, synonyms in kind.synonyms():
+            names = [path for path in synonyms if len(path) == 1]
+            value = _renamed(value, field.path_in(value), (field.name,), names)
+        keeps_all = keeps_raw_input and kind.is_raw
+        return {name: visit(inner, kind.field(name)) for name, inner in value.items() if keeps_all or kind.reads(name)}
+
+    return visit(plain, FieldType.of(schema))
+
+
+def undeclared_paths(plain: Json, kind: FieldType, path: Path = ()) -> Iterator[Path]:
+    """Yield the paths of the fields that the schema does not declare in the variants that a document chooses."""
+    if isinstance(plain, list):
+        for index, item in enumerate(plain):
+            yield from undeclared_paths(item, kind.item(index), (*path, str(index)))
+    elif isinstance(plain, dict):
+        kind = kind.narrowed(plain)
+        for name, value in plain.items():
+            inner = (*path, name)
+            yield from undeclared_paths(value, kind.field(name), inner) if kind.reads(name) else [inner]
+
+
+def _renamed(group: dict[str, Json], old: Path | None, new: Path | None, synonyms: Sequence[Path]) -> dict[str, Json]:
+    """Return a group with a field moved to another path, if both paths are among its synonyms."""
+    if old is None or new is None or old == new or not {old, new} <= set(synonyms):
+        return group
+    rest: Json = group
+    for path in synonyms:
+        rest = _without(rest, path)
+    return _with_value(rest, new, field_at(group, old))
+
+
+def _without(group: Json, path: Path) -> Json:
+    """Remove a field, and the groups around it that this leaves empty."""
+    if not has_field(group, path):
+        return group
+    rest = with_field(group, path, None)
+    return _without(rest, path[:-1]) if len(path) > 1 and not field_at(rest, path[:-1]) else rest
+
+
+def _with_value(group: Json, path: Path, value: Json) -> dict[str, Json]:
+    fields = group if isinstance(group, dict) else {}
+    name, inner = path[0], path[1:]
+    return {**fields, name: _with_value(fields.get(name), inner, value) if inner else value}
 
 
 def leaves(plain: Json, path: Path = ()) -> Iterator[tuple[Path, Json]]:

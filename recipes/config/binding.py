@@ -21,7 +21,8 @@ import pydantic
 
 from kvserver.system.textfile import decode_text
 from recipes.client.types import Json
-from recipes.config._bases import Base, declared_only, merge
+from recipes.config._bases import Base, declared_only, merge, sources, undeclared_paths
+from recipes.config._field_type import FieldType
 from recipes.config.document import (
     DocumentFormat,
     Path,
@@ -48,7 +49,7 @@ from recipes.config.schema import (
     unknown_fields,
     without_values,
 )
-from recipes.config.schema_generator import LenientSchemaGenerator, SharedSchemaGenerator
+from recipes.config.schema_generator import LenientSchemaGenerator, RawInputSchemaGenerator, SharedSchemaGenerator
 from recipes.config.secret_fields import secret_paths
 from recipes.config.string_formats import FORMAT_MARK
 from recipes.config.syntax import is_number_key
@@ -57,6 +58,8 @@ from recipes.errors import ConfigInvalidError
 Model = TypeVar("Model")
 
 _ANY: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(Any)
+
+_EXTRA_FIELD_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
 
 
 class ParsedDocument(NamedTuple):
@@ -97,8 +100,38 @@ class Binding(Generic[Model]):
         Raises:
             ConfigInvalidError: Parsing or validation failed.
         """
-        documents = [*bases, self.parse(raw)]
-        return self.validate(merge([one.plain for one in documents], self.own_schema), documents)
+        own = self.parse(raw)
+        return self.validate(self.merge(bases, own), [*bases, own])
+
+    def merge(self, bases: Sequence[ParsedDocument], own: ParsedDocument | None, default: Model | None = None) -> Json:
+        """Return the data to validate. While there is no own document, ``default`` supplies what no base does."""
+        plains = [one.plain for one in (*bases, own) if one is not None]
+        merged = merge(plains, self.own_schema)
+        if own is None and default is not None and isinstance(merged, dict):
+            merged = self.preset_fields(default) | merged
+
+        # Whether a field of a base is meant for another model may depend on a validator, or on the variant that another
+        # layer chooses. Such a field is still here, and is removed if the model forbids it.
+        forbidden = self._forbidden_paths(merged) if bases else []
+        suppliers = sources(dict(enumerate(plains)), self.own_schema) if forbidden else {}
+        own_paths = [path for path, layer in suppliers.items() if layer == len(bases)]
+        for path in forbidden:
+            if not any(path[: len(one)] == one[: len(path)] for one in own_paths):
+                merged = with_field(merged, path, None)
+        return merged
+
+    def _forbidden_paths(self, plain: Json) -> list[Path]:
+        """Return the undeclared fields that the model rejects as extra ones."""
+        undeclared = list(undeclared_paths(plain, FieldType.of(self.own_schema)))
+        if not undeclared:
+            return []
+        try:
+            self._validate(plain)
+        except Exception as error:  # validate() reports any other error, when it meets it again
+            lines = error.errors() if isinstance(error, pydantic.ValidationError) else []
+            locations = [tuple(map(str, line["loc"])) for line in lines if line["type"] in _EXTRA_FIELD_ERRORS]
+            return [path for location in locations if (path := _located(location, undeclared))]
+        return []
 
     def parse(self, raw: Raw, base: Base | None = None) -> ParsedDocument:
         """Parse the configuration's own document, or that of a base.
@@ -112,17 +145,26 @@ class Binding(Generic[Model]):
             text = json.dumps(nest(raw)) if format is None else decode_text(raw[b""])
             plain = read_document(text, format or "json")
             if base is not None:
-                plain = self._part_of_base(plain)
-            if format == "yaml":
+                plain = self._part_of_base(plain, notes if format == "yaml" else None)
+            elif format == "yaml":
                 plain = coerce_scalars(plain, self.own_schema, notes)
         except (ValueError, TypeError, RecursionError) as error:
             raise self._invalid(str(error), self.key if base is None else base.key) from None
         return ParsedDocument(plain, text, format or "json", notes)
 
-    def _part_of_base(self, plain: Json) -> Json:
+    def _part_of_base(self, plain: Json, yaml_notes: ScalarNotes | None) -> Json:
         if not isinstance(plain, dict):
             raise ValueError("a base must be a group of fields")
-        return declared_only(plain, self.own_schema)
+        part = declared_only(plain, self._raw_input_schema, keeps_raw_input=True)
+        if yaml_notes is None:
+            return part
+        # Notes quote values, and an undeclared field may be the secret of another model.
+        coerce_scalars(declared_only(plain, self.own_schema), self.own_schema, yaml_notes)
+        return coerce_scalars(part, self.own_schema)
+
+    @cached_property
+    def _raw_input_schema(self) -> dict[str, Json]:
+        return self._adapter.json_schema(schema_generator=RawInputSchemaGenerator)
 
     def validate(self, plain: Json, documents: Sequence[ParsedDocument]) -> Model:
         """Return the configuration for some data, which was merged from these documents.
@@ -273,6 +315,20 @@ class Binding(Generic[Model]):
     def secrets(self) -> tuple[Path, ...]:
         """Return the paths of the model's secret fields."""
         return secret_paths(self.schema())
+
+
+def _located(location: Path, paths: Sequence[Path]) -> Path:
+    """Return the path that the location of an error means, or (). A location also names the variants of unions.
+
+    >>> _located(("storage", "ftp", "bucket"), [("bucket",), ("storage", "bucket")])
+    ('storage', 'bucket')
+    """
+
+    def is_subsequence(path: Path) -> bool:
+        remaining = iter(location)
+        return path[-1] == location[-1] and all(name in remaining for name in path)
+
+    return max(filter(is_subsequence, paths), key=len, default=())
 
 
 def _adapter_of(model: type[Model]) -> pydantic.TypeAdapter[Model]:

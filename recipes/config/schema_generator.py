@@ -10,6 +10,7 @@ from typing import Any, cast
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import CoreSchema, core_schema
 
+from recipes.config._field_type import ACCEPTED_MARK, RAW_INPUT_MARK
 from recipes.config.presets import WHOLE, describe_default
 from recipes.config.schema import PARSED_MARK, PRESETS_MARK
 from recipes.config.secret_fields import ALIASES_MARK
@@ -30,6 +31,9 @@ class LenientSchemaGenerator(GenerateJsonSchema):
     met_parser = False
     """Whether a validator of the application sees a value before pydantic does."""
 
+    _class_config: Mapping[str, Any] = {}
+    """The configuration of the class that it is visiting."""
+
     @cached_property
     def classes(self) -> set[type]:
         """The models and dataclasses that it has visited."""
@@ -39,7 +43,12 @@ class LenientSchemaGenerator(GenerateJsonSchema):
         self.met_parser |= _is_parser(schema)
         if schema["type"] in ("model", "dataclass"):
             self.classes.add(schema["cls"])
-        return super().generate_inner(schema)
+        outer_config = self._class_config
+        self._class_config = schema.get("config", outer_config)
+        try:
+            return super().generate_inner(schema)
+        finally:
+            self._class_config = outer_config
 
     def default_schema(self, schema: core_schema.WithDefaultSchema) -> JsonSchemaValue:
         self.met_factory |= schema.get("default_factory") not in (None, list, dict, set)
@@ -67,13 +76,14 @@ class LenientSchemaGenerator(GenerateJsonSchema):
         return _with_schemes(super().multi_host_url_schema(schema), schema.get("allowed_schemes"))
 
     def model_fields_schema(self, schema: core_schema.ModelFieldsSchema) -> JsonSchemaValue:
-        return _with_aliases(super().model_fields_schema(schema), schema["fields"])
+        return _with_aliases(super().model_fields_schema(schema), schema["fields"], self._class_config)
 
     def typed_dict_schema(self, schema: core_schema.TypedDictSchema) -> JsonSchemaValue:
-        return _with_aliases(super().typed_dict_schema(schema), schema["fields"])
+        return _with_aliases(super().typed_dict_schema(schema), schema["fields"], self._class_config)
 
     def dataclass_args_schema(self, schema: core_schema.DataclassArgsSchema) -> JsonSchemaValue:
-        return _with_aliases(super().dataclass_args_schema(schema), {one["name"]: one for one in schema["fields"]})
+        fields = {one["name"]: one for one in schema["fields"]}
+        return _with_aliases(super().dataclass_args_schema(schema), fields, self._class_config)
 
     def json_or_python_schema(self, schema: core_schema.JsonOrPythonSchema) -> JsonSchemaValue:
         rules = super().json_or_python_schema(schema)
@@ -84,6 +94,23 @@ class LenientSchemaGenerator(GenerateJsonSchema):
 
     def handle_invalid_for_json_schema(self, schema: CoreSchema, error_info: str) -> JsonSchemaValue:
         return {}
+
+
+class RawInputSchemaGenerator(LenientSchemaGenerator):
+    """Also marks the values that a function of the application sees before pydantic does."""
+
+    def function_before_schema(self, schema: core_schema.BeforeValidatorFunctionSchema) -> JsonSchemaValue:
+        return _marked_raw(super().function_before_schema(schema), _is_parser(schema))
+
+    def function_wrap_schema(self, schema: core_schema.WrapValidatorFunctionSchema) -> JsonSchemaValue:
+        return _marked_raw(super().function_wrap_schema(schema), _is_parser(schema))
+
+    def tagged_union_schema(self, schema: core_schema.TaggedUnionSchema) -> JsonSchemaValue:
+        return _marked_raw(super().tagged_union_schema(schema), callable(schema["discriminator"]))
+
+
+def _marked_raw(rules: JsonSchemaValue, is_raw: bool) -> JsonSchemaValue:
+    return {**rules, RAW_INPUT_MARK: True} if is_raw else rules
 
 
 class SharedSchemaGenerator(LenientSchemaGenerator):
@@ -126,7 +153,9 @@ def _with_schemes(rules: JsonSchemaValue, schemes: list[str] | None) -> JsonSche
     return {**rules, SCHEMES_MARK: list(schemes)} if schemes else rules
 
 
-def _with_aliases(group: JsonSchemaValue, fields: Mapping[str, Mapping[str, Any]]) -> JsonSchemaValue:
+def _with_aliases(
+    group: JsonSchemaValue, fields: Mapping[str, Mapping[str, Any]], config: Mapping[str, Any]
+) -> JsonSchemaValue:
     """Add to each aliased field of a schema the other paths that a document may use for it."""
     properties = group.get("properties", {})
     for name, rules in fields.items():
@@ -142,5 +171,8 @@ def _with_aliases(group: JsonSchemaValue, fields: Mapping[str, Mapping[str, Any]
         paths = [["*" if isinstance(step, int) else step for step in path] for path in (*choices, [name])]
         listed = next((path for path in paths if len(path) == 1 and path[0] in properties), None)
         if listed is not None and (others := [path for path in paths if path != listed]):
-            properties[listed[0]] = {**properties[listed[0]], ALIASES_MARK: others}
+            accepted = paths[:-1] if config.get("validate_by_alias", True) else []
+            if config.get("validate_by_name") or config.get("populate_by_name"):
+                accepted.append([name])
+            properties[listed[0]] = {**properties[listed[0]], ALIASES_MARK: others, ACCEPTED_MARK: accepted}
     return group

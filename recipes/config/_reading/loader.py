@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Generic, NamedTuple
 
-from recipes.config._bases import Base, merge, sources
+from recipes.config._bases import Base, sources
 from recipes.config.binding import Binding, Model, ParsedDocument
 from recipes.config.document import Raw
 from recipes.config.editing import is_about
@@ -101,10 +101,7 @@ class Loader(Generic[Model]):
 
         # 2. Merge them.
         own = documents.get(len(self.bases))
-        plains = [document.plain for document in documents.values()]
-        merged = merge(plains, binding.own_schema)
-        if own is None and self.default is not None and isinstance(merged, dict):
-            merged = binding.preset_fields(self.default) | merged
+        merged = binding.merge([one for one in documents.values() if one is not own], own, self.default)
 
         # 3. Validate the result.
         try:

@@ -44,7 +44,9 @@ AREAS = {
         _in("pubsub/consumer_group", "backlog committer offsets shard _batch _delivery"),
         ("tests/recipes/pubsub/",),
     ),
-    "settings": Area(_in("config", "_reading/* reloader callbacks fallback _bases"), ("tests/recipes/config/",)),
+    "settings": Area(
+        _in("config", "_reading/* reloader callbacks fallback _bases _field_type"), ("tests/recipes/config/",)
+    ),
     "outbox": Area(("integrations/_outbox/*",), ("tests/recipes/outbox/",)),
 }
 

@@ -91,7 +91,7 @@ def test_document_that_exhausts_the_stack_is_rejected(monkeypatch: pytest.Monkey
     def merge(layers: object, schema: object) -> None:
         raise RecursionError
 
-    monkeypatch.setattr("recipes.config._reading.loader.merge", merge)
+    monkeypatch.setattr("recipes.config.binding.merge", merge)
     assert isinstance(load({}, {"name": "a"}).error, ConfigInvalidError)
 
 

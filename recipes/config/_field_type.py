@@ -1,0 +1,192 @@
+"""What a JSON schema says about one place in a document: its variants, and the names that they read. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import NamedTuple
+
+from recipes.client.types import Json
+from recipes.config.document import Path
+from recipes.config.field_names import field_at, has_field
+from recipes.config.rollout import decode_paths
+from recipes.config.schema import DEPTH_MAX, Schema, _list, _object, problems
+from recipes.config.secret_fields import ALIASES_MARK
+
+ACCEPTED_MARK = "x-accepted-paths"
+"""Lists the paths at which a model looks for an aliased field, in the order in which it tries them."""
+
+RAW_INPUT_MARK = "x-raw-input"
+"""Marks a value that a function of the application sees before pydantic does. It may read undeclared names."""
+
+
+class Field(NamedTuple):
+    """A declared field: its name in the schema, the paths at which the model looks for it, and its schema."""
+
+    name: str
+    paths: tuple[Path, ...]
+    rules: Json
+
+    def path_in(self, group: Json) -> Path | None:
+        """Return the path from which the model reads this field, or None if the group does not set it."""
+        return next((path for path in self.paths if has_field(group, path)), None)
+
+
+@dataclass(frozen=True, eq=False)
+class _Variant:
+    """One branch of a union, or the only type of a field."""
+
+    rules: Schema
+
+    @property
+    def is_model(self) -> bool:
+        return "properties" in self.rules
+
+    @property
+    def is_group(self) -> bool:
+        return self.rules.get("type", "object") == "object"
+
+    @cached_property
+    def fields(self) -> list[Field]:
+        fields = []
+        for name, rules in _object(self.rules.get("properties")).items():
+            marks = _object(rules)
+            # A schema of 0.8.0 lists only the aliases, without their order.
+            paths = decode_paths(marks.get(ACCEPTED_MARK)) or ((name,), *decode_paths(marks.get(ALIASES_MARK)))
+            fields.append(Field(name, paths, rules))
+        return fields
+
+    @cached_property
+    def declared(self) -> dict[str, list[Json]]:
+        """The schemas of each name that a field reads. The outer name of an ``AliasPath`` may hold anything."""
+        declared: dict[str, list[Json]] = {}
+        for field in self.fields:
+            for name, *inner in field.paths:
+                declared.setdefault(name, []).append({} if inner else field.rules)
+        return declared
+
+    def rules_of(self, name: str) -> list[Json]:
+        """Return the schemas of a field or an entry. There are none if this variant ignores or forbids the name."""
+        if name in self.declared:
+            return self.declared[name]
+        others = self.rules.get("additionalProperties", not self.is_model)
+        return list(_object(self.rules.get("patternProperties")).values()) or ([] if others is False else [others])
+
+    def rules_of_item(self, index: int) -> Json:
+        fixed = _list(self.rules.get("prefixItems"))
+        return fixed[index] if index < len(fixed) else self.rules.get("items")
+
+
+@dataclass(frozen=True)
+class FieldType:
+    """The types that a value may have.
+
+    Attributes:
+        definitions: The schema's ``$defs``.
+        variants: The branches of a union, or else the only type.
+        is_discriminated: Whether a tag alone chooses the variant.
+        is_raw: Whether a function of the application sees the value, or one around it, before pydantic does.
+    """
+
+    definitions: dict[str, Json]
+    variants: Sequence[_Variant] = ()
+    is_discriminated: bool = False
+    is_raw: bool = False
+
+    @classmethod
+    def of(cls, schema: Schema) -> FieldType:
+        """Return the type of a whole document."""
+        return cls(_object(schema.get("$defs")))._inner([dict(schema)])
+
+    def field(self, name: str) -> FieldType:
+        """Return the type of a field, or of a mapping's entry."""
+        return self._inner([rules for group in self._groups for rules in group.rules_of(name)])
+
+    def item(self, index: int) -> FieldType:
+        """Return the type of a list's item."""
+        lists = [one for one in self.variants if one.rules.get("type", "array") == "array"]
+        return self._inner([one.rules_of_item(index) for one in lists])
+
+    def reads(self, name: str) -> bool:
+        """Return whether the schema gives a name of this group a meaning, or does not describe the group."""
+        return not self._groups or any(group.rules_of(name) for group in self._groups)
+
+    def synonyms(self) -> Iterator[tuple[Field, list[Path]]]:
+        """Yield each field that has several paths, with those of them that no other field reads."""
+        fields = {field.paths: field for group in self._groups for field in group.fields}
+        for paths, field in fields.items():
+            if len(paths) > 1:
+                shared = {path for others in fields if others != paths for path in others}
+                yield field, [path for path in paths if path not in shared]
+
+    # unions
+
+    def narrowed(self, group: dict[str, Json]) -> FieldType:
+        """Return the type without the variants that a group's tags rule out, unless they rule out all."""
+        return replace(self, variants=self._matching_tags(group) or self.variants)
+
+    def are_different_variants(self, first: dict[str, Json], second: dict[str, Json]) -> bool:
+        """Return whether two partial groups cannot belong to the same variant of a union."""
+        return len(self._groups) > 1 and not set(self._chosen_by(first)) & set(self._chosen_by(second))
+
+    def _chosen_by(self, group: dict[str, Json]) -> list[_Variant]:
+        """Return the variants that a group may mean. Without a discriminator, its names count as well as its tags."""
+        variants = self._matching_tags(group)
+        if self.is_discriminated:
+            return variants
+        known = {one: {name for name in group if self._fits(one, name, group[name])} for one in variants}
+        return [one for one in variants if not any(known[one] < names for names in known.values())]
+
+    def _fits(self, variant: _Variant, name: str, value: Json) -> bool:
+        if variant.is_model:
+            return name in variant.declared
+        # A nested group may be partial, so it cannot be validated.
+        entry: Schema = {"anyOf": variant.rules_of(name), "$defs": self.definitions}
+        return isinstance(value, dict) or not problems(value, entry)
+
+    def _matching_tags(self, group: dict[str, Json]) -> list[_Variant]:
+        """Return the variants that allow a group's tags. A tag is a field whose literals differ between variants."""
+        if len(self._groups) < 2:
+            return self._groups
+        literals: dict[Path, dict[_Variant, frozenset[str]]] = {}
+        for variant in self._groups:
+            for field in variant.fields:
+                if (path := field.path_in(group)) and (allowed := self._literals(field)):
+                    literals.setdefault(path, {})[variant] = allowed
+        ruled_out: set[_Variant] = set()
+        for path, by_variant in literals.items():
+            if len(set(by_variant.values())) > 1:
+                ruled_out.update(one for one in by_variant if str(field_at(group, path)) not in by_variant[one])
+        return [one for one in self._groups if one not in ruled_out]
+
+    def _literals(self, field: Field) -> frozenset[str]:
+        """Return the values that a field allows, as text, or none if they cannot be listed."""
+        branches = [one.rules for one in self._inner([field.rules]).variants]
+        allowed = [[rules["const"]] if "const" in rules else _list(rules.get("enum")) for rules in branches]
+        return frozenset(str(value) for values in allowed for value in values) if all(allowed) else frozenset()
+
+    @cached_property
+    def _groups(self) -> list[_Variant]:
+        return [one for one in self.variants if one.is_group]
+
+    # references
+
+    def _inner(self, schemas: Sequence[Json]) -> FieldType:
+        reached = [rules for schema in schemas for rules in self._reachable(_object(schema), 0)]
+        return FieldType(
+            self.definitions,
+            [_Variant(rules) for rules in reached if not self._branches(rules)],
+            is_discriminated=any("discriminator" in rules for rules in reached),
+            is_raw=self.is_raw or any(RAW_INPUT_MARK in rules for rules in reached),
+        )
+
+    def _reachable(self, rules: Schema, depth: int) -> Iterator[Schema]:
+        yield rules
+        for branch in self._branches(rules) if depth < DEPTH_MAX else ():
+            yield from self._reachable(_object(branch), depth + 1)
+
+    def _branches(self, rules: Schema) -> list[Json]:
+        if isinstance(reference := rules.get("$ref"), str):
+            return [self.definitions.get(reference.rpartition("/")[2])]
+        return [branch for keyword in ("anyOf", "oneOf", "allOf") for branch in _list(rules.get(keyword))]

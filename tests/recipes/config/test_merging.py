@@ -1,0 +1,132 @@
+"""A base behaves as if its fields stood in the configuration's own document."""
+
+from __future__ import annotations
+
+import json
+from typing import Annotated, Any, Literal
+
+import pytest
+from pydantic import AliasChoices, BaseModel, BeforeValidator, Discriminator, Field, Tag, model_validator
+
+from recipes.config._bases import Base, declared_only, merge, schema_with_bases, sources
+from recipes.config._field_type import FieldType, _Variant
+from recipes.config._reading.loader import Invalid, Loader
+from recipes.config.binding import Binding
+from tests.recipes.config.generated_models import OWN, Generator
+
+SEEDS = range(60)
+
+
+def load(model: Any, *documents: object, format: Any = "json") -> Any:
+    bases = [Base(f"base-{number}", format) for number in range(len(documents) - 1)]
+    raws = [{b"": (one if isinstance(one, str) else json.dumps(one)).encode()} for one in documents]
+    return Loader(Binding("c", model, format), bases, None).load(raws)
+
+
+def check_split(seed: int) -> None:
+    sample = Generator(seed).document()
+    layers = [sample.layers.get(layer, {}) for layer in range(OWN + 1)]
+    loaded = load(sample.annotation, *layers, format="yaml" if seed % 4 == 0 else "json")
+    assert not isinstance(loaded, Invalid), f"seed {seed}: {layers}: {loaded.error}"
+    assert loaded.model == sample.annotation.model_validate(sample.whole), f"seed {seed}: {layers}"
+
+
+def test_split_document_loads_like_the_unsplit_one() -> None:
+    for seed in SEEDS:
+        check_split(seed)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "bug"),
+    [
+        (FieldType, "are_different_variants", lambda *_: False),
+        (FieldType, "synonyms", lambda _: ()),
+        (_Variant, "rules_of", lambda self, name: self.declared.get(name, [] if self.is_model else [{}])),
+        (Binding, "_forbidden_paths", lambda *_: []),
+    ],
+    ids=["variants merge", "aliases compete", "extra fields vanish", "foreign fields stay"],
+)
+def test_split_documents_catch_a_planted_bug(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, bug: Any) -> None:
+    monkeypatch.setattr(owner, name, bug)
+    with pytest.raises(AssertionError, match="seed"):
+        test_split_document_loads_like_the_unsplit_one()
+
+
+class S3(BaseModel, extra="forbid"):
+    kind: Literal["s3"] = "s3"
+    bucket: str = "files"
+    port: int = 443
+
+
+class Ftp(BaseModel, extra="forbid"):
+    kind: Literal["ftp"] = "ftp"
+    host: str = "archive"
+    port: int = 21
+
+
+class Broker(BaseModel, extra="allow"):
+    host: str = "localhost"
+
+
+class Settings(BaseModel):
+    storage: Annotated[S3 | Ftp, Field(discriminator="kind")] = S3()
+    either: Ftp | dict[str, int] = {}
+    broker: Broker = Broker()
+    reader: str = Field("", validation_alias=AliasChoices("reader", "server"))
+    writer: str = Field("", validation_alias=AliasChoices("writer", "server"))
+    host: str = Field("", alias="smtp_host")
+
+
+@pytest.mark.parametrize(
+    ("base", "own", "expected"),
+    [
+        ({"broker": {"tls": True}, "other": 1}, {"broker": {"host": "a"}}, {"broker": {"tls": True, "host": "a"}}),
+        ({"storage": {"kind": "s3", "port": 1}}, {"storage": {"kind": "ftp"}}, {"storage": {"kind": "ftp"}}),
+        ({"storage": {"kind": "gcs", "port": 1}}, {"storage": {"kind": "ftp"}}, {"storage": {"kind": "ftp"}}),
+        ({"storage": {"kind": "s3", "host": "a"}}, {"storage": {"port": 1}}, {"storage": {"kind": "s3", "port": 1}}),
+        ({"either": {"host": "a"}}, {"either": {"eu": 1}}, {"either": {"eu": 1}}),
+        ({"server": "a"}, {"reader": "b"}, {"server": "a", "reader": "b"}),
+        ({"host": "a"}, {}, {}),
+    ],
+    ids=["extra", "other variant", "unknown variant", "same variant", "mapping", "shared alias", "attribute name"],
+)
+def test_readers_and_tools_merge_alike(base: Any, own: Any, expected: Any) -> None:
+    stored = schema_with_bases(Binding("c", Settings, "json").shared_schema(), [Base("common", "json")])
+    assert merge([declared_only(base, stored), own], stored) == expected
+    assert load(Settings, base, own).model == Settings.model_validate(expected)
+
+
+def test_replaced_variant_supplies_no_value() -> None:
+    layers: Any = {"base": {"storage": {"kind": "s3", "port": 1}}, "own": {"storage": {"kind": "ftp"}}}
+    assert sources(layers, Settings.model_json_schema()) == {("storage", "kind"): "own"}
+
+
+def test_field_of_another_variant_is_ignored_only_in_a_base() -> None:
+    untagged = {"storage": {"bucket": "a", "port": 1}}
+    tagged = {"storage": {"kind": "ftp"}}
+    assert load(Settings, untagged, tagged).model.storage == Ftp(port=1)
+    assert "bucket: Extra inputs" in load(Settings, tagged, untagged).error.reason
+
+
+def test_field_validator_and_discriminator_function_see_undeclared_fields_of_a_base() -> None:
+    class Local(BaseModel):
+        path: str = ""
+
+    class Remote(Local):
+        pass
+
+    variants = Annotated[Local, Tag("local")] | Annotated[Remote, Tag("remote")]
+    chosen = Annotated[variants, Discriminator(lambda data: data.get("type"))]
+    parsed = Annotated[Local, BeforeValidator(lambda data: {"path": data["file"]})]
+    assert load(dict[str, chosen], {"a": {"type": "remote"}}, {}).model == {"a": Remote()}
+    assert load(dict[str, parsed], {"a": {"file": "b"}}, {}).model == {"a": Local(path="b")}
+
+
+def test_no_warning_quotes_a_field_for_another_model() -> None:
+    class Parsed(BaseModel):
+        @model_validator(mode="before")
+        @classmethod
+        def parse(cls, data: Any) -> Any:
+            return data
+
+    assert load(Parsed, "pin: 0123", {}, format="yaml").notes[0].warnings == []
