@@ -1,7 +1,8 @@
 """Change callbacks. They run sequentially, in the order of the changes, in a dedicated task.
 
 A change counts as applied only when its callbacks have returned. One that raises is a problem until a later call of the
-same callback returns, and one that hangs is a problem until it ends.
+same callback returns, and one that hangs is a problem until it ends. A callback's ``old`` is the last value that it
+applied, so a call that raises does not advance it.
 """
 
 from __future__ import annotations
@@ -50,6 +51,26 @@ class _FirstCall(Enum):
     DONE = auto()
 
 
+_UNKNOWN = object()
+
+
+@dataclass(slots=True)
+class _Values:
+    """The last value that a callback applied, and the last one that it was given."""
+
+    applied: object = _UNKNOWN
+    given: object = _UNKNOWN
+
+    def advance(self, field: str | None, old: object, new: object) -> bool:
+        """Take the value to give from a change, and return whether it differs from the one given before."""
+        if self.applied is _UNKNOWN:
+            self.applied = self.given = old if field is None else field_of(old, field)
+        # If the field is a property that raises, the next change must call the callback, whatever its value.
+        before, self.given = self.given, _UNKNOWN
+        self.given = new if field is None else field_of(new, field)
+        return before is _UNKNOWN or bool(before != self.given)
+
+
 @dataclass(slots=True)
 class _Registration:
     field: str | None
@@ -57,6 +78,7 @@ class _Registration:
     is_initial: bool
     first_call: _FirstCall = _FirstCall.DONE
     failure: str = ""
+    unapplied: _Values | None = None  # set from a failed call until a call returns
 
     @property
     def name(self) -> str:
@@ -143,6 +165,7 @@ class Callbacks(Generic[Model]):
         self._hung = ""
         for registration in self._registrations:
             registration.failure = ""
+            registration.unapplied = None
             registration.first_call = _FirstCall.HELD if registration.is_initial else _FirstCall.DONE
 
     def start(self) -> None:
@@ -195,12 +218,15 @@ class Callbacks(Generic[Model]):
     async def _call(self, registration: _Registration, old: Model, new: Model) -> None:
         is_first = registration.first_call is _FirstCall.DUE
         failed_before = registration.failure
+        values = registration.unapplied or _Values(None if is_first else _UNKNOWN)
         timer = start_later(HUNG_SECONDS, lambda: self._on_hung(registration))
         try:
-            if change := await _change(registration.field, None if is_first else old, new):
-                await perform_in_task(registration.function, *change)
+            if await _has_changed(values, registration.field, old, new):
+                await perform_in_task(registration.function, values.applied, values.given)
                 registration.failure = ""
+                registration.unapplied = None
         except Exception as error:
+            registration.unapplied = values
             logger.error(
                 "configuration %s: the callback %s failed",
                 self._key,
@@ -236,19 +262,12 @@ class Callbacks(Generic[Model]):
             self._on_settled()
 
 
-async def _change(field: str | None, old: object, new: object) -> tuple[object, object] | None:
-    """Return a callback's arguments, or None if its field has not changed. ``old`` is None for the first value."""
+async def _has_changed(values: _Values, field: str | None, old: object, new: object) -> bool:
     if field is None:
-        return (old, new) if old != new else None
-    return await call_user_code(_field_change, field, old, new)  # it may be a property, which is the application's code
-
-
-def _field_change(field: str, old: object, new: object) -> tuple[object, object] | None:
-    after = field_of(new, field)
-    if old is None:
-        return None, after
-    before = field_of(old, field)
-    return (before, after) if before != after else None
+        return values.advance(field, old, new)
+    return await call_user_code(
+        values.advance, field, old, new
+    )  # it may be a property, which is the application's code
 
 
 def field_of(value: object, path: str) -> object:

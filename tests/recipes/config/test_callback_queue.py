@@ -6,6 +6,7 @@ import asyncio
 import gc
 import weakref
 from collections.abc import AsyncIterator
+from itertools import pairwise
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -366,3 +367,46 @@ async def test_attribute_error_in_a_property_is_not_taken_for_an_absent_field() 
 
     with pytest.raises(AttributeError, match="misspelled"):
         field_of(Broken(), "url")
+
+
+@pytest.mark.parametrize("field", [None, "real"])
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ([-1, -2, 3, 4], [(None, -1), (None, -2), (None, 3), (3, 4)]),
+        ([1, -2, 3, 4], [(None, 1), (1, -2), (1, 3), (3, 4)]),
+        ([1, -2, 1], [(None, 1), (1, -2), (1, 1)]),
+        ([1, -2, -2, 3], [(None, 1), (1, -2), (1, 3)]),
+    ],
+    ids=["initial call", "change", "rollback", "unrelated change"],
+)
+async def test_old_is_the_last_value_that_the_callback_applied(
+    callbacks: Callbacks[int], client: Client, field: str | None, values: list[int], expected: list[object]
+) -> None:
+    calls = []
+
+    def resize(old: int | None, new: int) -> None:
+        calls.append((old, new))
+        if new < 0:
+            raise ConnectionError
+
+    callbacks.add(field, resize, initial=True)
+    other = add_gate(callbacks)
+    await callbacks.run_initial(values[0])
+    for old, new in pairwise(values):
+        await tell(callbacks, old, new)
+    assert (calls, problems_of(client)) == (expected, [])
+    assert other.calls == [(old, new) for old, new in pairwise(values) if old != new]
+
+
+async def test_rollback_ends_the_failure_of_a_property(callbacks: Callbacks[int]) -> None:
+    class Rate(int):
+        @property
+        def interval(self) -> float:
+            return 1 / self
+
+    gate = Gate(is_open=True)
+    callbacks.add("interval", gate.callback)
+    await tell(callbacks, Rate(2), Rate(0))
+    await tell(callbacks, Rate(0), Rate(2))
+    assert (gate.calls, callbacks.failure) == ([(0.5, 0.5)], "")
