@@ -1246,6 +1246,7 @@
         - cancelled by the caller
         - the call has ended
         - the client was closed
+        - configuration … is closed
         - the watch was closed before it had started
         - the subscription was closed before it had started
         - registration of … stopped because its client was closed

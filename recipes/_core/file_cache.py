@@ -38,10 +38,12 @@ class Snapshot:
     Attributes:
         state: Records by absolute key.
         age_seconds: Time since the file was written.
+        name: The name for which it was written.
     """
 
     state: State
     age_seconds: float
+    name: str = ""
 
 
 class FileCache:
@@ -68,7 +70,7 @@ class FileCache:
         """Return the cached snapshot, or None if the file is missing or unusable."""
         try:
             record = json.loads(self._path.read_bytes())
-            if record["name"] != self._name:
+            if not self._accepts(str(record["name"])):
                 raise ValueError(f"it contains {record['name']!r}, not {self._name!r}")
             state = {
                 to_bytes(key): kv_pb2.KeyValue(
@@ -76,12 +78,16 @@ class FileCache:
                 )
                 for key, value, created, changed in record["keys"]
             }
-            return Snapshot(state, max(0.0, time.time() - record["written_at"]))
+            return Snapshot(state, max(0.0, time.time() - record["written_at"]), record["name"])
         except FileNotFoundError:
             return None
         except (OSError, ValueError, KeyError, TypeError) as error:
             logger.warning("ignoring cache file %s: %s", self._path, repr(error))
             return None
+
+    def _accepts(self, name: str) -> bool:
+        """Return whether to use a file that was written for this name. A subclass may accept other names."""
+        return name == self._name
 
     def save(self, state: Mapping[bytes, kv_pb2.KeyValue]) -> None:
         """Schedule a write of the state."""

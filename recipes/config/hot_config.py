@@ -180,12 +180,18 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
         Raises:
             TimeoutError: The condition was not met in time.
+            RuntimeError: The configuration was closed before the condition was met.
         """
         await self._wait(lambda: call_inline(condition, self.current), timeout)
         return self.current
 
     async def wait_refused(self, count: int = 1, *, timeout: float | timedelta | None = None) -> ConfigInvalidError:
-        """Wait until at least ``count`` configurations have been rejected, and return the last error."""
+        """Wait until at least ``count`` configurations have been rejected, and return the last error.
+
+        Raises:
+            TimeoutError: Too few were rejected in time.
+            RuntimeError: The configuration was closed first.
+        """
         await self._wait(lambda: self.refused >= count and self.last_error is not None, timeout)
         assert self.last_error is not None
         return self.last_error
@@ -208,6 +214,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
         The callback may be ``async``. Callbacks run sequentially in a dedicated task, in the order of the changes.
         One that raises, or runs for more than ten seconds, is a problem, and the process is not listed as current.
+        ``old`` is the last value that the callback applied, so a call that raises does not advance it.
 
         Args:
             field: The field name, dotted for nested fields (``"db.pool_size"``). None means the whole configuration.

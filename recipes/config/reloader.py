@@ -26,7 +26,7 @@ from recipes._base.arguments import duration
 from recipes._base.callables import call_listener
 from recipes._base.lifecycle import Condition, Openable, concurrently, start_detached
 from recipes._base.loggers import get_logger
-from recipes._core.file_cache import FileCache, Snapshot
+from recipes._core.file_cache import Snapshot
 from recipes._core.function_monitor import Listeners
 from recipes.client.client import Client
 from recipes.client.event_loops.background import call_user_code
@@ -35,11 +35,13 @@ from recipes.client.idempotent_writes import shielded
 from recipes.client.types import Json
 from recipes.config._bases import Base, schema_for_base, schema_with_bases
 from recipes.config._reading.layer import Instance, Layer, Stored
+from recipes.config._reading.layer_cache import LayerCache
 from recipes.config._reading.loader import Invalid, LoadedConfig, Loader
 from recipes.config._reading.selection import Choice, Selection
 from recipes.config._reading.trigger import ReloadTrigger
 from recipes.config.binding import Binding, Model
 from recipes.config.callbacks import Callbacks
+from recipes.config.document import Raw
 from recipes.config.model_tree import editable_copy
 from recipes.config.reader import ConfigReader
 from recipes.config.reports import Reports
@@ -117,9 +119,7 @@ class Reloader(Openable, Generic[Model]):
         own = new_layer(store, keeps=keeps or (bool(bases) and default is None))
         self._layers = [*(new_layer(ConfigReader(client, base.key), keeps=keeps) for base in bases), own]
         self._mirror = own.watched.document
-        # With other bases, the file lacks a layer, so it must not be used.
-        cached_keys = b" + ".join(layer.watched.prefix for layer in self._layers)
-        self._cache = None if cache is None else FileCache(cache, cached_keys)
+        self._cache = None if cache is None else LayerCache(cache, [layer.watched.prefix for layer in self._layers])
         self._callbacks: Callbacks[Model] = Callbacks(client, store.key, self._report_progress)
         self._invalid_callbacks = Listeners(client, "on_invalid callback", f"configuration {store.key}")
         self._reset()
@@ -149,9 +149,9 @@ class Reloader(Openable, Generic[Model]):
         stored = [layer.read() for layer in self._layers]
 
         # 1. Choose a version of each layer. The loader parses, merges and validates each combination that is tried.
-        selection = Selection(self._loader, self._applied, [state.active for state in stored])
-        offers = [partial(layer.offer, state) for layer, state in zip(self._layers, stored, strict=True)]
-        loaded = await selection.run(offers)
+        offers = [layer.offer(stored[index], partial(self._check, index)) for index, layer in enumerate(self._layers)]
+        selection = Selection(self._loader, self._applied, offers)
+        loaded = await selection.run()
         if isinstance(loaded, Invalid):
             raise self._start_error(loaded, stored)
 
@@ -169,6 +169,9 @@ class Reloader(Openable, Generic[Model]):
         self._report_choices(stored, selection.choices)
         self._report_progress()
         self._condition.notify_all()
+
+    async def _check(self, layer: int, raw: Raw) -> list[str] | None:
+        return await call_user_code(self._loader.check, layer, raw)
 
     def _publish(self, loaded: LoadedConfig[Model], choices: Sequence[Choice]) -> Model:
         """Make a configuration the one that the application reads, and return the application's copy."""
@@ -206,7 +209,10 @@ class Reloader(Openable, Generic[Model]):
         if self._cache is not None:
             parts = [layer.cache_records(state, choice.candidate) for layer, state, choice in outcomes]
             self._cache.save({key: item for part in parts for key, item in part.items()})
-        new_errors = [error for layer, state, choice in outcomes for error in layer.adopt(state, choice)]
+        is_online = all(state.is_reachable for state in stored)
+        new_errors = [
+            error for layer, state, choice in outcomes for error in layer.adopt(state, choice, is_online=is_online)
+        ]
         errors = [rejection.error for layer in self._layers for rejection in layer.rejections]
         self.last_error = errors[-1] if errors else None
         for error in new_errors:
@@ -268,15 +274,19 @@ class Reloader(Openable, Generic[Model]):
 
     async def _start_layers(self) -> None:
         schemas = await call_user_code(self._schemas) if self._options.stores_schema else [None] * len(self._layers)
-        cached = None if self._cache is None else self._cache.load()
-        if cached is None and not self._options.waits_for_cluster and self._loader.default is not None:
-            cached = Snapshot({}, 0.0)
         starts = [
             layer.start(Reports(self._client, layer.key, layer.instance.name, schema, self._service), cached)
-            for layer, schema in zip(self._layers, schemas, strict=True)
+            for layer, schema, cached in zip(self._layers, schemas, self._cached_layers(), strict=True)
         ]
         # The layers start concurrently, so bases add neither round trips nor timeouts.
         await concurrently(*starts)
+
+    def _cached_layers(self) -> list[Snapshot | None]:
+        """Return the state that each layer starts from in an outage, or None if it must wait for the cluster."""
+        cached = {} if self._cache is None else self._cache.load_layers()
+        may_start_empty = self._loader.default is not None and not self._options.waits_for_cluster
+        missing = Snapshot({}, 0.0) if may_start_empty else None
+        return [cached.get(layer.watched.prefix, missing) for layer in self._layers]
 
     def _schemas(self) -> Sequence[dict[str, Json] | None]:
         """Return the schema to store for each layer."""
@@ -320,6 +330,7 @@ class Reloader(Openable, Generic[Model]):
         await shielded(self._stop())
 
     async def _stop(self) -> None:
+        self._condition.end(RuntimeError(f"configuration {self.store.key} is closed"))
         await self._trigger.close()
         for layer in self._layers:
             await layer.watched.close()

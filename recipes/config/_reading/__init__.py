@@ -3,6 +3,7 @@
 - ``watched_key``: mirrors the document and the canary rollout of one key;
 - ``trigger``: decides when to reload;
 - ``layer``: offers the versions of one key, and reports what became of them;
+- ``layer_cache``: keeps the versions in use on disk, for a start during an outage;
 - ``selection``: chooses one version of each layer, so that the result is valid;
 - ``loader``: parses, merges and validates the chosen versions.
 """

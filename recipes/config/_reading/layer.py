@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -14,7 +15,7 @@ from recipes.config._reading.loader import Candidate
 from recipes.config._reading.selection import Choice, Rejection
 from recipes.config._reading.watched_key import WatchedKey, newest_revision
 from recipes.config.binding import raw_of
-from recipes.config.fallback import Check, newest_valid
+from recipes.config.fallback import Check, Versions, is_tolerated, newest_first, stored_versions
 from recipes.config.keys import STAGED
 from recipes.config.reader import ConfigReader
 from recipes.config.reload_problems import ReloadProblems, describe_version
@@ -128,30 +129,21 @@ class Layer:
         """Yield the versions that this process might use, from the most to the least wanted."""
         if (canary := self._canary(stored)) is not None:
             yield canary
-        in_use = self.in_use
         active = stored.active
-        is_settled = in_use is not None and not in_use.is_staged
-        fallback = None
-        if self.keeps and not active.raw:
-            if not is_settled:
-                fallback = await self._last_good(stored, active, check)
-            if fallback is not None or (self._was_stored and in_use is not None and in_use.raw):
-                defect = ConfigInvalidError(f"{self.key} was deleted: publish it again", reason="it was deleted")
-                active = active._replace(defect=defect)
-        yield active
-
-        # A canary version must not outlast its rollout, so it is the last resort.
-        if not is_settled or self._is_provisional:
-            fallback = fallback or await self._last_good(stored, active, check)
-            kept_version = in_use.version if in_use is not None and is_settled else 0
-            if fallback is not None and fallback.version > kept_version:
-                yield fallback
-            if not is_settled and self._has_default and active.raw:
-                yield NOTHING
-            if not is_settled and self._before_canary is not None:  # a plain put leaves no history
-                yield self._before_canary._replace(is_fallback=True)
-        if in_use is not None and (in_use.raw != active.raw or in_use.is_fallback):
-            yield in_use._replace(is_fallback=True)
+        async with aclosing(self._earlier_versions(stored, check)) as earlier:
+            kept = None
+            if self.keeps and not active.raw:
+                kept = await _first_usable(earlier, check)
+                if kept is not None or (self._was_stored and self.in_use is not None and self.in_use.raw):
+                    defect = ConfigInvalidError(f"{self.key} was deleted: publish it again", reason="it was deleted")
+                    active = active._replace(defect=defect)
+            yield active
+            if kept is not None:
+                yield kept
+            async for candidate in earlier:
+                yield candidate
+        for candidate in self._last_resorts(active):
+            yield candidate._replace(is_fallback=True)
 
     def _canary(self, stored: Stored) -> Candidate | None:
         """Return the canary version if it targets this instance, or cannot be decoded."""
@@ -164,19 +156,62 @@ class Layer:
                 return Candidate({}, item.mod_revision, is_staged=True, defect=ConfigInvalidError(str(error)))
         return None
 
-    async def _last_good(self, stored: Stored, active: Candidate, check: Check) -> Candidate | None:
-        """Return the newest valid version in the store or the cache, or None."""
-        found = await newest_valid(self._store, check, active.raw, active.version) if stored.is_reachable else None
+    @property
+    def _settled(self) -> Candidate | None:
+        """The version in use, unless it is a canary version, which must not outlast its rollout."""
+        return None if self.in_use is None or self.in_use.is_staged else self.in_use
+
+    @property
+    def _needs_history(self) -> bool:
+        return self._settled is None or self._is_provisional
+
+    async def _earlier_versions(self, stored: Stored, check: Check) -> AsyncGenerator[Candidate, None]:
+        """Yield the versions in the store and the cache that may be better than the one in use, newest first."""
+        if not self._needs_history:
+            return
+        settled = self._settled
+        active = stored.active
+        sources = await stored_versions(self._store, check, active.version) if stored.is_reachable else []
+        if stored.is_reachable and await is_tolerated(self._store, check, active.raw, active.version):
+            yield active._replace(is_fallback=True)
+        async with aclosing(newest_first(self.key, *sources, self._cached_versions())) as versions:
+            async for raw, version in versions:
+                if settled is not None and version <= settled.version:
+                    return
+                if raw != active.raw or (raw, version) == self.watched.raw_in(self._cached):
+                    yield Candidate(raw, version, is_fallback=True)
+                elif version < active.version:
+                    # A copy of the active version is no alternative, but it shows the selection how old that change is.
+                    yield Candidate(raw, version, is_fallback=True, is_repeated=True)
+
+    async def _cached_versions(self) -> Versions:
         raw, version = self.watched.raw_in(self._cached)
-        is_newer = found is None or version > found[1]
-        if raw and is_newer and await check(raw) is not None:
-            found = raw, version
-        return None if found is None else Candidate(*found, is_fallback=True)
+        if raw:
+            yield raw, version
+
+    def _last_resorts(self, active: Candidate) -> Iterator[Candidate]:
+        """Yield what remains if no version in the store or the cache is valid."""
+        is_kept = active.defect is not None
+        if self._settled is None:
+            if (self._has_default and active.raw) or (is_kept and self.in_use is None):
+                yield NOTHING
+            if self._before_canary is not None:  # a plain put leaves no history
+                yield self._before_canary
+        if self.in_use is not None and (
+            self.in_use.raw != active.raw or self.in_use.is_fallback or self._needs_history
+        ):
+            yield self.in_use
 
     # after a reload
 
-    def adopt(self, stored: Stored, choice: Choice) -> list[ConfigInvalidError]:
-        """Note the outcome of a reload, report it, and return the errors of the newly rejected versions."""
+    def adopt(self, stored: Stored, choice: Choice, *, is_online: bool) -> list[ConfigInvalidError]:
+        """Note the outcome of a reload, report it, and return the errors of the newly rejected versions.
+
+        Args:
+            stored: The state that was reloaded.
+            choice: The outcome.
+            is_online: Whether all layers came from the cluster. Until then, a good version may seem invalid.
+        """
         before, self.in_use = self.in_use, choice.candidate
         self._log_change(before, choice.candidate)
         if not choice.candidate.is_staged:
@@ -184,7 +219,7 @@ class Layer:
         self._seen = (stored.active.version, newest_revision(stored.rollout))
         uses_document = bool(choice.candidate.raw) and not choice.candidate.is_staged
         self._was_stored |= bool(stored.active.raw) or uses_document
-        if stored.is_reachable and not choice.candidate.is_staged:
+        if is_online and not choice.candidate.is_staged:
             self._is_provisional = False
             self._cached = {}
 
@@ -260,6 +295,13 @@ class Layer:
         self.reports.store_schema_again()
         if self.on_progress is not None:
             self.on_progress()
+
+
+async def _first_usable(candidates: AsyncGenerator[Candidate, None], check: Check) -> Candidate | None:
+    async for candidate in candidates:
+        if await check(candidate.raw) is not None:
+            return candidate
+    return None
 
 
 def _identity(candidate: Candidate) -> tuple[object, ...]:

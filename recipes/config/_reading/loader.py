@@ -26,6 +26,7 @@ class Candidate(NamedTuple):
         is_staged: Whether it is a canary version.
         is_fallback: Whether it stands in for a rejected version.
         defect: Why it is rejected whatever the other layers hold, if it is.
+        is_repeated: Whether it is a fallback with the content of the active version, and so is checked as strictly.
     """
 
     raw: Raw
@@ -33,6 +34,7 @@ class Candidate(NamedTuple):
     is_staged: bool = False
     is_fallback: bool = False
     defect: ConfigInvalidError | None = None
+    is_repeated: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,10 +60,17 @@ class LoadedConfig(Generic[Model]):
 
 
 class Invalid(NamedTuple):
-    """Why a combination of versions cannot be used, and the index of the layer at fault, if the error shows that."""
+    """Why a combination of versions cannot be used.
+
+    Attributes:
+        error: The error.
+        layer: The index of the layer at fault, if the error shows that.
+        depends_on_others: Whether that layer's version might be valid beside other versions of the other layers.
+    """
 
     error: ConfigInvalidError
     layer: int | None
+    depends_on_others: bool = True
 
 
 class Loader(Generic[Model]):
@@ -97,7 +106,7 @@ class Loader(Generic[Model]):
                 if raw:
                     documents[index] = self._parse(index, raw)
             except ConfigInvalidError as error:
-                return Invalid(error, index)
+                return Invalid(error, index, depends_on_others=False)
 
         # 2. Merge them.
         own = documents.get(len(self.bases))
@@ -111,6 +120,16 @@ class Loader(Generic[Model]):
         notes = [binding.notes_on(documents[index], model) if raw else ScalarNotes() for index, raw in enumerate(raws)]
         unknown = {} if own is None else binding.ignored_names(own, merged)
         return LoadedConfig(model, tuple(raws), unknown, tuple(notes))
+
+    def check(self, layer: int, raw: Raw) -> list[str] | None:
+        """Return a version's errors about ambiguous scalars, or None if it is invalid whatever other layers hold."""
+        if not self.bases:
+            result = self.load([raw])
+            return None if isinstance(result, Invalid) else result.notes[layer].errors
+        try:
+            return self._parse(layer, raw).notes.errors
+        except ConfigInvalidError:
+            return None
 
     def inherited(self, raws: Sequence[Raw]) -> list[ParsedDocument]:
         """Return the stored bases as the model sees them.

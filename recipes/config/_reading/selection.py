@@ -1,26 +1,35 @@
 """Chooses one version of each layer, so that the merged configuration is valid.
 
 Each layer offers its versions from the most to the least wanted: the canary version, the active one, and then earlier
-ones. While the result is invalid, one layer steps back. The others keep their newest version, so a rejected base does
-not hold back a kill switch in the service's own document, nor the reverse.
+ones. What it offers does not depend on the other layers. The choice is the valid combination with the best rank:
+
+1. As few layers as possible skip a version. A rejected base therefore does not hold back a kill switch in the service's
+   own document, nor the reverse.
+2. The oldest skipped version is as recent as possible, then the second oldest, and so on. Of two changes that conflict,
+   a starting process thus rejects the later one, as the running processes did.
+
+Skipping one more version always makes the rank worse. A best-first search therefore finds the same combination as a
+brute-force search, and reads a layer's history only as far as it needs to.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
-from dataclasses import dataclass, field
-from functools import partial
+import asyncio
+import heapq
+import math
+from collections.abc import AsyncGenerator, Sequence
 from typing import Generic, NamedTuple, TypeAlias
 
 from recipes.client.event_loops.background import call_user_code
 from recipes.config._reading.loader import Candidate, Invalid, LoadedConfig, Loader
 from recipes.config.binding import Model
-from recipes.config.document import Raw
-from recipes.config.fallback import Check
 from recipes.errors import ConfigInvalidError
 
-Offer: TypeAlias = Callable[[Check], AsyncGenerator[Candidate, None]]
-"""Yields the versions of one layer, and at least one."""
+COMBINATIONS_MAX = 500
+"""How many combinations are tried by rank. Their number grows exponentially with the number of invalid layers."""
+
+Combination: TypeAlias = tuple[int, ...]
+"""How many of its versions each layer skips."""
 
 
 class Rejection(NamedTuple):
@@ -30,12 +39,11 @@ class Rejection(NamedTuple):
     error: ConfigInvalidError
 
 
-@dataclass(slots=True)
-class Choice:
+class Choice(NamedTuple):
     """The version of one layer to use, and the versions that it stands in for."""
 
     candidate: Candidate
-    rejections: list[Rejection] = field(default_factory=list)
+    rejections: list[Rejection]
 
 
 class Selection(Generic[Model]):
@@ -44,66 +52,125 @@ class Selection(Generic[Model]):
     Args:
         loader: Loads a combination of versions.
         applied: The configuration in use, if there is one.
-        active: The active version of each layer. An offer is checked against these until the others have been made.
+        offers: The versions of each layer, of which there is at least one.
 
     Attributes:
-        choices: The outcome for each layer.
+        choices: The outcome for each layer, once a valid combination is found.
     """
 
-    def __init__(self, loader: Loader[Model], applied: LoadedConfig[Model] | None, active: Sequence[Candidate]) -> None:
+    def __init__(
+        self,
+        loader: Loader[Model],
+        applied: LoadedConfig[Model] | None,
+        offers: Sequence[AsyncGenerator[Candidate, None]],
+    ) -> None:
         self._loader = loader
         self._applied = applied
-        self.choices = [Choice(candidate) for candidate in active]
+        self._offers = offers
+        self._layers = range(len(offers))
+        self._versions: list[list[Candidate]] = [[] for _ in offers]  # as far as they have been read
+        self._results: dict[Combination, LoadedConfig[Model] | Invalid] = {}
+        self.choices: list[Choice] = []
 
-    async def run(self, offers: Sequence[Offer]) -> LoadedConfig[Model] | Invalid:
-        """Return the configuration, or the first error if no combination is valid."""
-        versions = [offer(partial(self._check, layer)) for layer, offer in enumerate(offers)]
+    async def run(self) -> LoadedConfig[Model] | Invalid:
+        """Return the configuration, or the error of the most wanted versions if no combination is valid."""
+        newest = (0,) * len(self._offers)
         try:
-            self.choices = [Choice(await anext(one)) for one in versions]
-            first = result = await self._load(self._candidates())
-            while isinstance(result, Invalid):
-                if not await self._step_back(versions, result):
-                    return first
-                result = await self._load(self._candidates())
+            chosen = await self._search(newest)
         finally:
-            for one in versions:
-                await one.aclose()
-        return await self._reconsider(result)
+            for offer in self._offers:
+                await offer.aclose()
+        if chosen is None:
+            return await self._result(newest)
+        self.choices = [await self._choice(chosen, layer) for layer in self._layers]
+        return await self._result(chosen)
 
-    async def _step_back(self, versions: Sequence[AsyncGenerator[Candidate, None]], invalid: Invalid) -> bool:
-        """Move the layer at fault, or else the last changed one, to its next version. Return False if none has any."""
+    async def _search(self, newest: Combination) -> Combination | None:
+        """Return the valid combination with the best rank, or None."""
+        queue = [(self._rank(newest), newest)]
+        while queue:
+            _, combination = heapq.heappop(queue)
+            if combination in self._results or not await self._is_offered(combination):
+                continue
+            result = await self._result(combination)
+            if not isinstance(result, Invalid):
+                return combination
+            if len(self._results) >= COMBINATIONS_MAX:
+                return await self._search_greedily(newest)
+            for layer in self._layers:
+                if layer == result.layer or result.depends_on_others:
+                    following = _with(combination, layer, combination[layer] + 1)
+                    heapq.heappush(queue, (self._rank(following), following))
+            await asyncio.sleep(0)  # validators may run on the event loop, which also renews leases
+        return None
 
-        def suspicion(layer: int) -> tuple[bool, int, int]:
-            return layer == invalid.layer, self.choices[layer].candidate.version, layer
+    def _rank(self, combination: Combination) -> tuple[int, list[float]]:
+        """Return the sort key of a combination. The smallest is the best."""
+        ages = [self._age(layer, position) for layer in self._layers for position in range(combination[layer])]
+        return sum(map(bool, combination)), sorted(ages, reverse=True)
 
-        for layer in sorted(range(len(versions)), key=suspicion, reverse=True):
-            choice = self.choices[layer]
-            if (following := await anext(versions[layer], None)) is not None:
-                if not choice.candidate.is_fallback:
-                    choice.rejections.append(Rejection(choice.candidate, invalid.error))
-                choice.candidate = following
-                return True
-        return False
+    def _age(self, layer: int, position: int) -> float:
+        """Return a number that is greater for older versions.
 
-    async def _reconsider(self, loaded: LoadedConfig[Model]) -> LoadedConfig[Model]:
-        """Take back the rejections that were caused by another layer, which has stepped back since."""
-        if sum(bool(choice.rejections) for choice in self.choices) < 2:
-            return loaded
-        for layer, choice in reversed(list(enumerate(self.choices))):
-            for position, (candidate, _) in enumerate(choice.rejections):
-                result = await self._load(self._with(layer, candidate))
-                if isinstance(result, Invalid):
-                    choice.rejections[position] = Rejection(candidate, result.error)
-                    continue
-                loaded = result
-                self.choices[layer] = Choice(candidate, choice.rejections[:position])
-                break
-        return loaded
+        The time of a deletion is unknown. That of a base counts as the latest change, because other documents may still
+        need the base. That of the own document counts as the earliest.
+        """
+        version = self._versions[layer][position].version
+        is_deleted_base = not version and layer != self._layers[-1]
+        return -math.inf if is_deleted_base else -version
+
+    async def _search_greedily(self, combination: Combination) -> Combination | None:
+        """Step back in the layer at fault, or else in the last changed one, until the result is valid."""
+        while isinstance(result := await self._result(combination), Invalid):
+            suspects = sorted((one != result.layer, self._age(one, combination[one]), one) for one in self._layers)
+            for *_, layer in suspects:
+                if await self._is_offered(following := _with(combination, layer, combination[layer] + 1)):
+                    combination = following
+                    break
+            else:
+                return None
+        while (better := await self._improved(combination)) is not None:
+            combination = better
+        return combination
+
+    async def _improved(self, combination: Combination) -> Combination | None:
+        """Return a valid combination in which one layer skips fewer versions, or None."""
+        for layer in reversed(self._layers):
+            for position in range(combination[layer]):
+                if not isinstance(await self._result(better := _with(combination, layer, position)), Invalid):
+                    return better
+        return None
+
+    async def _choice(self, chosen: Combination, layer: int) -> Choice:
+        """Return a layer's outcome. A rejected version gets the error that it causes beside the other chosen ones."""
+        *skipped, used = self._versions[layer][: chosen[layer] + 1]
+        rejections = []
+        for position, candidate in enumerate(skipped):
+            if not candidate.is_fallback:
+                result = await self._result(_with(chosen, layer, position))
+                assert isinstance(result, Invalid), "a valid version would have been chosen"
+                rejections.append(Rejection(candidate, result.error))
+        return Choice(used, rejections)
+
+    async def _is_offered(self, combination: Combination) -> bool:
+        """Read the versions that a combination needs, and return whether they exist."""
+        for offer, versions, position in zip(self._offers, self._versions, combination, strict=True):
+            if position == len(versions):
+                if (candidate := await anext(offer, None)) is None:
+                    return False
+                versions.append(candidate)
+        return True
+
+    async def _result(self, combination: Combination) -> LoadedConfig[Model] | Invalid:
+        if combination not in self._results:
+            candidates = [self._versions[layer][position] for layer, position in enumerate(combination)]
+            self._results[combination] = await self._load(candidates)
+        return self._results[combination]
 
     async def _load(self, candidates: Sequence[Candidate]) -> LoadedConfig[Model] | Invalid:
         for layer, candidate in enumerate(candidates):
             if candidate.defect is not None:
-                return Invalid(candidate.defect, layer)
+                return Invalid(candidate.defect, layer, depends_on_others=False)
         raws = tuple(candidate.raw for candidate in candidates)
         if self._applied is not None and raws == self._applied.raws:
             return self._applied
@@ -111,20 +178,12 @@ class Selection(Generic[Model]):
         if isinstance(result, Invalid):
             return result
         for layer, candidate in enumerate(candidates):
-            if not candidate.is_fallback and (reason := "; ".join(result.new_ambiguities(layer, self._applied))):
+            is_strict = candidate.is_repeated or not candidate.is_fallback
+            if is_strict and (reason := "; ".join(result.new_ambiguities(layer, self._applied))):
                 message = f"{self._loader.binding.key} is ambiguous: {reason}"
-                return Invalid(ConfigInvalidError(message, reason=reason), layer)
+                return Invalid(ConfigInvalidError(message, reason=reason), layer, depends_on_others=False)
         return result
 
-    async def _check(self, layer: int, raw: Raw) -> list[str] | None:
-        raws = [candidate.raw for candidate in self._with(layer, Candidate(raw, 0))]
-        result = await call_user_code(self._loader.load, raws)
-        if isinstance(result, Invalid):
-            return None if result.layer in (None, layer) else []  # another layer at fault steps back in its turn
-        return result.notes[layer].errors
 
-    def _candidates(self) -> list[Candidate]:
-        return [choice.candidate for choice in self.choices]
-
-    def _with(self, layer: int, candidate: Candidate) -> list[Candidate]:
-        return [candidate if index == layer else other for index, other in enumerate(self._candidates())]
+def _with(combination: Combination, layer: int, position: int) -> Combination:
+    return (*combination[:layer], position, *combination[layer + 1 :])

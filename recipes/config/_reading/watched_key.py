@@ -43,7 +43,9 @@ class _DocumentMirror(Mirror):
         failure, self._failure = self._failure, None
         is_replaced = isinstance(failure, StoreReplacedError) or revision < self.revision
         # A listing does not show changes that were undone while the watch was down, so it always counts as a change.
-        super().apply_listing(state, revision, first=first or failure is not None)
+        # So does the first one after a start in an outage, because the history has become readable.
+        was_down = failure is not None or not self.revision
+        super().apply_listing(state, revision, first=first or was_down)
         if is_replaced:
             self._on_replaced()
 

@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 from pydantic import Field, field_validator
 
-from recipes import Client, ConfigInvalidError, ConfigStore
+from recipes import Client, ConfigInvalidError, ConfigStore, UnavailableError
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import DEFAULT_SIZE, OTHERS, REJECTED, Pool, in_use, pool_config
+from tests.support.waiting import SECONDS_MAX
 
 pytestmark = pytest.mark.asyncio
 
@@ -94,8 +95,8 @@ async def test_search_validates_each_version_once_and_stops_at_the_newest_valid_
     good = await store.publish({"size": 2})
     await store.publish({"size": 0})
     assert await starts_with(network, key, model=Recording, default=None) == (2, good)
-    # YAML is checked once more for ambiguous numbers. The chosen version is checked, and then loaded.
-    assert validated == ([0, 2, 2] if key == "c" else [0, 0, 2, 2])
+    # YAML is checked once more for ambiguous numbers.
+    assert validated == ([0, 2] if key == "c" else [0, 0, 2])
     assert network.reads.count(key) == 2
 
 
@@ -285,3 +286,82 @@ async def test_start_error_suggests_a_rollback_only_if_a_version_is_stored(kv: C
         await pool_config(network, default=None).open()
     assert (missing.value.mod_revision, hasattr(missing.value, "__notes__")) == (0, False)
     assert (invalid.value.mod_revision, hasattr(invalid.value, "__notes__")) == (version, True)
+
+
+@pytest.mark.parametrize("deleted", ["c", "common"])
+@pytest.mark.parametrize("on_deleted", ["keep", "default"])
+async def test_after_an_outage_a_deleted_document_is_loaded_only_if_it_is_to_be_kept(
+    kv: Client, network: Network, deleted: str, on_deleted: str
+) -> None:
+    await ConfigStore(kv, deleted).publish({"size": 1})
+    await kv.delete(deleted)
+    network.is_cut = True
+    async with pool_config(network, base="common", on_deleted=on_deleted) as config:
+        await network.restore()
+        assert (config.current.size, config.refused) == ((1, 1) if on_deleted == "keep" else (DEFAULT_SIZE, 0))
+
+
+async def test_deleted_document_that_was_never_valid_does_not_prevent_a_start(
+    kv: Client, network: Network, store: ConfigStore
+) -> None:
+    await store.publish({"size": 0})
+    await kv.delete("c")
+    assert await starts_with(network, base="common", on_deleted="keep") == (DEFAULT_SIZE, 0)
+
+
+async def test_after_an_outage_a_fallback_is_found_although_its_base_is_read_last(
+    kv: Client, network: Network, store: ConfigStore
+) -> None:
+    await kv.put("common", {"high": 300})
+    await store.publish({"low": 200})
+    await store.publish({"low": 400})
+    network.is_cut = True
+    network.fail_read("common")
+    release = network.hold_read("common")
+    async with pool_config(network, base="common") as config:
+        network.is_cut = False
+        await config.wait_refused(timeout=SECONDS_MAX)
+        release.set()
+        await network.restore()
+        assert config.current == Pool(low=200, high=300)
+
+
+def write_cache(path: Path, kv: Client, documents: dict[str, object]) -> None:
+    """Write a cache file as release 0.8.0 does."""
+    stored = {kv.namespace.decode() + key: json.dumps(document) for key, document in documents.items()}
+    keys = [[key, text, 0, 2] for key, text in stored.items()]
+    path.write_text(json.dumps({"name": " + ".join(stored), "written_at": 0, "keys": keys}))
+
+
+@pytest.mark.parametrize(
+    ("key", "base", "expected"),
+    [
+        ("c", ["a", "b"], Pool(size=2, enabled=False)),
+        ("c", ["b", "a"], Pool(size=1, enabled=False)),
+        ("c", ["a", "new"], Pool(size=1, enabled=False)),
+        ("c", [], Pool(enabled=False)),
+        ("new", ["c"], Pool(enabled=False)),
+        ("other", ["a", "b"], Pool()),
+    ],
+    ids=["same", "reordered", "replaced", "removed", "now a base", "another configuration"],
+)
+async def test_cache_keeps_the_layers_that_still_apply_after_the_bases_have_changed(
+    kv: Client, network: Network, tmp_path: Path, key: str, base: list[str], expected: Pool
+) -> None:
+    write_cache(tmp_path / "cache", kv, {"a": {"size": 1}, "b": {"size": 2}, "c": {"enabled": False}})
+    network.is_cut = True
+    for _ in range(2):  # the first start rewrites the file
+        async with pool_config(network, key, base=base, cache=tmp_path / "cache") as config:
+            assert config.current == expected
+
+
+async def test_start_without_a_default_needs_each_layer_in_the_cache(
+    kv: Client, network: Network, tmp_path: Path
+) -> None:
+    options = {"default": None, "cache": tmp_path / "cache"}
+    write_cache(tmp_path / "cache", kv, {"a": {}, "c": {"size": 1}})
+    network.is_cut = True
+    with pytest.raises(UnavailableError):
+        await pool_config(network, base=["a", "new"], **options).open()
+    async with pool_config(network, **options) as config:
+        assert config.current.size == 1

@@ -169,3 +169,32 @@ async def test_start_without_a_default_takes_a_deleted_document_from_the_history
     await kv.delete("c")
     async with pool_config(network, base=base, default=None) as config:
         assert (config.current, network.problems) == (Pool(size=2), rejected("c"))
+
+
+class Connected(Pool):
+    database: str
+
+
+@pytest.mark.parametrize(
+    "edits",
+    [
+        [("c", {"low": 200}), ("common", {"database": "b"})],
+        [("region", {"high": 1}), ("common", {"database": "b"}), ("c", {"low": 5, "enabled": False})],
+        [("region", {"high": 10}), ("c", {"low": 20}), ("region", {"high": 10, "enabled": False})],
+        [("region", {"high": 10}), ("c", {"low": 20}), ("region", {"high": 10})],
+        [("common", None)],
+    ],
+    ids=["base edited later", "two bases", "conflict", "base published again", "required base deleted"],
+)
+async def test_new_process_chooses_the_versions_that_a_running_one_kept(
+    kv: Client, network: Network, edits: list[tuple[str, object]]
+) -> None:
+    options = {"base": ["common", "region"], "model": Connected, "default": Connected(database="localhost")}
+    await ConfigStore(kv, "common").publish({"database": "a"})
+    await kv.put("c", {"low": 5})
+    async with pool_config(network, **options) as running:
+        for key, document in edits:
+            await (kv.delete(key) if document is None else kv.put(key, document))
+            await network.settle()
+    async with pool_config(network, **options) as started:
+        assert (started.current, started.current.low, started.refused) == (running.current, 5, 1)
