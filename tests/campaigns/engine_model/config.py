@@ -1,11 +1,13 @@
 """Hot reload, through an operator's commands, canary rollouts, and deploys that change the settings model.
 
 The service may have a base, which it shares with another service that has a different model. Its callbacks raise or
-hang for some values.
+hang for some values. Its model requires ``low <= high``, where the own document sets ``low`` and the base sets ``high``.
 
 - Convergence: each process uses the versions intended for it, and its callback has seen that; or it has a problem. A
   rejected layer does not hold back the other one.
-- Callbacks: each call's ``old`` is the previous call's ``new``, also if changes are coalesced.
+- Start: a new process uses stored versions, and no valid combination is newer in one layer and as new in the other.
+- Callbacks: each call's ``old`` is the previous call's ``new``, also if changes are coalesced. After a failed call,
+  it is the last value that the callback applied.
 - Rollouts: a canary does not return to the old version when its own is promoted.
 - Commands: an update changes only its field, and is not rejected if all running releases accept the result.
 - Status: a process is listed as up to date, for its own key and for its base, exactly if it has applied its settings.
@@ -26,11 +28,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cache
 from random import Random
-from typing import Any
+from typing import Any, Self
 
-from pydantic import BaseModel, Field, create_model, field_validator
+from pydantic import BaseModel, Field, create_model, field_validator, model_validator
 
-from recipes import ConfigStore
+from recipes import ConfigStore, HotConfig
 from recipes.config.callbacks import HUNG_SECONDS
 from recipes.config.document import walk
 from recipes.config.internals import readers_of
@@ -57,8 +59,8 @@ RESTORED = re.compile(
 Values = dict[str, int]
 """Settings by dotted name."""
 
-DEFAULTS: Values = {"pool": 1, "db.port": 6432, "db.timeout": 5, "plans.free": 1, "plans.pro": 9}
-BASE_DEFAULTS: Values = {"level": 0, "quota": 0}
+DEFAULTS: Values = {"pool": 1, "db.port": 6432, "db.timeout": 5, "plans.free": 1, "plans.pro": 9, "low": 0}
+BASE_DEFAULTS: Values = {"level": 0, "quota": 0, "high": 100}
 
 OVERRIDES = ("level", "tags.own")
 """Fields of the service's own document that merge with the base's."""
@@ -73,6 +75,10 @@ CLOSE_SECONDS = 0.5
 SLOW_PLAN = 700
 VALIDATION_SECONDS = 0.5
 """How long a blocking service takes to validate that plan, so that the next change arrives during a reload."""
+
+
+def _is_ordered(values: Values) -> bool:
+    return values.get("low", 0) <= values.get("high", BASE_DEFAULTS["high"])
 
 
 @record
@@ -92,7 +98,7 @@ class Release(Record):
     closes_slowly: bool = False
 
     def accepts(self, values: Values) -> bool:
-        return max(values.get("pool", 0), values.get("level", 0)) <= self.pool_max
+        return _is_ordered(values) and max(values.get("pool", 0), values.get("level", 0)) <= self.pool_max
 
 
 @record
@@ -147,7 +153,9 @@ def generate(seed: int) -> Script:
 
 
 def episode(rng: Random, script: Script, at: float) -> list[Step]:
-    """Return a change, a whole rollout, changes behind a callback that hangs, or a change during a slow reload."""
+    """Return a change, a whole rollout, or changes that conflict, queue behind a callback or overtake a reload."""
+    if rng.random() < 0.2:
+        return _conflict(rng, at)
     change = [_step(rng, Set, at)]
     rollout = [Stage(at, 10), rng.choice([Promote, Promote, Abort])(at + 0.5)]
     burst = [Set(at, "db.timeout", HANGING_TIMEOUTS[0]), *(Set(at + n / 5, "plans.free", 10 + n) for n in (1, 2, 3))]
@@ -155,6 +163,13 @@ def episode(rng: Random, script: Script, at: float) -> list[Step]:
     if script.blocking:
         return rng.choice([change, rollout, overtaking, overtaking])
     return rng.choice([[], change, rollout, rollout, burst])
+
+
+def _conflict(rng: Random, at: float) -> list[Step]:
+    """Return edits of both layers, in any order, that end with ``low`` above ``high``."""
+    edits = [("low", rng.choice([60, 500]), False), ("high", 50, True), ("tags.base", 7, True), ("tags.own", 7, False)]
+    rng.shuffle(edits)
+    return [Set(at + number / 4, name, value, base=base) for number, (name, value, base) in enumerate(edits)]
 
 
 def _release(rng: Random, previous: Release | None) -> Release:
@@ -172,7 +187,7 @@ def _step(rng: Random, kind: type[Step], at: float) -> Step:
     base = rng.random() < 0.4
     if kind is Set:
         name = rng.choice(
-            ["level", "level", "quota", "tags.base"] if base else ["pool", "db.port", *DEFAULTS, *OVERRIDES]
+            ["level", "level", "quota", "tags.base", "high"] if base else ["pool", "db.port", *DEFAULTS, *OVERRIDES]
         )
         return Set(at, name, value % 10 if name in OVERRIDES and not base else value, base=base)
     if kind in (Publish, Stage):
@@ -194,6 +209,14 @@ class Common(BaseModel):
     plans: dict[str, int] = {"free": DEFAULTS["plans.free"], "pro": DEFAULTS["plans.pro"]}
     tags: dict[str, int] = {}
     nonce: str = Field(default_factory=lambda: secrets.token_hex(4))
+    low: int = DEFAULTS["low"]
+    high: int = BASE_DEFAULTS["high"]
+
+    @model_validator(mode="after")
+    def _check_order(self) -> Self:
+        if self.low > self.high:
+            raise ValueError("the bounds are reversed")
+        return self
 
     @field_validator("plans")
     @classmethod
@@ -222,6 +245,11 @@ def _model(release: Release) -> type[Common]:
 def _values(settings: Any) -> Values:
     plain = settings.model_dump(exclude={"nonce", "flag"})
     return {".".join(path): value for path, value in walk(plain) if isinstance(value, int)}
+
+
+def _inherited(release: Release, base: Values) -> Values:
+    """Return what a release takes from a version of the base."""
+    return {name: value for name, value in (base if release.has_base else BASE_DEFAULTS).items() if name != "quota"}
 
 
 def _slow_resource() -> Iterator[None]:
@@ -258,6 +286,11 @@ class _Document:
         self.history: list[tuple[int, Values]] = []
         self.staged: list[int] = []
 
+    @property
+    def versions(self) -> list[Values]:
+        """The defaults and each version that was active, oldest first."""
+        return [self.defaults, *(values for _, values in self.history)]
+
     def intended_for(self, worker: Worker) -> Values:
         is_canary = self.canary is not None and self.canary.labels.items() <= _labels(worker).items()
         return self.canary.values if is_canary else self.active
@@ -278,6 +311,7 @@ class HotReload(Simulation):
         self._permissions = Permissions(self)
         self._one_command = asyncio.Lock()
         self._has_overridden = False
+        self._bounds = {"low": [DEFAULTS["low"]], "high": [BASE_DEFAULTS["high"]]}  # each value that was ever set
         self._configs: dict[Worker, Any] = {}
         self._notified: dict[Worker, Values] = {}
         self._failed: set[Worker] = set()
@@ -318,8 +352,13 @@ class HotReload(Simulation):
         return service
 
     def _add_failing_callbacks(self, worker: Worker, config: Any) -> None:
+        applied: list[int | None] = [None] if worker.release.is_initial else []
+
         @config.on_change("db.port", initial=worker.release.is_initial)
         def reconnect(old: int | None, new: int) -> None:
+            if applied and old != applied[-1]:
+                self.report("convergence/callback", f"{worker.name} gets {old} as old, but has applied {applied[-1]}")
+            applied.append(old if new in FAILING_PORTS else new)
             self._failed.discard(worker)
             if new in FAILING_PORTS:
                 self._failed.add(worker)
@@ -395,6 +434,8 @@ class HotReload(Simulation):
     async def _set(self, document: _Document, field: str, value: int) -> None:
         canary = document.canary
         self._has_overridden |= document is self._own and field == "level"
+        if field in self._bounds:
+            self._bounds[field].append(value)
         try:
             version, change = await self._update(document, field, value)
         except ConfigInvalidError as error:
@@ -433,17 +474,41 @@ class HotReload(Simulation):
                     self.report("commands/restored", f"an update discards the version that {worker.name} uses")
             document.active = document.active | {document.bounded: kept[document.bounded]}
 
+    @property
+    def _may_conflict(self) -> bool:
+        """Whether some versions of the two layers break the rule between them."""
+        return max(self._bounds["low"]) > min(self._bounds["high"])
+
     def _must_accept(self, values: Values) -> bool:
         since = self.world.now - SCHEMA_SECONDS
         recent = [worker for worker in self.fleet.workers if worker.ended_at > since and not self._is_neighbour(worker)]
         is_known = any(worker.created_at < since for worker in recent) and not self.fleet.had_fault(None, since)
-        return is_known and all(worker.release.accepts(values) for worker in recent)
+        return is_known and not self._may_conflict and all(worker.release.accepts(values) for worker in recent)
 
     # the outcome
 
     async def check_outcome(self) -> None:
         await self.wait_for_fleet()
         await self.converge(self._differences, CONVERGE_SECONDS)
+        await self._check_start(self.fleet.release)
+
+    async def _check_start(self, release: Release) -> None:
+        valid = {
+            (base_index, own_index): merged
+            for base_index, base in enumerate(self._base.versions)
+            for own_index, own in enumerate(self._own.versions)
+            if release.accepts(merged := _inherited(release, base) | own)
+        }
+        newest = [
+            values
+            for one, values in valid.items()
+            if not any(other != one and other[0] >= one[0] and other[1] >= one[1] for other in valid)
+        ]
+        model = _model(release)
+        options = {"base": BASE if release.has_base else None, "instance": "newcomer", "store_schema": False}
+        async with HotConfig(self._own.store._client, KEY, model=model, default=model(), **options) as config:
+            if (used := _values(config.current)) not in newest:
+                self.report("start/version", f"a new process uses {used} instead of one of {newest}")
 
     async def check_stopped(self) -> None:
         fleet = self.fleet
@@ -453,25 +518,27 @@ class HotReload(Simulation):
                 if reader.host in stopped:
                     self.report("status/stopped", f"{reader.host} has stopped, but is listed as {reader.state}")
 
-    def _intended(self, worker: Worker) -> tuple[Values, list[_Document]]:
-        """Return the values that a worker must use, and the layers that it must reject."""
+    def _intended(self, worker: Worker, used: Values) -> tuple[Values, list[_Document]]:
+        """Return the values that a worker must use, and the layers that it must reject, given what it uses."""
         base = self._base.intended_for(worker)
         if self._is_neighbour(worker):
             is_valid = base["level"] <= NEIGHBOUR_LEVEL_MAX
-            return ({name: base[name] for name in BASE_DEFAULTS}, []) if is_valid else ({}, [self._base])
+            return ({name: base[name] for name in Neighbour.model_fields}, []) if is_valid else ({}, [self._base])
         own = self._own.intended_for(worker)
-        inherited = {name: value for name, value in base.items() if name != "quota"}
-        if not worker.release.has_base:
-            inherited = {"level": 0}
+        inherited = _inherited(worker.release, base)
         if worker.release.accepts(inherited | own):
             return inherited | own, []
         if self._has_overridden:  # then either layer may be the one that cannot be used
             return {}, [self._own, self._base]
         layers = ((self._own, own), (self._base, inherited))
+        # Either of two conflicting layers may be rejected, but only if it is invalid beside what the other supplies.
         valid = {
-            name: value for _, values in layers if worker.release.accepts(values) for name, value in values.items()
+            name: value
+            for _, values in layers
+            if worker.release.accepts(used | values)
+            for name, value in values.items()
         }
-        return valid, [document for document, values in layers if not worker.release.accepts(values)]
+        return valid, [document for document, values in layers if not worker.release.accepts(used | values)]
 
     async def _differences(self) -> dict[str, str]:
         found: dict[str, str] = {}
@@ -485,8 +552,8 @@ class HotReload(Simulation):
 
     async def _differences_of(self, worker: Worker) -> dict[str, str]:
         found = {}
-        intended, rejected = self._intended(worker)
         used = _values(await worker.read(self._configs[worker], "current"))
+        intended, rejected = self._intended(worker, used)
         is_right = intended.items() <= used.items() if rejected else used == intended
         if not is_right:
             found["convergence/version"] = f"{worker.name} uses {used} instead of {intended}"
