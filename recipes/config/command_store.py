@@ -9,6 +9,9 @@ from functools import partial
 from recipes._base.serialization import to_value
 from recipes.client.client import Client
 from recipes.client.txn import Compare, Operation, Put
+from recipes.client.types import Json
+from recipes.config._processes import LayerReports, read_layer_reports
+from recipes.config._related import Related
 from recipes.config.document import DocumentFormat
 from recipes.config.history import ConfigVersion
 from recipes.config.reader import Head
@@ -45,13 +48,53 @@ class CommandStore(ConfigStore):
         self.document: str | None = None
         self.canary: tuple[str, str] | None = None
         self.caveats: list[str] = []
+        self._snapshot: Head | None = None
+        self._known_related: Related | None = None
+
+    async def snapshot(self) -> ConfigVersion | None:
+        """Return the active document, and serve the command's reads from the same state until it attempts its write.
+
+        That is safe because the write is a compare-and-swap. Unlike :meth:`current`, this may omit the author.
+        """
+        head = await self._read(None)
+        self._snapshot = head
+        await self._learn_secrets_at(head, None)
+        if not head.items:
+            return None
+        # Only the history has the types of a tree's values.
+        return await self._active(head, None) if self._format is None else self._unrecorded(head)
+
+    async def related(self) -> Related:
+        """Return the other layers. They are read once."""
+        return self._known_related or await self._related(await self._read(None), None)
+
+    async def _related(self, head: Head, timeout: float | timedelta | None) -> Related:
+        if self._known_related is None:
+            self._known_related = await super()._related(head, timeout)
+        return self._known_related
+
+    async def _read(self, timeout: float | timedelta | None) -> Head:
+        return self._snapshot or await super()._read(timeout)
+
+    async def schema(self, *, timeout: float | timedelta | None = None) -> dict[str, Json] | None:
+        """Return the stored schema. If the snapshot has none, a read shows whether it is missing or corrupt."""
+        if self._snapshot is not None and self._snapshot.schema:
+            return self._snapshot.schema
+        return await super().schema(timeout=timeout)
+
+    async def outcome(self, version: int, seconds: float) -> LayerReports:
+        """Wait for rejections of a version, and return what the processes report."""
+        self._snapshot = None
+        await self._wait_for_rejections(version, seconds)
+        return await read_layer_reports(self)
 
     async def unset(self, names: Sequence[str], *, why: str, who: str | None, check: bool) -> int:
         """Remove some fields, like :meth:`update` in all other respects."""
         basis = await self._read_basis(None)
-        editor = await self._editor(basis.head, check)
+        related = await self._related(basis.head, None)
+        editor = self._editor(related, check)
         edit = partial(editor.unset, names)
-        update = FieldUpdate(partial(editor.paths, dict.fromkeys(names)), edit, edit, check)
+        update = FieldUpdate(partial(editor.paths, dict.fromkeys(names)), edit, edit, check, related)
         return await self._update(basis, update, why or f"unset {', '.join(names)}", who, None)
 
     def _warn(self, message: str) -> None:
@@ -67,6 +110,7 @@ class CommandStore(ConfigStore):
     ) -> int | None:
         while self.caveats:
             self._warn(self.caveats.pop(0))
+        self._snapshot = None
         self.document = entry.document
         for operation in then:
             if isinstance(operation, Put) and operation.key == self._staged and head.staged and entry.in_force:

@@ -1,10 +1,18 @@
-"""Configuration history entries and their encoding."""
+"""Configuration history entries and their encoding.
+
+A field is redacted in all versions if any entry marks it as secret. So that tools need not download the whole history
+to learn those fields, each entry has a summary of them. The summary names the preceding entry and the number of entries
+that its writer expected. It is trusted only while both match, which they do not after a concurrent change or a partial
+restore. The history is then scanned, as it is after a change by a release before 0.9.0.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
+from typing import NamedTuple
 
 import orjson
 
@@ -58,13 +66,51 @@ class ConfigVersion:
         return self.action not in (Action.STAGE, Action.ABORT)
 
 
-def encode_entry(entry: ConfigVersion, format: DocumentFormat | None, replaced: ConfigVersion | None) -> bytes:
+class HistoryEnd(NamedTuple):
+    """The end of a history, as it was read.
+
+    Attributes:
+        name: The last part of the newest entry's key, or "".
+        version: The version of that entry, or 0.
+        entries: The number of entries.
+        secrets: The secret paths of all entries, or None if the newest one has no valid summary.
+    """
+
+    name: str = ""
+    version: int = 0
+    entries: int = 0
+    secrets: tuple[Path, ...] | None = ()
+
+    def next_summary(self, secrets: Iterable[Path], trimmed: int) -> dict[str, object]:
+        """Return the summary for the next entry, given all secrets so far and how many entries its txn deletes."""
+        return {"after": self.name, "entries": self.entries + 1 - trimmed, "secrets": sorted(secrets)}
+
+
+def history_end(newest: Sequence[KeyValue], entries: int) -> HistoryEnd:
+    """Return the end of a history, given its last two entries, newest first, and the number of all entries."""
+    if not newest:
+        return HistoryEnd()
+    names = [item.key.rpartition("/")[2] for item in newest]
+    preceding = names[1] if len(names) > 1 else ""
+    summary = _fields(_record(newest[0].value).get("summary"))
+    is_complete = summary.get("after") == preceding and summary.get("entries") == entries
+    secrets = recorded_secrets(newest[0].value) if is_complete else None
+    return HistoryEnd(names[0], newest[0].create_revision, entries, secrets)
+
+
+def encode_entry(
+    entry: ConfigVersion,
+    format: DocumentFormat | None,
+    replaced: ConfigVersion | None,
+    summary: dict[str, object] | None = None,
+) -> bytes:
     """Encode a history entry.
 
     Args:
         entry: The entry. Its version is not written, because it is the key's create revision.
         format: The document format, or None for a tree of keys.
         replaced: The previously active version, if it has no entry of its own.
+        summary: The result of :meth:`HistoryEnd.next_summary`.
     """
     record: dict[str, object] = {
         "action": entry.action.value,
@@ -78,6 +124,8 @@ def encode_entry(entry: ConfigVersion, format: DocumentFormat | None, replaced: 
         record["source"] = entry.source
     if entry.secrets:
         record["secrets"] = entry.secrets
+    if summary is not None:
+        record["summary"] = summary
     if replaced is not None:
         record["replaced"] = {"version": replaced.version, "document": replaced.document}
     return orjson.dumps(record, option=orjson.OPT_INDENT_2)
@@ -111,11 +159,19 @@ def decode_entry(item: KeyValue) -> tuple[ConfigVersion, ConfigVersion | None]:
 
 def recorded_secrets(value: bytes) -> tuple[Path, ...]:
     """Return the secret paths in a stored history entry or canary rollout, or none if the value is neither."""
+    record = _record(value)
+    return decode_paths(record.get("secrets")) + decode_paths(_fields(record.get("summary")).get("secrets"))
+
+
+def _record(value: bytes) -> dict[str, object]:
     try:
-        record = orjson.loads(value)
+        return _fields(orjson.loads(value))
     except ValueError:
-        return ()
-    return decode_paths(record.get("secrets")) if isinstance(record, dict) else ()
+        return {}
+
+
+def _fields(value: object) -> dict[str, object]:
+    return value if isinstance(value, dict) else {}
 
 
 def _object(item: KeyValue) -> dict[str, object]:

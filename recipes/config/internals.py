@@ -6,15 +6,17 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
+from recipes._core.observed_lease import ObservedLease
 from recipes._core.session_source import SharedSession
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.config.binding import Model
 from recipes.config.history import ConfigVersion
 from recipes.config.hot_config import HotConfig
-from recipes.config.reader import ConfigReader
+from recipes.config.reader import BOM, ConfigReader
 from recipes.config.reader_record import ReaderRecord
 from recipes.config.status import ReaderStatus
+from recipes.config.store import ConfigStore
 
 
 def parse_document(store: ConfigReader, document: str) -> Json:
@@ -37,8 +39,13 @@ async def kept_version(store: ConfigReader, version: int) -> ConfigVersion | Non
 
 
 async def readers_of(store: ConfigReader) -> list[ReaderStatus]:
-    """Return the processes that are known to read a configuration."""
+    """Return the processes that have reported next to one key, with their states in that layer alone."""
     return await store._readers(await store._read(None), None)
+
+
+async def layer_warnings(store: ConfigStore, document: str) -> list[str]:
+    """Return the warnings that publishing a document would log about its bases, or about the readers of a base."""
+    return await store._effects_of(document.removeprefix(BOM), await store._read(None), None)
 
 
 def service_config(
@@ -50,9 +57,11 @@ def service_config(
     return config
 
 
-def reader_record(config: HotConfig[Any], service: str, session: SharedSession | None) -> ReaderRecord:
+def reader_record(
+    config: HotConfig[Any], service: str, session: SharedSession | None, lease: ObservedLease | None = None
+) -> ReaderRecord:
     """Start reporting which version of a configuration this process uses."""
-    return ReaderRecord(config, service, session)
+    return ReaderRecord(config, service, session, lease)
 
 
 def keys_read_by(config: HotConfig[Any]) -> list[str]:

@@ -167,8 +167,20 @@ def is_preset_by_argument(schema: Schema, path: Path) -> bool:
 
 def presets_of(schema: Schema, group: Path) -> set[str] | None:
     """Return the fields that a group's declared default presets, or None if it has content of unknown names."""
+    return _preset_names(_descriptions(schema, {}, group))
+
+
+def presets_lost_by(fields: Collection[str], group: Path, schema: Schema, stored: Json) -> list[Path]:
+    """Return the presets that a new group with these fields resets, or the group itself if their names are unknown."""
+    names = _preset_names(_descriptions(schema, stored, group))
+    if names is None:
+        return [group]
+    return [(*group, name) for name in sorted(names) if name not in fields]
+
+
+def _preset_names(descriptions: list[Description]) -> set[str] | None:
     names: set[str] = set()
-    for one in _descriptions(schema, {}, group):
+    for one in descriptions:
         if one == WHOLE:
             return None
         names.update(one.get("fields", ()))

@@ -25,6 +25,7 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.txn import Compare, Get, ModRevision
 from recipes.client.types import Json, KeyValue
+from recipes.config._editing.field_aliases import with_main_names
 from recipes.config.document import (
     DocumentFormat,
     Path,
@@ -35,7 +36,7 @@ from recipes.config.document import (
     repeated_fields,
     write_document,
 )
-from recipes.config.history import Action, ConfigVersion, decode_entry, recorded_secrets
+from recipes.config.history import Action, ConfigVersion, HistoryEnd, decode_entry, history_end, recorded_secrets
 from recipes.config.keys import (
     HISTORY,
     STAGED,
@@ -81,6 +82,7 @@ class Head:
         latest: The newest history entry.
         surplus: Keys of the history entries to trim.
         schema: The stored schema. It is empty if it is missing, corrupt or not readable by this user.
+        history: The end of the history.
     """
 
     items: Sequence[KeyValue]
@@ -89,6 +91,7 @@ class Head:
     latest: ConfigVersion | None
     surplus: Sequence[bytes]
     schema: dict[str, Json]
+    history: HistoryEnd
 
     @property
     def version(self) -> int:
@@ -124,6 +127,7 @@ class ConfigReader:
         self._secrets = None if secrets is None else tuple(secrets)
         self._redactor = Redactor().with_paths(self._secrets or ())
         self._scanned_version = 0
+        self._learned_end = HistoryEnd()
 
     # reading
 
@@ -132,7 +136,7 @@ class ConfigReader:
         head = await self._read(timeout)
         if not head.items:
             return None
-        await self._learn_secrets(head.schema, timeout)
+        await self._learn_secrets_at(head, timeout)
         return await self._active(head, timeout)
 
     async def _active(self, head: Head, timeout: float | timedelta | None) -> ConfigVersion:
@@ -160,7 +164,8 @@ class ConfigReader:
         )
         for item in result:
             found |= {entry.version: entry for entry in _entries(item)}
-        await self._learn_secrets(head.schema, timeout)
+            self._redactor = self._redactor.with_paths(recorded_secrets(item.value))  # It may be newer than the head.
+        await self._learn_secrets_at(head, timeout)
         return [found[version] for version in sorted(found, reverse=True)[:limit]]
 
     async def version(self, version: int, *, timeout: float | timedelta | None = None) -> ConfigVersion:
@@ -220,6 +225,16 @@ class ConfigReader:
         old = None if before is None else before.document
         return self._redactor.with_paths(entry.secrets).render(entry.document, self._format or "json", old)
 
+    async def _learn_secrets_at(self, head: Head, timeout: float | timedelta | None) -> None:
+        """Like :meth:`_learn_secrets`, but without a request if the newest entry summarizes the history."""
+        end = head.history
+        if end.secrets is None and end != self._learned_end:
+            self._scanned_version = 0  # A restored store uses its revisions again.
+            await self._learn_secrets({}, timeout)
+        self._redactor = self._redactor.with_paths(end.secrets or ()).with_schema(head.schema or self._redactor.schema)
+        self._scanned_version = end.version
+        self._learned_end = end
+
     async def _learn_secrets(self, schema: Schema, timeout: float | timedelta | None) -> None:
         """Note the secrets of the schema, and of the history entries that this object has not read yet."""
         if schema:
@@ -267,6 +282,7 @@ class ConfigReader:
             return SchemaReport(False, (), {}, repeated)
         self._redactor = self._redactor.with_schema(schema)
         scrub = partial(self._redactor.scrub, document=document, format=self._format or "json")
+        plain = with_main_names(plain, schema)
         unknown = unknown_fields(plain, schema)
         names = scrub([".".join(path) for path in unknown])
         errors = scrub(problems(plain, schema, is_yaml=self._format == "yaml"))
@@ -297,7 +313,7 @@ class ConfigReader:
         if not found:
             return []
         # An instance knows only its own model's secrets, and those of earlier releases report validators' texts as is.
-        await self._learn_secrets(head.schema, timeout)
+        await self._learn_secrets_at(head, timeout)
         documents = [] if head.staged is None else [head.staged.document]
         with suppress(ValueError):  # an invalid tree of keys reaches no validator
             documents += [self._unrecorded(head).document] if head.items else []
@@ -316,6 +332,10 @@ class ConfigReader:
             version: The version to wait for.
             seconds: How long to wait for the first rejection.
         """
+        await self._wait_for_rejections(version, seconds)
+        return [refusal for refusal in await self.refusals() if refusal.version == version]
+
+    async def _wait_for_rejections(self, version: int, seconds: float | timedelta) -> None:
         deadline = now() + duration("seconds", seconds)
         prefix = refusals_prefix(self.key)
         async with self._client.watch(prefix, prefix=True, deletes=False, start_revision=version + 1) as refusals:
@@ -324,8 +344,7 @@ class ConfigReader:
                     if not (await refusals.next(left)).key.startswith(reached_prefix(self.key)):
                         deadline = now() + REJECTION_GAP_SECONDS
             except (WaitTimeoutError, CompactedError):
-                pass  # the read below picks up any missed events
-        return [refusal for refusal in await self.refusals() if refusal.version == version]
+                pass  # the caller's read picks up any missed events
 
     async def reached(self, *, timeout: float | timedelta | None = None) -> list[str]:
         """Return the names of the instances that have applied the canary rollout since it last changed.
@@ -376,7 +395,7 @@ class ConfigReader:
         reads = [
             Get(self._head, prefix=self._format is None),
             Get(self._staged),
-            Get(self._history, prefix=True, sort_by="create", descending=True, limit=1),
+            Get(self._history, prefix=True, sort_by="create", descending=True, limit=2),
             Get(self._history, prefix=True, sort_by="create", limit=_TRIM_BATCH, keys_only=True),
         ]
         try:
@@ -413,6 +432,7 @@ class ConfigReader:
             next(iter(_entries(newest)), None) if newest is not None else None,
             [item.raw_key for item in islice(oldest, surplus)],
             schema,
+            history_end(list(result.range(2)), oldest.count),
         )
 
     def _unchanged(self, version: int) -> Compare:

@@ -1,8 +1,9 @@
 """The record that says which version a service's process uses, for ``kvctl config status`` and the console.
 
 It is written at the start and once per change, and deleted at the stop. An idle reader must cost nothing, so it has no
-lease of its own: it joins the lease of the process's handlers, if there are any. Otherwise the record of a killed
-process stays, and shows as pending after the next change, until a later change deletes it.
+lease of its own: it joins the lease of the process's handlers, if there are any. Otherwise it names the lease of the
+process's registration, and tools skip the record once that has expired. With neither, the record of a killed process
+shows as pending after the next change, until an operator or a later change deletes it.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import orjson
 from recipes._base.arguments import unique_owner
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
+from recipes._core.observed_lease import ObservedLease
 from recipes._core.record_writer import RecordWriter
 from recipes._core.session_source import SharedSession
 from recipes.client.cancellation import closing, past_deadline
@@ -51,10 +53,16 @@ class ReaderRecord:
         config: An open configuration.
         service: The service's name.
         shared: The session of the process's handlers, if it has any.
+        lease: The lease of the process's registration, if it has one.
     """
 
-    def __init__(self, config: HotConfig[Any], service: str, shared: SharedSession | None) -> None:
-        self._records = [_LayerRecord(config, layer, service, shared) for layer in config._layers]
+    def __init__(
+        self, config: HotConfig[Any], service: str, shared: SharedSession | None, lease: ObservedLease | None = None
+    ) -> None:
+        if lease is None or shared is not None:
+            lease = ObservedLease()
+        reader = unique_owner()
+        self._records = [_LayerRecord(config, layer, service, reader, shared, lease) for layer in config._layers]
 
     async def close(self) -> None:
         """Delete the records, and any rejections. An unreachable cluster does not delay the shutdown."""
@@ -64,23 +72,35 @@ class ReaderRecord:
 class _LayerRecord:
     """Maintains the record next to one key, in the background."""
 
-    def __init__(self, config: HotConfig[Any], layer: Layer, service: str, shared: SharedSession | None) -> None:
+    def __init__(
+        self,
+        config: HotConfig[Any],
+        layer: Layer,
+        service: str,
+        reader: str,
+        shared: SharedSession | None,
+        lease: ObservedLease,
+    ) -> None:
         self._config = config
         self._layer = layer
         self._client = config._client
         self._name = layer.key
         self._service = service
+        self._reader = reader
+        self._lease = lease
         schema = layer.reports.schema
         self._model = None if schema is None else orjson.dumps(schema)
         digest = hashlib.blake2b(self._model or b"", digest_size=8).hexdigest()
         self._model_key = models_prefix(self._name) + digest
-        self._key = readers_prefix(self._name, digest) + unique_owner()
+        self._key = readers_prefix(self._name, digest) + reader
         self._sessions = None if shared is None else shared.share(self._key)
         self._readers = 0
         self._may_exist = False
         self._due = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         layer.on_progress = self._schedule
+        # This write is not delayed, because the process counts as dead while its record names a lease that has ended.
+        lease.listeners.append(self._due.set)
         self._task = start_detached(self._maintain(), name="recipes-config-record")
 
     async def close(self) -> None:
@@ -122,7 +142,8 @@ class _LayerRecord:
         await self._config._callbacks.wait_until_settled()
         progress = self._layer.progress(self._config._callbacks.failure)
         self._unschedule()
-        record = encode_record(self._service, socket.gethostname(), self._layer.instance.name, os.getpid(), progress)
+        process = (self._service, socket.gethostname(), self._layer.instance.name, os.getpid())
+        record = encode_record(*process, progress, reader=self._reader, lease=self._lease.id)
         everyone = readers_prefix(self._name)
         write: list[Operation] = [Put(self._key, record, lease=session), Get(everyone, prefix=True, count_only=True)]
         self._may_exist = True
@@ -131,6 +152,7 @@ class _LayerRecord:
             if self._model is not None:
                 write.append(Txn(when=[Version(self._model_key) == 0], then=[Put(self._model_key, self._model)]))
             result = await self._join_or_leave(write)
+        self._layer.reports.note_record()
         self._readers = result.range(1).count
         if self._readers > RECORDS_MAX:
             for oldest in await self._client.range(everyone, prefix=True, keys_only=True, sort_by="mod", limit=1):

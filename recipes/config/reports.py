@@ -88,6 +88,11 @@ def read_refusal(key: str, item: KeyValue) -> ConfigRefusal | None:
         return None
 
 
+def has_record(refusal: KeyValue) -> bool:
+    """Return whether the process that stored a rejection also keeps a reader record for as long as it runs."""
+    return orjson.loads(refusal.value).get("has_record") is True
+
+
 class Reports:
     """Writes reports from a background task, so that outages and missing permissions never block the application.
 
@@ -110,6 +115,8 @@ class Reports:
         self._is_schema_pending = True  # until it is written
         self._is_schema_due = True  # until the write begins
         self._refused: tuple[ConfigRefusal, Compare, tuple[Raw, int] | None] | None = None
+        self._is_refusal_due = False
+        self._recorded_pid = 0  # A forked child does not share its parent's record.
         self._reached = 0
         self._confirmed = 0
         self._is_withdrawn = False
@@ -138,7 +145,15 @@ class Reports:
             kept: The configuration and version in use instead, if new processes should start with it.
         """
         self._refused = ConfigRefusal(self._instance, version, reason, datetime.now(UTC), using), unchanged, kept
+        self._is_refusal_due = True
         self._condition.notify_all()
+
+    def note_record(self) -> None:
+        """Note that this process has stored its reader record. An earlier rejection is written again to say so."""
+        if self._recorded_pid != os.getpid():
+            self._recorded_pid = os.getpid()
+            self._is_refusal_due = self._refused is not None
+            self._condition.notify_all()
 
     def withdraw(self) -> None:
         """Send no further rejection or confirmation. The process is stopping, and is about to delete its records."""
@@ -161,9 +176,9 @@ class Reports:
         while True:
             if self._is_schema_due:
                 await self._report_schema()
-            elif self._refused is not None:
+            elif self._is_refusal_due and self._refused is not None:
                 refusal, unchanged, kept = self._refused
-                self._refused = None
+                self._is_refusal_due = False
                 if kept is not None:
                     await self._persist(partial(self._store_last_good, *kept, unchanged))
                 await self._persist(partial(self._store_refusal, refusal, unchanged))
@@ -213,6 +228,7 @@ class Reports:
             "using": refusal.using,
             "service": self._service,
             "pid": os.getpid(),
+            "has_record": self._recorded_pid == os.getpid(),
         }
         prefix = refusals_prefix(self._key)
         await self._store_capped(prefix, self.refusal_name, orjson.dumps(record), unchanged)

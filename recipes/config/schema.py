@@ -18,8 +18,10 @@ from datetime import date
 from typing import cast
 
 from recipes.client.types import Json
+from recipes.config.document import walk
+from recipes.config.secret_fields import ALIASES_MARK
 from recipes.config.string_formats import format_problem
-from recipes.config.syntax import Ambiguous
+from recipes.config.syntax import Ambiguous, Binary
 
 Schema = Mapping[str, Json]
 
@@ -101,8 +103,8 @@ def problems(document: Json, schema: Schema, *, is_yaml: bool = False) -> list[s
     >>> problems({"size": 0}, schema), problems({}, schema), problems({"size": "3"}, schema)
     (['size: should be at least 1'], ['size: is missing'], [])
     """
-    notes = ScalarNotes()
-    meant = coerce_scalars(document, schema, notes) if is_yaml else document
+    notes = ScalarNotes(errors=_binary_problems(document, schema))
+    meant = _SchemaWalker(schema).coerce_scalars(document, schema, (), notes) if is_yaml else document
     ambiguous = tuple(note.partition(": ")[0] + ": " for note in notes.errors)
     invalid = _SchemaWalker(schema).visit(meant, schema, ())
     return notes.errors + [error for error in invalid if not error.startswith(ambiguous)]
@@ -175,9 +177,25 @@ def coerce_scalars(document: Json, schema: Schema, notes: ScalarNotes | None = N
     Args:
         document: The parsed document.
         schema: The model's schema.
-        notes: Collects messages about ambiguous scalars.
+        notes: Collects messages about ambiguous scalars. Omit it to only display the result.
+
+    Raises:
+        ValueError: ``notes`` is given, and a field has binary data that the model cannot get.
     """
+    if notes is not None and (errors := _binary_problems(document, schema)):
+        raise ValueError("; ".join(errors))
     return _SchemaWalker(schema).coerce_scalars(document, schema, (), notes or ScalarNotes())
+
+
+def _binary_problems(document: Json, schema: Schema) -> list[str]:
+    paths = [path for path, value in walk(document) if isinstance(value, Binary) and not value.is_text]
+    # A field that the model ignores may hold anything, but a name that the schema lacks could be an alias.
+    ignored = unknown_fields(document, schema) if paths and ALIASES_MARK not in repr(schema) else {}
+    return [
+        f"{_place(path)}: !!binary is supported only for UTF-8 data: remove the tag, and declare pydantic.Base64Bytes"
+        for path in paths
+        if not any(path[: len(one)] == one for one in ignored)
+    ]
 
 
 class _SchemaWalker:
@@ -310,6 +328,10 @@ class _SchemaWalker:
 def _coerce_scalar(scalar: Json, choices: list[Schema], place: str, notes: ScalarNotes) -> Json:
     """Return a scalar as a string or converted, depending on the field's types."""
     kinds = {kind for choice in choices for kind in _kinds(choice)} - {"null", "object", "array"}
+    if isinstance(scalar, Binary):
+        if not kinds:
+            notes.warnings.append(f"{place}: !!binary gives text in an untyped field; declare it as bytes")
+        return str(scalar)
     if not isinstance(scalar, Ambiguous):
         return json.dumps(scalar) if kinds == {"string"} and type(scalar) in (int, float) else scalar
     text = str(scalar)

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from recipes.client.types import Json
-from recipes.config._bases import bases_in, check_inherited_lists, dependents_in, merge
+from recipes.config._bases import bases_in, check_inherited_lists, declared_only, dependents_in, merge
+from recipes.config._editing.field_aliases import with_main_names
 from recipes.config.binding import to_plain
 from recipes.config.document import DocumentFormat, Path, flatten, nest, walk, write_document
 from recipes.config.editing import assign, assignments, for_tree, is_about, lost_nulls, misspelled
@@ -66,7 +67,7 @@ class SchemaEditor:
             named = {path: for_tree(value, rules_at(schema, path)) for path, value in named.items()}
         self._check_bases(stored, named)
         plain = assign(stored, named, partial(self._default_of, stored))
-        self._reject(misspelled(plain, named, schema), plain)
+        self._reject(misspelled(plain, self._without_aliases(plain, named), schema), plain)
         self._check_aliases(stored, [path[:-1] for path in named])
         self._check_result(stored, plain, named)
         self._reject(lost_nulls(named, schema, self.format), plain)
@@ -107,6 +108,15 @@ class SchemaEditor:
         is_layered = bool(bases_in(self.schema) or dependents_in(self.schema))
         # Each copied field would hide a later change of a weaker layer, such as a kill switch.
         return without_flag_defaults(default) if is_layered and is_flag(self.schema, group) else default
+
+    def _without_aliases(self, plain: Json, named: Mapping[Path, Json]) -> list[Path]:
+        """Omit the values that are named by an alias which the model reads. The checks of a group need its main name."""
+        renamed = with_main_names(plain, self.schema)
+        return [
+            path
+            for path, value in named.items()
+            if isinstance(value, dict) or has_field(renamed, path) or not has_field(renamed, path[:-1])
+        ]
 
     def _check_bases(self, stored: Json, named: Collection[Path]) -> None:
         check_inherited_lists(self.inherited, stored, named)
@@ -159,12 +169,18 @@ class SchemaEditor:
         return plain
 
     def _check_result(self, stored: Json, plain: Json, named: Collection[Path]) -> None:
-        validate = partial(problems, schema=self.schema, is_yaml=self.format == "yaml")
-        known = [] if stored is None else validate(stored)
+        known = self._problems(stored)
         names = [".".join(path) for path in named]
-        self._reject([error for error in validate(plain) if error not in known or is_about(error, names)], plain)
+        self._reject([error for error in self._problems(plain) if error not in known or is_about(error, names)], plain)
         if self.format is None and self.check:
             self._check_emptied_groups(stored, nest(flatten(plain)), named)
+
+    def _problems(self, plain: Json) -> list[str]:
+        """Validate a document, and its merged form too, since a base may choose the variant of a union."""
+        merged = None if self.inherited is None else declared_only(self._merged(plain), self.schema)
+        documents = [with_main_names(one, self.schema) for one in (plain, merged) if one is not None]
+        errors = (error for one in documents for error in problems(one, self.schema, is_yaml=self.format == "yaml"))
+        return list(dict.fromkeys(errors))
 
     def _check_emptied_groups(self, stored: Json, tree: Json, named: Collection[Path]) -> None:
         """A group of a tree vanishes with its last key, and then the declared default applies to all its fields."""

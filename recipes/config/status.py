@@ -18,8 +18,11 @@ UNLISTED_NOTE = (
     "a process is not listed if it uses HotConfig outside a Service, runs a release before 0.7.0, or has a role that "
     "needs `kvctl role grant-recipe ROLE config KEY`"
 )
-PENDING_NOTE = "a pending process has not confirmed the latest change: it is busy, unreachable, or was killed"
-KILLED_NOTE = "a killed process without handlers stays listed, and turns pending at the next change"
+PENDING_NOTE = (
+    "a pending process has not confirmed the latest change: it is busy, unreachable, or was killed; "
+    "`kvctl config forget KEY HOST PID` removes a killed one"
+)
+KILLED_NOTE = "a killed process without handlers or a registration stays listed, and turns pending at the next change"
 
 
 class Progress(NamedTuple):
@@ -63,19 +66,61 @@ class ReaderStatus:
     rejection: str = ""
 
 
-def encode_record(service: str, host: str, instance: str, pid: int, progress: Progress) -> bytes:
-    """Encode a process's record."""
+class Report(NamedTuple):
+    """What one process has stored next to one key.
+
+    Attributes:
+        status: Its state in that layer.
+        process: Its service, instance name and PID.
+        items: The stored keys.
+        reader: The ID that the records of all layers of one configuration in the process share, or "".
+        named_lease: A lease that ends with the process, but to which the record is not attached. 0 if there is none.
+    """
+
+    status: ReaderStatus
+    process: tuple[str, str, int]
+    items: tuple[KeyValue, ...] = ()
+    reader: str = ""
+    named_lease: int = 0
+
+    @property
+    def has_lease(self) -> bool:
+        """Whether the process leaves the list by itself if it is killed."""
+        return bool(self.named_lease) or any(item.lease_id for item in self.items)
+
+    @property
+    def created(self) -> int:
+        """The revision at which the process first reported, or 0 if that is unknown."""
+        return min((item.create_revision for item in self.items), default=0)
+
+
+def process_of(refusal: ConfigRefusal) -> tuple[str, str, int]:
+    """Return the process that has stored a rejection, as in :attr:`Report.process`."""
+    return refusal.service, refusal.instance, refusal.pid
+
+
+def encode_record(
+    service: str, host: str, instance: str, pid: int, progress: Progress, *, reader: str = "", lease: int = 0
+) -> bytes:
+    """Encode a process's record. See :class:`Report` for ``reader`` and ``lease``."""
     # Earlier releases do not know of failures. They must not show such a process as current.
     progress = progress._replace(has_rejected=progress.has_rejected or bool(progress.failure))
-    return orjson.dumps({"service": service, "host": host, "instance": instance, "pid": pid, **progress._asdict()})
+    process = {"service": service, "host": host, "instance": instance, "pid": pid, "reader": reader, "lease": lease}
+    return orjson.dumps(process | progress._asdict())
 
 
 def reader_statuses(
     records: Iterable[KeyValue], refusals: Sequence[ConfigRefusal], active: int, staged: int
 ) -> list[ReaderStatus]:
+    """Return the state of each process in one layer."""
+    return [report.status for report in read_reports(records, refusals, active, staged)]
+
+
+def read_reports(
+    records: Iterable[KeyValue], refusals: Sequence[ConfigRefusal], active: int, staged: int
+) -> list[Report]:
     """Return the processes by service, host and PID. Values that are not records are skipped."""
-    by_process = {(one.service, one.instance, one.pid): one for one in refusals}
-    listed = set()
+    by_process = {process_of(one): one for one in refusals}
     found = []
     for item in records:
         try:
@@ -85,28 +130,35 @@ def reader_statuses(
             versions = (int(record["active"]), int(record["staged"]), int(record["using"]))
             failure = str(record.get("failure", ""))  # not written before release 0.8.0
             progress = Progress(*versions, bool(record["is_staged"]), bool(record["has_rejected"]), failure)
+            lease = int(record.get("lease", 0))
         except (ValueError, KeyError, TypeError):
             continue
-        listed.add((service, instance, pid))
-        refusal = by_process.get((service, instance, pid))
-        is_up_to_date = (progress.active, progress.staged) == (active, staged)
-        if refusal is not None and (progress.has_rejected or not is_up_to_date):  # rejections are written first
-            using = progress.using if is_up_to_date or refusal.using is None else refusal.using
-            found.append(ReaderStatus(service, host, pid, using, "rejected", refusal.reason))
-        elif not is_up_to_date:
-            found.append(ReaderStatus(service, host, pid, progress.using, "pending"))
-        elif progress.failure:
-            found.append(ReaderStatus(service, host, pid, progress.using, "failed", progress.failure))
-        elif progress.has_rejected:
-            reason = "see the process's log" if active or staged else "it was deleted"
-            found.append(ReaderStatus(service, host, pid, progress.using, "rejected", reason))
-        else:
-            state: ReaderState = "canary" if progress.is_staged else "current"
-            found.append(ReaderStatus(service, host, pid, progress.using, state))
+        process = (service, instance, pid)
+        status = ReaderStatus(service, host, pid, *_state_of(progress, by_process.get(process), active, staged))
+        found.append(Report(status, process, (item,), str(record.get("reader", "")), lease))
+    listed = {report.process for report in found}
     for one in refusals:
-        if (one.service, one.instance, one.pid) not in listed:
-            found.append(ReaderStatus(one.service, one.instance, one.pid, one.using, "rejected", one.reason))
-    return sorted(found, key=lambda one: (one.service, one.host, one.pid))
+        if process_of(one) not in listed:
+            status = ReaderStatus(one.service, one.instance, one.pid, one.using, "rejected", one.reason)
+            found.append(Report(status, process_of(one)))
+    return sorted(found, key=lambda one: (one.status.service, one.status.host, one.status.pid))
+
+
+def _state_of(
+    progress: Progress, refusal: ConfigRefusal | None, active: int, staged: int
+) -> tuple[int, ReaderState, str]:
+    """Return the version in use, the state and its reason."""
+    is_up_to_date = (progress.active, progress.staged) == (active, staged)
+    if refusal is not None and (progress.has_rejected or not is_up_to_date):  # rejections are written first
+        using = progress.using if is_up_to_date or refusal.using is None else refusal.using
+        return using, "rejected", refusal.reason
+    if not is_up_to_date:
+        return progress.using, "pending", ""
+    if progress.failure:
+        return progress.using, "failed", progress.failure
+    if progress.has_rejected:
+        return progress.using, "rejected", "see the process's log" if active or staged else "it was deleted"
+    return progress.using, "canary" if progress.is_staged else "current", ""
 
 
 def notes_on(readers: Sequence[ReaderStatus], *, brief: bool = False) -> list[str]:

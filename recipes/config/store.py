@@ -29,10 +29,12 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.client.types import Json
+from recipes.config._editing.field_aliases import with_main_names
+from recipes.config._editing.layer_effects import Edit, describe_layer_effects
 from recipes.config._editing.model_editor import ModelEditor
 from recipes.config._editing.recovery import differences
 from recipes.config._editing.yaml_aliases import describe_detached
-from recipes.config._stored_bases import describe_overrides, inherited_from, read_bases, with_layer_marks
+from recipes.config._related import Related, read_related
 from recipes.config.binding import Binding, raw_of
 from recipes.config.document import Path, Raw, flatten, nest, read_document, write_document
 from recipes.config.editing import assignments
@@ -41,12 +43,12 @@ from recipes.config.keys import reached_prefix, readers_prefix, refusals_prefix
 from recipes.config.reader import BOM, ConfigReader, Head
 from recipes.config.reload_problems import describe_version
 from recipes.config.rollout import SAME_TXN, Audience, StagedRelease, describe_bypassed, encode_staged, omitted_criteria
-from recipes.config.schema import Schema, problems
+from recipes.config.schema import problems
 from recipes.config.schema_editor import SchemaEditor
 from recipes.config.schema_generator import is_settings
 from recipes.config.secret_fields import secret_paths
 from recipes.config.status import ReaderStatus, commonly_kept, describe_blocked
-from recipes.config.syntax import with_key_style
+from recipes.config.syntax import blank_fields, with_key_style
 from recipes.errors import ClientError, ConfigConflictError, ConfigInvalidError
 
 logger = get_logger(__name__)
@@ -77,14 +79,14 @@ class FieldUpdate(NamedTuple):
         edit: Edits the active document.
         edit_canary: Edits the canary document.
         is_checked: Whether to refuse a change that every process would reject.
-        schema: The stored schema, if the editor has read it. It names the configurations that use this one as a base.
+        related: The other layers, if the editor has read them.
     """
 
     paths: Callable[[Json], Collection[Path]]
     edit: Callable[[Json], Json]
     edit_canary: Callable[[Json], Json]
     is_checked: bool = True
-    schema: Schema | None = None
+    related: Related | None = None
 
 
 class Basis(NamedTuple):
@@ -175,10 +177,11 @@ class ConfigStore(ConfigReader):
             OutcomeUnknownError: The call timed out, and the change may or may not have been stored.
         """
         basis = await self._read_basis(timeout)
-        editor = await self._editor(basis.head, check)
+        related = await self._related(basis.head, timeout)
+        editor = self._editor(related, check)
         assignments(changes, editor.schema)  # a malformed name is a ValueError, whatever is stored
         edit = partial(editor.set, changes)
-        update = FieldUpdate(partial(editor.paths, changes), edit, edit, check, editor.schema)
+        update = FieldUpdate(partial(editor.paths, changes), edit, edit, check, related)
         return await self._update(basis, update, why or f"set {', '.join(changes)}", who, timeout)
 
     async def _read_basis(self, timeout: float | timedelta | None) -> Basis:
@@ -188,13 +191,32 @@ class ConfigStore(ConfigReader):
             reports = await any_under(readers_prefix(self.key))
         return Basis(head, await self._readers(head, timeout) if reports else [])
 
-    async def _editor(self, head: Head, check: bool) -> SchemaEditor:
-        schema = await with_layer_marks(self, head.schema)
-        bases = await read_bases(self, schema)
-        unknown = "; ".join(base.problem for base in bases if base.problem)
-        return SchemaEditor(
-            self.key, schema, self._format, self._redactor, check, inherited_from(bases, schema), unknown
-        )
+    async def _related(self, head: Head, timeout: float | timedelta | None) -> Related:
+        return await read_related(self, head.schema, timeout)
+
+    def _editor(self, related: Related, check: bool) -> SchemaEditor:
+        own = related.own
+        unknown = "; ".join(base.problem for base in own.weaker if base.problem)
+        return SchemaEditor(self.key, own.schema, self._format, self._redactor, check, own.inherited, unknown)
+
+    def _layer_effects(self, head: Head, related: Related, document: str, named: Collection[Path] = ()) -> list[str]:
+        """Return warnings about what the other layers make of a new document."""
+        blank = blank_fields(document) if self._format == "yaml" and not named else []
+        if not (related.own.weaker or related.dependents or blank):
+            return []
+        before: Json = None
+        with suppress(ValueError):  # Every value is new if the stored version cannot be parsed.
+            before = self._stored(head)
+        edit = Edit(before, self._plain(document), named, blank)
+        return describe_layer_effects(edit, related, self._redactor.paths)
+
+    async def _effects_of(self, document: str, head: Head, timeout: float | timedelta | None) -> list[str]:
+        await self._learn_secrets_at(head, timeout)
+        return self._layer_effects(head, await self._related(head, timeout), document)
+
+    async def _warn_of_layer_effects(self, head: Head, document: str, timeout: float | timedelta | None) -> None:
+        for warning in await self._effects_of(document, head, timeout):
+            self._warn(warning)
 
     def _warn(self, message: str) -> None:
         """Warn of the write that follows."""
@@ -206,8 +228,10 @@ class ConfigStore(ConfigReader):
         """Edit the active document and the canary rollout with compare-and-swap."""
         warn_once = cache(self._warn)
         conflicts = Retry(logger, f"update of {self.key}", max_backoff=UPDATE_BACKOFF_SECONDS_MAX)
+        related = update.related or await self._related(basis.head, timeout)
         for _ in range(UPDATE_ATTEMPTS_MAX):
             head = basis.head
+            await self._learn_secrets_at(head, timeout)
             named = self._named(head, update)
             kept, warnings = await self._starting_point(basis, named, update.is_checked, timeout)
             parse = partial(self._stored, head, kept)
@@ -227,7 +251,7 @@ class ConfigStore(ConfigReader):
             is_needed = is_changed or kept is not None
             if is_needed:
                 warnings += self._side_effects(head, kept, named)
-            warnings += await describe_overrides(self, update.schema or {}, named)
+            warnings += self._layer_effects(head, related, document, named)
             for warning in warnings:
                 warn_once(warning)
             if not is_needed:
@@ -315,7 +339,8 @@ class ConfigStore(ConfigReader):
         if await self._if_permitted(readers_prefix(self.key), keys_only=True, limit=1, timeout=timeout):
             return True
         try:
-            return bool(problems(self._stored(head), head.schema, is_yaml=self._format == "yaml"))
+            plain = with_main_names(self._stored(head), head.schema)
+            return bool(problems(plain, head.schema, is_yaml=self._format == "yaml"))
         except ValueError:
             return True
 
@@ -391,6 +416,8 @@ class ConfigStore(ConfigReader):
             raise self._conflict(expected)
         entry = self._entry(action, document, source, why, who, head)
         operations = self._writes(raw, head)
+        if action is Action.PUBLISH:
+            await self._warn_of_layer_effects(head, document, timeout)
         if action is Action.ROLLBACK:
             when = [ModRevision(self._staged) == head.staged_version]
             if head.staged is not None:
@@ -423,10 +450,12 @@ class ConfigStore(ConfigReader):
         # The entry outlives the schema, which can be deleted or replaced.
         declared = secret_paths(head.schema)
         entry = replace(entry, secrets=tuple(dict.fromkeys((*entry.secrets, *declared))))
+        await self._learn_secrets_at(head, timeout)
+        summary = head.history.next_summary(self._redactor.paths, len(head.surplus))
         marker = f"{self._history}{time.time_ns() // 1_000_000:013d}-{secrets.token_hex(6)}"
         replaced = self._unrecorded(head) if head.items and not head.recorded else None
         operations = [
-            Put(marker, encode_entry(entry, self._format, replaced)),
+            Put(marker, encode_entry(entry, self._format, replaced, summary)),
             *then,
             *(Delete(key) for key in head.surplus),
         ]
@@ -523,6 +552,7 @@ class ConfigStore(ConfigReader):
         document = (await self._as_text(document)).removeprefix(BOM)
         self._raw(document)
         head = await self._read(timeout)
+        await self._warn_of_layer_effects(head, document, timeout)
         entry = self._entry(Action.STAGE, document, 0, f"for {audience}" + (f": {why}" if why else ""), who, head)
         assert entry.when is not None
         staged = StagedRelease(0, head.version, document, audience, entry.who, entry.when, why, entry.secrets)

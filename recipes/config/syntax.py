@@ -1,11 +1,13 @@
-"""Common JSON and YAML pitfalls: syntax error hints and ambiguous scalars."""
+"""Common JSON and YAML pitfalls: syntax error hints, ambiguous scalars and tags."""
 
 from __future__ import annotations
 
+import base64
 import re
 import tomllib
+from collections.abc import Iterator
 from datetime import date
-from typing import Self
+from typing import Any, NoReturn, Self
 
 import yaml
 
@@ -23,6 +25,10 @@ _NOT_JSON = (
     (re.compile(r"'[^'\n]*+'"), 'has single quotation marks: JSON takes only "'),
 )
 
+
+_STANDARD_TAG = "tag:yaml.org,2002:"
+_COMMON_TAG = re.compile(r"!!python/.*|!(include\w*|import|env|env_var|secret|vault|file|ref|reference|sub)", re.I)
+"""The tags of other tools, which are certainly not the start of an unquoted password."""
 
 _COMMENT = re.compile(r"[#;!]")
 _SECTION = re.compile(r"\[[\w .:\"/-]+\]")
@@ -118,6 +124,29 @@ class Ambiguous(str):
         return self.value
 
 
+class Binary(str):
+    """A YAML ``!!binary`` value. Plain data has no bytes, so it is the text that pydantic converts back to them.
+
+    Attributes:
+        data: The bytes.
+        is_text: Whether they are UTF-8. Otherwise no model can read them, and the string is their Base64 form.
+    """
+
+    data: bytes
+    is_text: bool
+
+    @classmethod
+    def of(cls, data: bytes) -> Self:
+        """Return the string that stands for some bytes."""
+        try:
+            made = cls(data.decode())
+        except UnicodeDecodeError:
+            made = cls(base64.b64encode(data).decode())
+        made.data = data
+        made.is_text = made.encode() == data
+        return made
+
+
 class PlainKey(str):
     """An unquoted YAML key such as ``429`` or ``on``. It stays unquoted, because other programs do not read text."""
 
@@ -140,6 +169,24 @@ def with_key_style(plain: Json, stored: Json) -> Json:
     return {keys.get(name, name): with_key_style(value, stored.get(name)) for name, value in plain.items()}
 
 
+def blank_fields(text: str) -> list[tuple[str, ...]]:
+    r"""Return the fields of a valid YAML document that are null because nothing follows their colon.
+
+    >>> blank_fields("tls:\n  # ca: own.pem\nproxy: null")
+    [('tls',)]
+    """
+
+    def visit(node: yaml.Node | None, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+        if isinstance(node, yaml.MappingNode) and node.tag == f"{_STANDARD_TAG}map":
+            Loader("").flatten_mapping(node)
+            for name, value in {str(key.value): value for key, value in node.value}.items():
+                yield from visit(value, (*path, name))
+        elif path and node is not None and (node.tag, node.value) == (f"{_STANDARD_TAG}null", ""):
+            yield path
+
+    return list(visit(yaml.compose(text, yaml.SafeLoader), ()))
+
+
 class Loader(yaml.SafeLoader):
     """A YAML loader that leaves :class:`Ambiguous` scalars for the model to resolve."""
 
@@ -153,8 +200,47 @@ def _read_scalar(loader: Loader, node: yaml.ScalarNode) -> object:
         value = yaml.SafeLoader.yaml_constructors[node.tag](loader, node)
     except (ValueError, KeyError):  # matches the pattern but is invalid, like 2026-02-30 or 0x_
         return node.value
+    except (AttributeError, IndexError):  # Only an explicit tag gets a value that does not match the pattern.
+        raise _invalid_value(node) from None
     is_plain = not isinstance(value, date) and node.value.lower() == str(value).lower()
     return value if is_plain else Ambiguous.of(node, value)
+
+
+def _read_binary(loader: Loader, node: yaml.ScalarNode) -> Binary:
+    try:
+        return Binary.of(base64.b64decode("".join(loader.construct_scalar(node).split()), validate=True))
+    except ValueError:
+        raise _invalid_value(node) from None
+
+
+def _read_pairs(loader: Loader, node: yaml.SequenceNode) -> list[list[Any]]:
+    (pairs,) = yaml.SafeLoader.yaml_constructors[node.tag](loader, node)  # It fills the list after it has yielded it.
+    return [list(pair) for pair in pairs]
+
+
+def _read_ordered_mapping(loader: Loader, node: yaml.SequenceNode) -> dict[Any, Any]:
+    try:
+        return dict(_read_pairs(loader, node))
+    except TypeError:
+        raise _invalid_value(node) from None
+
+
+def _reject_tag(loader: Loader, node: yaml.Node) -> NoReturn:
+    tag = _tag_of(node)
+    may_be_secret = isinstance(node, yaml.ScalarNode) and node.style is None and not _COMMON_TAG.fullmatch(tag)
+    if may_be_secret:
+        problem = "unsupported tag: quote a value that starts with !"
+    else:
+        problem = f"unsupported tag {tag}: write the value itself"
+    raise yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
+
+
+def _invalid_value(node: yaml.Node) -> yaml.YAMLError:
+    return yaml.MarkedYAMLError(problem=f"invalid value for {_tag_of(node)}", problem_mark=node.start_mark)
+
+
+def _tag_of(node: yaml.Node) -> str:
+    return node.tag.replace(_STANDARD_TAG, "!!")
 
 
 def _write_key(dumper: Dumper, key: PlainKey) -> yaml.ScalarNode:
@@ -163,6 +249,12 @@ def _write_key(dumper: Dumper, key: PlainKey) -> yaml.ScalarNode:
 
 
 for _kind in ("bool", "int", "float", "timestamp"):
-    Loader.add_constructor(f"tag:yaml.org,2002:{_kind}", _read_scalar)
+    Loader.add_constructor(_STANDARD_TAG + _kind, _read_scalar)
+Loader.add_constructor(f"{_STANDARD_TAG}binary", _read_binary)
+Loader.add_constructor(f"{_STANDARD_TAG}set", lambda loader, node: list(loader.construct_mapping(node)))
+Loader.add_constructor(f"{_STANDARD_TAG}pairs", _read_pairs)
+Loader.add_constructor(f"{_STANDARD_TAG}omap", _read_ordered_mapping)
+Loader.yaml_constructors[None] = _reject_tag
+Dumper.add_representer(Binary, lambda dumper, binary: dumper.represent_binary(binary.data))
 Dumper.add_representer(Ambiguous, lambda dumper, scalar: dumper.represent_scalar(scalar.tag, str(scalar)))
 Dumper.add_representer(PlainKey, _write_key)

@@ -22,6 +22,7 @@ from typing import Any
 
 from recipes._base.instance import Instance, Status
 from recipes._base.loggers import get_logger
+from recipes._core.observed_lease import ObservedLease
 from recipes.client.client import Client
 from recipes.client.retry import Retry
 from recipes.client.session import Session, check_ttl
@@ -46,6 +47,8 @@ class SharedRegistration(Registration):
     """A registration that the worker processes of one server share."""
 
     _saw_undo = False  # a worker of release 0.4.0 removes the undo from the record, and leaves the request's key
+
+    _observed: ObservedLease | None = None
 
     @classmethod
     def of(
@@ -81,6 +84,21 @@ class SharedRegistration(Registration):
     def discard(self) -> None:
         """Drop an unopened registration without a warning."""
         self._state = RegistrationState.CLOSED
+
+    def report_lease_to(self, observed: ObservedLease) -> None:
+        """Keep ``observed`` up to date with this worker's lease, until the registration is closed."""
+        self._observed = observed
+
+    async def _live_session(self) -> Session:
+        session = await super()._live_session()
+        if self._observed is not None:
+            self._observed.set(session.lease_id)
+        return session
+
+    async def _withdraw(self) -> None:
+        if self._observed is not None:
+            self._observed.set(0)
+        await super()._withdraw()
 
     @property
     def _workers(self) -> str:

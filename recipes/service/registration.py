@@ -15,6 +15,7 @@ from typing import Any, Literal
 
 from recipes._base.instance import Instance
 from recipes._base.lifecycle import start_detached
+from recipes._core.observed_lease import ObservedLease
 from recipes.client.client import Client
 from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.event_loops.forking import keep, register_after_fork
@@ -50,6 +51,7 @@ class Announcer:
     Attributes:
         skips_delay: Whether this is a development server, which no caller needs time to leave.
         gunicorn_workers: How many workers the gunicorn that runs this process has, or 0.
+        lease: The lease of the registration since the last start.
     """
 
     def __init__(
@@ -68,6 +70,7 @@ class Announcer:
         self._drain = drain
         self.skips_delay = False
         self.gunicorn_workers = 0
+        self.lease = ObservedLease()
         self.registration: SharedRegistration | None = None
         self._opening: asyncio.Task[None] | None = None
         self._draining: asyncio.Task[None] | None = None
@@ -92,6 +95,7 @@ class Announcer:
         """Register in the background."""
         self._draining = None
         self._stopping = None
+        self.lease = ObservedLease()
         self._master = GunicornMaster(self.gunicorn_workers)
         self._opening = start_detached(self._open(client), name="recipes-announce")
 
@@ -100,6 +104,7 @@ class Announcer:
         if wildcard_host(address) == ANY_IPV4:  # not [::], whose server may refuse this machine's IPv4 address
             address = address.replace(ANY_IPV4, url_host(await routable_host(client)), 1)
         self.registration = self._create(client, address)
+        self.registration.report_lease_to(self.lease)
         self._apply_updates()
         await self.registration.open()
 

@@ -362,7 +362,8 @@ class Runtime:
             if run.loops is not None:
                 run.loops.start()
             shared = self.host.shared_session if run.loops is not None and run.loops.has_handlers else None
-            run.reader_records = [config_internals.reader_record(one, self.name, shared) for one in self.configs]
+            lease = None if run.announcer is None else run.announcer.lease
+            run.reader_records = [config_internals.reader_record(one, self.name, shared, lease) for one in self.configs]
         if shared is not None:
             await first_of(self._wait_for_session(shared, deadline), run.hurried.wait(), run.ended.wait())
 

@@ -10,9 +10,10 @@ from dataclasses import replace
 
 from recipes._base.arguments import author
 from recipes.config._bases import dependents_in
+from recipes.config._processes import ProcessList
 from recipes.config._stored_bases import merged_view
 from recipes.config.document import format_of
-from recipes.config.internals import kept_version, readers_of
+from recipes.config.internals import kept_version
 from recipes.config.reports import ConfigRefusal
 from recipes.config.rollout import describe_reach
 from recipes.config.status import notes_on
@@ -50,7 +51,9 @@ async def show(ctx: RequestContext) -> Page:
     current, history, staged, refusals = await asyncio.gather(
         store.current(), store.history(limit=VERSIONS), store.staged(), store.refusals()
     )
-    readers = sorted(await readers_of(store), key=lambda one: one.state in ("current", "canary"))
+    listing = ProcessList(store)
+    processes = await listing.read()
+    readers = sorted((one.status for one in processes), key=lambda one: one.state in ("current", "canary"))
     merged = await merged_view(store)
     listed_readers, pager = paged(ctx, readers)
     details: dict[str, object] = {
@@ -65,8 +68,8 @@ async def show(ctx: RequestContext) -> Page:
         "in_use": await _in_use(store, refusals),
         "readers": listed_readers,
         "pager": pager,
-        "states": Counter(one.state for one in readers),
-        "reader_notes": notes_on(readers),
+        "states": Counter(one.report.status.state for one in processes),
+        "reader_notes": [*notes_on(readers), *listing.notes],
         "lines": None,
         "flags": read_flags(merged),
         "merged": merged,

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from recipes.client.key_ranges import to_bytes
 from recipes.config.document import format_of
 from recipes.config.history import Action, ConfigVersion
+from recipes.config.internals import layer_warnings
 from recipes.config.rollout import describe_bypassed
 from recipes.config.schema import SchemaReport
 from recipes.config.store import ConfigStore
@@ -187,7 +188,7 @@ async def _review(ctx: RequestContext, store: ConfigStore, draft: Draft, current
         "now_at": now_at,
         "has_changed": draft.seen != now_at,
         "lines": compare(pretty_print(before), pretty_print(after)),
-        "warnings": _schema_warnings(report),
+        "warnings": [*_schema_warnings(report), *(f"{one}." for one in await layer_warnings(store, document))],
         "rollout": await _effect_on_rollout(store, draft),
         "has_schema": report.has_schema,
         "cancel": address_of(ctx),

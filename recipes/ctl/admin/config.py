@@ -1,4 +1,4 @@
-"""``config``: get, set, unset, status, history, diff, publish, rollback and canary rollouts."""
+"""``config``: get, set, unset, status, forget, history, diff, publish, rollback and canary rollouts."""
 
 from __future__ import annotations
 
@@ -15,13 +15,14 @@ from kvserver.system.textfile import decode_text, readable
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.config._bases import bases_in
-from recipes.config._stored_bases import MergedField, inherited_from, merged_view, read_bases
+from recipes.config._processes import ProcessList, read_layer_reports
+from recipes.config._stored_bases import MergedField, merged_view
 from recipes.config.command_store import CommandStore
 from recipes.config.document import HIDDEN, DocumentFormat, Path, format_of, read_document
 from recipes.config.editing import assignments, is_dropped, parse_value
 from recipes.config.field_names import field_at, has_field, path_of
 from recipes.config.history import Action, ConfigVersion
-from recipes.config.internals import readers_of, usable_schema
+from recipes.config.internals import usable_schema
 from recipes.config.keys import schema_key
 from recipes.config.presets import unknown_defaults
 from recipes.config.reader import BOM
@@ -30,7 +31,7 @@ from recipes.config.rollout import describe_reach
 from recipes.config.schema import coerce_scalars, properties_at, rules_at
 from recipes.config.status import ReaderStatus, notes_on
 from recipes.config.store import DOCUMENT_BYTES_MAX, ConfigStore
-from recipes.ctl.admin._config.changes import changed_fields, is_equal, overridden_changes
+from recipes.ctl.admin._config.changes import changed_fields, differing_canary, is_equal
 from recipes.ctl.admin._config.waiting import NAMED_MAX, wait_until_applied
 from recipes.ctl.core.application import connected, show
 from recipes.ctl.core.arguments import pairs_of
@@ -40,8 +41,10 @@ from recipes.errors import ClientError, ConfigInvalidError
 
 T = TypeVar("T")
 
+_Change = Callable[[CommandStore], Coroutine[None, None, int]]
+
 EXIT_DRIFT = 6
-"""``config diff`` found that a file differs from the active version. No error has this code."""
+"""A file differs from the active version or from the canary version. No other error has this code."""
 
 _COMMENT = re.compile(r"(^|\s)#")
 
@@ -129,8 +132,8 @@ def set_fields(invocation: Invocation) -> None:
     why, who = _reason(invocation)
 
     async def change(store: CommandStore) -> int:
-        before = await store.current()
-        schema = await usable_schema(store)
+        before = await store.snapshot()
+        schema = (await store.related()).own.schema
 
         plain: Json = None
         with suppress(ValueError):  # update() reports a document that cannot be parsed
@@ -170,7 +173,7 @@ def unset_fields(invocation: Invocation) -> None:
     why, who = _reason(invocation)
 
     async def change(store: CommandStore) -> int:
-        before = await store.current()
+        before = await store.snapshot()
         _warn_of_comments(store, before)
         await _warn_of_entries(store, before, names)
         version = await store.unset(names, why=why, who=who, check=not invocation.flags.on("unchecked"))
@@ -183,13 +186,13 @@ def unset_fields(invocation: Invocation) -> None:
 
 async def _warn_of_entries(store: CommandStore, before: ConfigVersion | None, names: list[str]) -> None:
     """Warn of the names that are entries of a mapping. Unlike a field, an entry has no default that takes its place."""
-    schema = await usable_schema(store)
-    inherited = inherited_from(await read_bases(store, schema), schema)
+    own = (await store.related()).own
+    schema = own.schema
     with suppress(ValueError):  # unset() reports a document that cannot be parsed, or an ambiguous name
         plain = None if before is None else _plain(store, before.document)
         for path in (path_of(name, plain, schema) for name in names):
             is_entry = bool(rules_at(schema, path[:-1])) and not properties_at(schema, path[:-1])
-            if is_entry and has_field(plain, path) and not has_field(inherited, path):
+            if is_entry and has_field(plain, path) and not has_field(own.inherited, path):
                 store.caveats.append(f"{'.'.join(path)} is an entry of a mapping, so no default takes its place")
 
 
@@ -202,33 +205,54 @@ def status(invocation: Invocation) -> None:
     """Print the version that each process uses."""
     _arguments(invocation, 1, 1, "one key")
 
-    async def read(store: ConfigStore) -> list[ReaderStatus]:
-        readers = await readers_of(store)
+    flags = invocation.flags
+
+    async def read(store: ConfigStore) -> tuple[list[ReaderStatus], list[str], str]:
+        listing = ProcessList(store)
+        if "wait" in flags.given:
+            readers, error = await wait_until_applied(
+                store.key, listing, flags.seconds("wait"), allow_canary=flags.on("allow-canary")
+            )
+            return readers, listing.notes, error
+        readers = [one.status for one in await listing.read()]
         if not readers and await store.current() is None and not await usable_schema(store):
             raise LookupError(f"there is no configuration at {_full_key(invocation)}{_namespace_hint(invocation)}")
-        return readers
+        return readers, listing.notes, ""
 
-    seconds = invocation.flags.seconds("wait")
-    if "wait" in invocation.flags.given:
-        readers, error = _with_store(invocation, lambda store: wait_until_applied(store, seconds))
-    else:
-        readers, error = _with_store(invocation, read), ""
+    readers, notes, error = _with_store(invocation, read)
     records = [asdict(one) for one in readers]
     if invocation.printer().name != "json":
         records = [{**one, "version": "default"} if one["version"] == 0 else one for one in records]
     show(invocation, records, ("service", "host", "pid", "version", "state", "rejection"))
-    for note in notes_on(readers, brief=True):
-        invocation.eprint(f"note: {note}")
+    for note in (*notes_on(readers, brief=True), *notes):
+        invocation.eprint(f"note: {readable(note)}")
     if error:
         may_succeed_later = not any(one.state in ("rejected", "failed") for one in readers)
         raise CommandError(EXIT_NOT_FREE if may_succeed_later else EXIT_ERROR, readable(error, keep="\n"))
+
+
+def forget(invocation: Invocation) -> None:
+    """Remove a killed process from the status."""
+    words = invocation.words
+    if len(words) != 3 or not words[2].isdecimal():
+        raise bad_args("config forget takes a key, a host and a PID, as 'config status' shows them")
+    _, host, pid = words
+
+    async def delete(store: ConfigStore) -> list[str]:
+        listing = ProcessList(store)
+        await listing.forget(host, int(pid))
+        return listing.notes
+
+    for note in _with_store(invocation, delete):
+        invocation.eprint(f"note: {readable(note)}")
+    _done(invocation, "forgot the process", None)
 
 
 def _plain(store: ConfigStore, document: str) -> Json:
     return read_document(document.removeprefix(BOM), store._format or "json")
 
 
-async def _print_changes(invocation: Invocation, store: ConfigStore, old: ConfigVersion | None, document: str) -> None:
+async def _print_changes(invocation: Invocation, store: CommandStore, old: ConfigVersion | None, document: str) -> None:
     """Print what a stored document changed. It goes to stderr, because scripts parse stdout."""
     if old is not None and not _is_dry_run(invocation):
         for line in await changed_fields(store, old, document):
@@ -291,12 +315,14 @@ def _diff_file(invocation: Invocation) -> None:
     key, source = invocation.words
     document = _read_file(invocation, source)
 
-    async def compare(store: ConfigStore) -> tuple[int, list[str]]:
-        await store.history(limit=1)  # learns the secrets, even if no version is active
-        old = await store.current()
-        return 0 if old is None else old.version, await changed_fields(store, old, document)
+    async def compare(store: CommandStore) -> tuple[int, list[str], list[str]]:
+        old = await store.snapshot()
+        canary = await differing_canary(store, document)
+        in_canary = [] if canary is None else await changed_fields(store, canary, document)
+        return 0 if old is None else old.version, await changed_fields(store, old, document), in_canary
 
-    version, lines = _with_store(invocation, compare)
+    version, in_active, in_canary = _with_store(invocation, compare)
+    lines = [*in_active, *(f"in the canary version, {line}" for line in in_canary)]
     if invocation.printer().name == "json":
         show(invocation, [{"key": key, "version": version, "changes": [*lines]}], ())
     else:
@@ -304,6 +330,8 @@ def _diff_file(invocation: Invocation) -> None:
             invocation.line(readable(line))
     if lines:
         stored = f"version {version} of {key}" if version else f"{key}, which does not exist"
+        if not in_active:
+            stored = f"the canary version of {key}"
         invocation.eprint(readable(f"{'the document' if source == '-' else source} differs from {stored}"))
         raise CommandError(EXIT_DRIFT, None)
 
@@ -316,30 +344,38 @@ def publish(invocation: Invocation) -> None:
     if expected < 0 and "expect" in invocation.flags.given:
         raise bad_args(f"--expect={expected}: expected a version, or 0 for none")
 
-    async def equal_version(store: ConfigStore) -> int:
-        old = await store.current()
-        if old is None or not is_equal(store, old, document):
-            return 0
-        # A job that failed because of a rejection must not look healthy when it is run again.
-        readers = await readers_of(store) if await usable_schema(store) else []  # a role may cover only the document
-        if rejected := [one for one in readers if one.state == "rejected"]:
-            reason = readable(rejected[0].rejection)
-            invocation.eprint(f"warning: the document is stored already, but a process reports a rejection: {reason}")
-        return old.version
-
-    if invocation.flags.on("if-changed") and (active := _with_store(invocation, equal_version)):
-        _done(invocation, "unchanged", active)
-        return
-
     async def change(store: CommandStore) -> int:
-        old = await store.current()
-        store.caveats += await overridden_changes(store, old, document)
+        old = await store.snapshot()
         replaced = expected if expected >= 0 else 0 if old is None else old.version
         version = await store.publish(document, why=why, who=who, expect_version=replaced)
         await _print_changes(invocation, store, old, document)
         return version
 
-    _change(invocation, "published", change, document)
+    async def change_unless_equal(store: CommandStore) -> None:
+        old = await store.snapshot()
+        canary = await differing_canary(store, document)
+        if old is not None and is_equal(store, old, document):
+            await _warn_of_rejection(invocation, store)
+            _done(invocation, "unchanged", old.version)
+        else:
+            await _apply(invocation, store, "published", change, document)
+        if canary is not None:
+            raise CommandError(
+                EXIT_DRIFT, f"the canary version {canary.version} differs from the document: abort or promote it"
+            )
+
+    if invocation.flags.on("if-changed"):
+        _with_store(invocation, change_unless_equal)
+    else:
+        _change(invocation, "published", change, document)
+
+
+async def _warn_of_rejection(invocation: Invocation, store: ConfigStore) -> None:
+    """A job that failed because of a rejection must not look healthy when it is run again."""
+    reports = (await read_layer_reports(store)).reports
+    if rejected := [one.status for one in reports if one.status.state == "rejected"]:
+        reason = readable(rejected[0].rejection)
+        invocation.eprint(f"warning: the document is stored already, but a process reports a rejection: {reason}")
 
 
 def rollback(invocation: Invocation) -> None:
@@ -361,8 +397,7 @@ def stage(invocation: Invocation) -> None:
         raise bad_args(f"--percent={invocation.flags.text('percent')}: must be above 0 and at most 100") from None
 
     async def change(store: CommandStore) -> int:
-        old = await store.current()
-        store.caveats += await overridden_changes(store, old, document)
+        old = await store.snapshot()
         version = await store.stage(document, percent=percent, labels=labels, why=why, who=who)
         await _print_changes(invocation, store, old, document)
         return version
@@ -385,16 +420,16 @@ def abort(invocation: Invocation) -> None:
     _done(invocation, "aborted", None)
 
 
-def _change(
-    invocation: Invocation,
-    done: str,
-    change: Callable[[CommandStore], Coroutine[None, None, int]],
-    document: str | None = None,
-) -> None:
+def _change(invocation: Invocation, done: str, change: _Change, document: str | None = None) -> None:
+    _with_store(invocation, lambda store: _apply(invocation, store, done, change, document))
+
+
+async def _apply(invocation: Invocation, store: CommandStore, done: str, change: _Change, document: str | None) -> None:
     """Apply a change and report the instances that reject the new version.
 
     Args:
         invocation: The command.
+        store: The configuration.
         done: The action to print, such as "published".
         change: Applies the change and returns the new version.
         document: The new document to validate first, or None if it is already stored.
@@ -402,37 +437,43 @@ def _change(
     Raises:
         CommandError: The change failed, or instances rejected the new version.
     """
+    old = await store.snapshot()
+    has_schema = await _check(invocation, store, document)
     if _is_dry_run(invocation):
-        _preview(invocation, change, document)
+        await change(store)
+        await _preview(invocation, store, old)
         return
-    seconds = invocation.flags.seconds("wait")
-
-    async def work(store: CommandStore) -> tuple[int, list[ConfigRefusal]]:
-        has_schema = await _check(invocation, store, document)
-        if not has_schema and not invocation.flags.text("namespace") and await store.current() is None:
-            invocation.eprint(f"{store.key} is new{_namespace_hint(invocation)}")
-        version = await change(store)
-        is_canary = invocation.command.name == "stage"
-        expects_reports = has_schema or is_canary  # without a schema, no application reports rejections
-        if seconds <= 0 or not expects_reports:
-            return version, []
-        refusals = await store.wait_refusals(version, seconds=seconds)
-        failed = [one for one in await readers_of(store) if one.state == "failed"]
-        for one in failed[:NAMED_MAX]:
-            process = f"{one.service} on {one.host}, PID {one.pid}"
-            invocation.eprint(readable(f"warning: {process} has not applied its settings: {one.rejection}"))
-        if is_canary and not refusals and not failed:
-            reached = await store.reached()
-            invocation.eprint(("" if reached else "warning: ") + readable(describe_reach(reached)))
-        return version, refusals
-
-    version, refusals = _with_store(invocation, work)
+    if not has_schema and not invocation.flags.text("namespace") and old is None:
+        invocation.eprint(f"{store.key} is new{_namespace_hint(invocation)}")
+    version = await change(store)
+    refusals = await _await_reports(invocation, store, version, has_schema)
     _done(invocation, done, version)
     if refusals:
         details = "".join(f"\n  {refusal.instance}: {refusal.reason}{_process_of(refusal)}" for refusal in refusals)
         raise CommandError(
             EXIT_ERROR, f"version {version} was rejected; these instances still use the previous version:{details}"
         )
+
+
+async def _await_reports(
+    invocation: Invocation, store: CommandStore, version: int, has_schema: bool
+) -> list[ConfigRefusal]:
+    """Return the rejections of a new version, and print what else the processes report."""
+    seconds = invocation.flags.seconds("wait")
+    is_canary = invocation.command.name == "stage"
+    expects_reports = has_schema or is_canary  # without a schema, no application reports rejections
+    if seconds <= 0 or not expects_reports:
+        return []
+    outcome = await store.outcome(version, seconds)
+    refusals = [one for one in outcome.refusals if one.version == version]
+    failed = [one.status for one in outcome.reports if one.status.state == "failed"]
+    for one in failed[:NAMED_MAX]:
+        process = f"{one.service} on {one.host}, PID {one.pid}"
+        invocation.eprint(readable(f"warning: {process} has not applied its settings: {one.rejection}"))
+    if is_canary and not refusals and not failed:
+        reached = await store.reached()
+        invocation.eprint(("" if reached else "warning: ") + readable(describe_reach(reached)))
+    return refusals
 
 
 def _process_of(refusal: ConfigRefusal) -> str:
@@ -443,24 +484,13 @@ def _is_dry_run(invocation: Invocation) -> bool:
     return invocation.flags.has("dry-run") and invocation.flags.on("dry-run")
 
 
-def _preview(
-    invocation: Invocation, change: Callable[[CommandStore], Coroutine[None, None, int]], document: str | None
-) -> None:
-    """Check a change, and print how it differs from the active version."""
-
-    async def work(store: CommandStore) -> list[str]:
-        await _check(invocation, store, document)
-        await store.history(limit=1)  # learns the secrets, even if no version is active
-        old = await store.current()
-        await change(store)
-        lines = [] if store.document is None else await changed_fields(store, old, store.document)
-        if store.canary is not None:
-            before, after = store.canary
-            in_canary = await changed_fields(store, ConfigVersion(0, Action.STAGE, before), after)
-            lines += [f"in the canary version, {line}" for line in in_canary]
-        return lines
-
-    lines = _with_store(invocation, work)
+async def _preview(invocation: Invocation, store: CommandStore, old: ConfigVersion | None) -> None:
+    """Print how the result of a dry run differs from the active version."""
+    lines = [] if store.document is None else await changed_fields(store, old, store.document)
+    if store.canary is not None:
+        before, after = store.canary
+        in_canary = await changed_fields(store, ConfigVersion(0, Action.STAGE, before), after)
+        lines += [f"in the canary version, {line}" for line in in_canary]
     if invocation.printer().name == "json":
         show(invocation, [{"key": invocation.words[0], "done": "dry run", "version": None, "changes": [*lines]}], ())
         return

@@ -36,14 +36,16 @@ $ kvctl config promote config/app"""
 
 _CONFIG_STATUS_LONG = """Lists the processes of services that read the configuration. A HotConfig outside a Service is
 listed only while it rejects a version, and so is a process whose role may not write its record;
-see 'role grant-recipe'. A killed process disappears when its lease expires. If it had no
-handlers, it stays listed, and turns pending at the next change.
+see 'role grant-recipe'. A killed process disappears when its lease expires. If it had neither
+handlers nor a registration, it stays listed, and turns pending at the next change; see 'config forget'.
+The state of a process is its worst one over its own document and its bases.
 
 $ kvctl config status config/app --wait 30s"""
 
 _CONFIG_DIFF_LONG = """With versions, prints a unified diff; the second version defaults to the active one. With a
 file, or - for standard input, prints the fields that publishing it would change, and exits with 6
-if there are any. Order, formatting and comments are ignored. Write a file named 128 as ./128.
+if there are any, or if a canary version differs from it. Order, formatting and comments are ignored.
+Write a file named 128 as ./128.
 
 $ kvctl config diff config/app 128
 $ kvctl config diff config/app settings.json"""
@@ -549,7 +551,13 @@ def _config() -> Command:
                 long=_CONFIG_STATUS_LONG,
                 flags=(
                     Flag("wait", 0, "fail unless every listed process has applied it in this time", kind="duration"),
+                    Flag("allow-canary", False, "with --wait, also accept processes that use the canary version"),
                 ),
+            ),
+            Command(
+                "forget <key> <host> <pid>",
+                "Removes a killed process that had no lease from the status",
+                "recipes.ctl.admin.config:forget",
             ),
             Command(
                 "history <key>",

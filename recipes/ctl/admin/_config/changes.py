@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import replace
 
 from recipes.client.types import Json
-from recipes.config._bases import leaves
-from recipes.config._stored_bases import describe_overrides, inherited_from, read_bases, with_layer_marks
+from recipes.config.command_store import CommandStore
 from recipes.config.document import flatten, nest
 from recipes.config.editing import describe_changes, is_same_data
 from recipes.config.history import Action, ConfigVersion
-from recipes.config.internals import parse_document, usable_schema
-from recipes.config.reader import BOM
-from recipes.config.store import ConfigStore
+from recipes.config.internals import parse_document
+from recipes.config.reader import BOM, ConfigReader
 from recipes.errors import ConfigInvalidError
 
 
-def is_equal(store: ConfigStore, old: ConfigVersion | None, document: str) -> bool:
+def is_equal(store: ConfigReader, old: ConfigVersion | None, document: str) -> bool:
     """Return whether a document has the same fields and values as a stored version.
 
     Raises:
@@ -30,7 +27,7 @@ def is_equal(store: ConfigStore, old: ConfigVersion | None, document: str) -> bo
         return False
 
 
-async def changed_fields(store: ConfigStore, old: ConfigVersion | None, document: str) -> list[str]:
+async def changed_fields(store: CommandStore, old: ConfigVersion | None, document: str) -> list[str]:
     """Return a line for each field that a document sets, changes or removes.
 
     Raises:
@@ -38,8 +35,9 @@ async def changed_fields(store: ConfigStore, old: ConfigVersion | None, document
     """
     if is_equal(store, old, document):
         return []
-    schema = await usable_schema(store)
-    inherited = inherited_from(await read_bases(store, schema), schema)
+    own = (await store.related()).own
+    schema = own.schema
+    inherited = own.inherited
     if old is None:
         after = _as_read(store, store.show(ConfigVersion(0, Action.PUBLISH, document)))
         return describe_changes({}, after, schema, inherited) or ["created an empty document"]
@@ -52,21 +50,16 @@ async def changed_fields(store: ConfigStore, old: ConfigVersion | None, document
     return describe_changes(before, after, schema, inherited) or ["changed a secret, or the quoting of a value"]
 
 
-async def overridden_changes(store: ConfigStore, old: ConfigVersion | None, document: str) -> list[str]:
-    """Return a warning for each stronger document that hides a value which the new document of a base changes.
-
-    Raises:
-        ConfigInvalidError: The document cannot be parsed.
-    """
-    before = {}
-    with suppress(ConfigInvalidError):  # every value is new if the stored version cannot be parsed
-        before = {} if old is None else dict(leaves(_as_read(store, old.document)))
-    after = leaves(_as_read(store, document))
-    changed = [path for path, value in after if path not in before or not is_same_data(before[path], value)]
-    return await describe_overrides(store, await with_layer_marks(store, await usable_schema(store)), changed)
+async def differing_canary(store: CommandStore, document: str) -> ConfigVersion | None:
+    """Return the canary version, if there is one and it has other fields or values than a document."""
+    staged = await store.staged()
+    if staged is None:
+        return None
+    canary = ConfigVersion(staged.version, Action.STAGE, staged.document, secrets=staged.secrets)
+    return None if is_equal(store, canary, document) else canary
 
 
-def _as_read(store: ConfigStore, document: str) -> Json:
+def _as_read(store: ConfigReader, document: str) -> Json:
     """Return a document as programs read it: a tree stores 8 and "8" alike."""
     plain = parse_document(store, document.removeprefix(BOM))
     try:

@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import Sequence
 
 from recipes.client.lease_clock import now
-from recipes.config.internals import readers_of
+from recipes.config._processes import Process, ProcessList
+from recipes.config.reader import ConfigReader
 from recipes.config.status import ReaderStatus
-from recipes.config.store import ConfigStore
+from recipes.ctl.admin._config.changes import is_equal
 
 POLL_SECONDS_MIN = 0.1
 POLL_SECONDS_MAX = 1.0
@@ -17,29 +18,45 @@ POLL_SECONDS_MAX = 1.0
 NAMED_MAX = 20
 
 
-async def wait_until_applied(store: ConfigStore, seconds: float) -> tuple[list[ReaderStatus], str]:
+async def wait_until_applied(
+    key: str, listing: ProcessList, seconds: float, *, allow_canary: bool
+) -> tuple[list[ReaderStatus], str]:
     """Return the processes, and an error that names those that have not applied the version in time, or ""."""
     deadline = now() + seconds
     interval = POLL_SECONDS_MIN
     while True:
-        readers = await readers_of(store)
-        behind = await _behind(store, readers)
+        processes = await listing.read()
+        readers = [one.status for one in processes]
+        behind = await _behind(listing, processes, allow_canary)
         if readers and not behind:
             return readers, ""
         if now() >= deadline:
-            return readers, _describe(store.key, readers, behind, seconds)
+            return readers, _describe(key, readers, behind, seconds)
         await asyncio.sleep(min(interval, deadline - now()))
         interval = min(2 * interval, POLL_SECONDS_MAX)
 
 
-async def _behind(store: ConfigStore, readers: Sequence[ReaderStatus]) -> list[ReaderStatus]:
-    applied = {"current"}
-    if any(one.state == "canary" for one in readers):
-        staged, current = await asyncio.gather(store.staged(), store.current())
-        # A publish during a rollout does not reach the canary instances.
-        if staged is not None and staged.base == (0 if current is None else current.version):
-            applied.add("canary")
-    return [one for one in readers if one.state not in applied]
+async def _behind(listing: ProcessList, processes: Sequence[Process], allow_canary: bool) -> list[ReaderStatus]:
+    def canary_layers(process: Process) -> set[str]:
+        return {key for key, report in process.reports.items() if report.status.state == "canary"}
+
+    keys = {key for one in processes for key in canary_layers(one)}
+    accepted = {key for key in keys if await _accepts_canary(listing.layers[key], allow_canary)}
+    return [
+        one.status
+        for one in processes
+        if one.status.state not in ("current", "canary") or canary_layers(one) - accepted
+    ]
+
+
+async def _accepts_canary(store: ConfigReader, allow_canary: bool) -> bool:
+    head = await store._read(None)
+    if head.staged is None:
+        return False
+    is_bypassed = head.staged.base != head.version  # A publish during a rollout does not reach the canary instances.
+    if allow_canary and not is_bypassed:
+        return True
+    return bool(head.items) and is_equal(store, store._unrecorded(head), head.staged.document)
 
 
 def _describe(key: str, readers: Sequence[ReaderStatus], behind: Sequence[ReaderStatus], seconds: float) -> str:
@@ -51,6 +68,8 @@ def _describe(key: str, readers: Sequence[ReaderStatus], behind: Sequence[Reader
         for one in behind[:NAMED_MAX]
     ]
     more = f"\n  and {len(behind) - NAMED_MAX} more" if len(behind) > NAMED_MAX else ""
+    if any(one.state == "canary" for one in behind):
+        more += "\npromote or abort the canary rollout, or pass --allow-canary to wait for the rollout itself"
     return (
         f"{len(behind)} of {len(readers)} processes have not applied the active version of {key} after {seconds:g} s:"
         f"{''.join(lines)}{more}"

@@ -1,0 +1,210 @@
+"""Finds what the other layers make of an edit, if that is less or more than the edit says. No I/O.
+
+Every writer asks here before it writes. The layers are merged with the readers' own functions, once for each
+configuration that the edited key is a layer of.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
+
+from recipes.client.types import Json
+from recipes.config._bases import declared_only, leaves, merge, sources, undeclared_paths
+from recipes.config._field_type import FieldType
+from recipes.config._related import Related, Stack
+from recipes.config.document import HIDDEN, Path, secrets_below
+from recipes.config.editing import assign, is_same_data
+from recipes.config.field_names import field_at, has_field
+from recipes.config.presets import presets_lost_by
+from recipes.config.schema import NON_NULL_DEFAULT_MARK, field_paths, properties_at
+from recipes.config.secret_fields import secret_paths
+
+NAMED_MAX = 10
+"""How many fields a warning names."""
+
+
+class Edit(NamedTuple):
+    """A change of one document.
+
+    Attributes:
+        before: The stored data, or None.
+        after: The new data.
+        named: The fields that the user has set or unset. There are none if the whole document is replaced.
+        blank: The fields of a YAML document that have nothing after the colon.
+    """
+
+    before: Json
+    after: Json
+    named: Collection[Path]
+    blank: Collection[Path]
+
+
+def describe_layer_effects(edit: Edit, related: Related, secrets: Iterable[Path]) -> list[str]:
+    """Return the warnings about an edit. They name fields, and never values."""
+    stacks = (related.own, *related.dependents)
+    hidden = (*secrets, *(path for stack in stacks for path in secret_paths(stack.schema)))
+    warnings: list[str] = []
+    for stack in stacks:
+        if isinstance(edit.after, dict) and (stack.weaker or stack.stronger or edit.blank):
+            warnings += _Effects(edit, stack, hidden).warnings()
+    return list(dict.fromkeys(warnings))
+
+
+class _Effects:
+    """The effects of an edit on one configuration."""
+
+    def __init__(self, edit: Edit, stack: Stack, secrets: tuple[Path, ...]) -> None:
+        self._edit = edit
+        self._stack = stack
+        self._schema = stack.schema
+        self._secrets = secrets
+        self._inherited = stack.inherited
+        self._old = declared_only(edit.before, stack.schema)
+        self._new = declared_only(edit.after, stack.schema)
+        self._stronger = {one.key: declared_only(one.plain, stack.schema) for one in stack.stronger}
+        self._old_result = self._merged(self._old, *self._stronger.values())
+        self._new_result = self._merged(self._new, *self._stronger.values())
+
+    def warnings(self) -> Iterator[str]:
+        yield from self._overridden_fields()
+        yield from self._fields_of_other_variants()
+        yield from self._surviving_entries()
+        yield from self._blank_sections()
+        yield from self._replaced_groups()
+        yield from self._lost_defaults()
+
+    # edits that do less than they say
+
+    def _overridden_fields(self) -> Iterator[str]:
+        changed = self._changed()
+        edited = self._merged(self._new)
+        for key, plain in self._stronger.items():
+            suppliers = sources({"edited": edited, "stronger": plain or {}}, self._schema)
+            if hidden := [path for path in changed if suppliers.get(path) != "edited"]:
+                yield f"{key} overrides {self._names(hidden)}, so its readers do not get that change: unset it there"
+
+    def _fields_of_other_variants(self) -> Iterator[str]:
+        changed = self._changed()
+        ignored = undeclared_paths(self._new_result, FieldType.of(self._schema))
+        if paths := [path for path in ignored if any(_is_inside(one, path) for one in changed)]:
+            yield f"{self._names(paths)} has no effect, because another layer chooses a variant without that field"
+
+    def _surviving_entries(self) -> Iterator[str]:
+        for base in self._stack.weaker:
+            entries = [
+                (*path, name)
+                for path, group in _groups(declared_only(base.plain, self._schema))
+                if not properties_at(self._schema, path)
+                for name in group
+            ]
+            if kept := [path for path in entries if self._removes(path) and has_field(self._new_result, path)]:
+                yield (
+                    f"{base.key} still supplies {self._names(kept)}, because a document cannot remove an entry of a "
+                    "base's mapping: remove it there"
+                )
+
+    def _removes(self, entry: Path) -> bool:
+        """Return whether the edit looks as if it removed an entry of a mapping."""
+        if has_field(self._new, entry):
+            return False
+        if entry in self._edit.named:
+            return True
+        mapping = _value(self._new, entry[:-1])
+        if mapping is None:  # The whole mapping is left to the base.
+            return False
+        if self._edit.named:
+            return self._is_named(entry)
+        is_emptied = mapping == {} and _value(self._old, entry[:-1]) != {}
+        return is_emptied or has_field(self._old, entry)
+
+    # edits that do more than they say
+
+    def _blank_sections(self) -> Iterator[str]:
+        blank = assign({}, dict.fromkeys(self._edit.blank), lambda group: None)
+        paths = [path for path, value in leaves(declared_only(blank, self._schema)) if value is None]
+        for path in paths:
+            bases = [
+                one.key
+                for one in self._stack.weaker
+                if _value(declared_only(one.plain, self._schema), path) is not None
+            ]
+            if bases or field_paths(self._schema).get(path, {}).get(NON_NULL_DEFAULT_MARK):
+                hidden = f"its value in {bases[-1]}" if bases else "its default"
+                yield (
+                    f"{self._names([path])} is empty, which YAML reads as null, and that replaces {hidden}: "
+                    "remove the line, or write null if you mean that"
+                )
+
+    def _replaced_groups(self) -> Iterator[str]:
+        for path, group in _groups(self._new):
+            inherited = _value(self._inherited, path)
+            # A group that overrides a field of the base's variant, such as its tag, visibly replaces that variant.
+            if not isinstance(inherited, dict) or group.keys() & inherited.keys():
+                continue
+            used = [(*path, name) for name in inherited if has_field(self._old_result, (*path, name))]
+            if lost := [one for one in used if not has_field(self._new_result, one)]:
+                yield f"{self._names([path])} now has another variant than in the base, which drops {self._names(lost)}"
+
+    def _lost_defaults(self) -> Iterator[str]:
+        if not self._stack.stronger:
+            return
+        own = self._stack.stronger[-1]
+        for path, _ in _groups(self._new):
+            group = _value(self._new_result, path)
+            if not path or not isinstance(group, dict) or self._is_named(path):
+                continue
+            # Until the own document exists, the argument default= supplies the top-level fields that no base has.
+            uses_argument = own.plain is None and not has_field(self._old_result, path[:1])
+            stored = None if uses_argument else self._old_result or {}
+            if lost := presets_lost_by(group, path, self._schema, stored):
+                yield (
+                    f"defaults are not merged with a base, so the readers of {own.key} lose the default that they "
+                    f"declare for {self._names(lost)}: add the values that you want to keep"
+                )
+
+    # paths
+
+    def _merged(self, *layers: Json) -> Json:
+        return merge([one for one in (self._inherited, *layers) if one is not None], self._schema)
+
+    def _changed(self) -> list[Path]:
+        """Return the values that the edit sets."""
+        old = dict(leaves(self._old))
+        return [
+            path
+            for path, value in leaves(self._new)
+            if value != {} and (self._is_named(path) or path not in old or not is_same_data(old[path], value))
+        ]
+
+    def _is_named(self, path: Path) -> bool:
+        return any(_is_inside(path, one) for one in self._edit.named)
+
+    def _names(self, paths: Iterable[Path]) -> str:
+        names = list(dict.fromkeys(map(self._redacted, paths)))
+        return ", ".join(names[:NAMED_MAX]) + (", ..." if len(names) > NAMED_MAX else "")
+
+    def _redacted(self, path: Path) -> str:
+        """Return a dotted name. The keys of a secret mapping are part of its value."""
+        secrets = self._secrets
+        for depth, name in enumerate(path):
+            if () in secrets:
+                return ".".join((*path[:depth], HIDDEN))
+            secrets = secrets_below(secrets, name)
+        return ".".join(path)
+
+
+def _is_inside(path: Path, group: Path) -> bool:
+    return path[: len(group)] == group
+
+
+def _value(plain: Json, path: Path) -> Json:
+    return field_at(plain, path) if has_field(plain, path) else None
+
+
+def _groups(plain: Json, path: Path = ()) -> Iterator[tuple[Path, dict[str, Json]]]:
+    """Yield the groups and mappings that layers merge, which excludes those inside lists."""
+    if isinstance(plain, dict):
+        yield path, plain
+        for name, value in plain.items():
+            yield from _groups(value, (*path, name))
