@@ -6,13 +6,13 @@
   rollouts. It needs no model, so ``kvctl config`` uses it too; ``reader`` holds its read operations;
 - ``history``, ``rollout``, ``document``, ``binding``: stored records, document formats, and conversion to the
   application's model; ``merging`` preserves fields used by other versions of the model;
-- ``_bases``, ``_stored_bases``: how shared documents merge, and how tools read them;
-- ``_editing``: writes with the model, the recovery after a rejection, and YAML aliases;
+- ``_bases``, ``_related``, ``_stored_bases``: how shared documents merge, and how tools read and show them;
+- ``_editing``: writes with the model, the recovery after a rejection, aliases, and warnings about other layers;
 - ``editing``: changes and comparisons by field; ``flags``: :class:`~recipes.config.flags.Flag`, per-user feature flags;
 - ``redaction``, ``secret_fields``: which fields are secret, and the one way to show a document to people;
 - ``reports``, ``schema``, ``fields``: the schema and rejections that applications report, and schema validation;
   ``stored_schema`` follows deploys, and ``schema_editor`` and ``presets`` change fields without the model;
-- ``reader_record``, ``status``: which version each process uses.
+- ``reader_record``, ``status``, ``_processes``: which version each process uses.
 
 Keys, under the client's namespace:
 

@@ -16,8 +16,8 @@ from kvserver.system.textfile import decode_text
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import Json, KeyValue
-from recipes.config._bases import BASES_MARK, DEPENDENTS_MARK, bases_in, declared_only, dependents_in, merge
-from recipes.config.document import DocumentFormat, format_of, read_document
+from recipes.config._bases import BASES_MARK, DEPENDENTS_MARK, Base, bases_in, declared_only, dependents_in, merge
+from recipes.config.document import DocumentFormat, Raw, format_of, read_document
 from recipes.config.keys import models_prefix, schema_key
 from recipes.config.reader import ConfigReader
 from recipes.config.schema import Schema, coerce_scalars
@@ -86,7 +86,7 @@ async def read_related(store: ConfigReader, schema: Schema, timeout: float | tim
         found.update(zip(missing, await read_each(store._client, list(map(Get, missing)), timeout), strict=True))
 
     def documents(keys: Sequence[str]) -> list[Document]:
-        return [_parse(key, found[key], formats) for key in keys if key != store.key]
+        return [_document(key, found[key], formats) for key in keys if key != store.key]
 
     await read([*_base_keys(schema), *formats, *map(schema_key, formats)])
     schemas = {}
@@ -103,6 +103,11 @@ async def read_related(store: ConfigReader, schema: Schema, timeout: float | tim
         position = keys.index(store.key)
         dependents.append(Stack(one, documents(keys[:position]), documents(keys[position:])))
     return Related(Stack(schema, documents(_base_keys(schema))), dependents)
+
+
+def related_of(schema: Schema, bases: Sequence[Base], raws: Sequence[Raw]) -> Related:
+    """Return the layers for a process, which knows its bases even if no schema is stored."""
+    return Related(Stack(schema, [_parse(*base, raw.get(b"")) for base, raw in zip(bases, raws, strict=True)]), ())
 
 
 async def with_layer_marks(store: ConfigReader, schema: Schema, timeout: float | timedelta | None = None) -> Schema:
@@ -144,14 +149,18 @@ def _base_keys(schema: Schema) -> list[str]:
     return [base.key for base in bases_in(schema)]
 
 
-def _parse(key: str, items: list[KeyValue] | None, formats: Mapping[str, Json]) -> Document:
+def _document(key: str, items: list[KeyValue] | None, formats: Mapping[str, Json]) -> Document:
     format = next((one for one in get_args(DocumentFormat) if one == formats.get(key)), format_of(key))
     if items is None:
         return Document(key, format, None, f"this user may not read {key}")
-    if not items:
+    return _parse(key, format, items[0].value if items else None)
+
+
+def _parse(key: str, format: DocumentFormat, value: bytes | None) -> Document:
+    if value is None:
         return Document(key, format, None)
     try:
-        plain = read_document(decode_text(items[0].value), format)
+        plain = read_document(decode_text(value), format)
     except (ValueError, RecursionError):
         return Document(key, format, None, f"{key} cannot be parsed")
     return (

@@ -24,6 +24,7 @@ from recipes.config._bases import checked_bases
 from recipes.config._editing.model_editor import ModelEditor
 from recipes.config._reading.loader import Invalid
 from recipes.config._reading.watched_key import newest_revision
+from recipes.config._related import related_of
 from recipes.config.binding import Binding, Model
 from recipes.config.callbacks import Callback
 from recipes.config.document import DocumentFormat, Raw, format_of
@@ -315,7 +316,8 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
         editor = self._editor(bases)
         edit = partial(editor.edit, changes=changes, default=default)
-        return FieldUpdate(partial(editor.paths, changes), edit, partial(edit, is_canary=True))
+        related = related_of(loader.binding.own_schema, loader.bases, bases) if bases else None
+        return FieldUpdate(partial(editor.paths, changes), edit, partial(edit, is_canary=True), related=related)
 
     @property
     def _uses_own_canary(self) -> bool:

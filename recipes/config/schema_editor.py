@@ -110,7 +110,7 @@ class SchemaEditor:
         return without_flag_defaults(default) if is_layered and is_flag(self.schema, group) else default
 
     def _without_aliases(self, plain: Json, named: Mapping[Path, Json]) -> list[Path]:
-        """Omit the values that are named by an alias which the model reads. The checks of a group need its main name."""
+        """Omit the values that are named by an alias which the model reads. A group needs its main name."""
         renamed = with_main_names(plain, self.schema)
         return [
             path

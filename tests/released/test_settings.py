@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 import sys
 
 import pytest
 from pydantic import BaseModel
 
-from recipes.sync import ConfigStore, Service
+from recipes.sync import Client, ConfigStore, Service
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_commands import kvctl
 from tests.released.checkout import LATEST, LATEST_VERSION, SEVENTH, checkout
@@ -33,6 +34,15 @@ with svc:
     settings.wait_for(lambda now: now.price == 12)
     settings.update(price=13)
     sys.stdin.read()
+"""
+
+OLD_EDITOR = """
+import sys
+from recipes.sync import Client, ConfigStore
+
+with Client(sys.argv[1]) as client:
+    ConfigStore(client, "c", secrets=[("old",)]).publish({})
+    ConfigStore(client, "c", secrets=[]).publish({"new": "a", "old": "b"})
 """
 
 
@@ -73,3 +83,42 @@ def test_old_and_new_processes_share_a_key_and_each_kvctl_lists_both(release: st
                 until(lambda: states_by_old_kvctl() == [failed_state, "current"])
             finally:
                 process.kill()
+
+
+def test_old_and_new_kvctl_edit_one_key_and_redact_each_others_secrets() -> None:
+    old = {**os.environ, "PYTHONPATH": str(checkout(LATEST))}
+    with EmbeddedNode() as node, Client(node.endpoint) as client:
+
+        def run_old(*arguments: str) -> str:
+            return subprocess.check_output([sys.executable, "-P", *arguments], env=old, text=True)
+
+        old_config = ("-m", "recipes.ctl", "--endpoints", node.endpoint, "config")
+        ConfigStore(client, "c", secrets=[("new",)]).publish({})
+        run_old("-c", OLD_EDITOR, node.endpoint)
+        kvctl(node.endpoint, "config", "set", "c", "price=1")
+        shown = {"new": "<secret>", "old": "<secret>", "price": 1}
+        assert json.loads(kvctl(node.endpoint, "config", "get", "c")[0]) == shown
+        assert json.loads(run_old(*old_config, "get", "c")) == shown
+        run_old(*old_config, "set", "c", "price=2")
+        assert json.loads(kvctl(node.endpoint, "config", "get", "c")[0]) == shown | {"price": 2}
+
+
+def test_status_joins_the_layers_of_an_old_process_and_forgets_it_after_a_kill() -> None:
+    old = {**os.environ, "PYTHONPATH": str(checkout(LATEST))}
+    program = PROGRAM.replace("default=", 'base="common", default=')
+    with EmbeddedNode() as node, Client(node.endpoint) as client:
+
+        def states(key: str) -> list[str]:
+            return [row["state"] for row in json.loads(kvctl(node.endpoint, "config", "status", key, "-w", "json")[0])]
+
+        ConfigStore(client, "c").publish({})
+        ConfigStore(client, "common").publish({"price": "high"})
+        with subprocess.Popen([sys.executable, "-P", "-c", program, node.endpoint], env=old) as process:
+            try:
+                until(lambda: client.range("common@readers/processes/", prefix=True))
+                until(ConfigStore(client, "common").refusals)
+                until(lambda: states("c") == ["rejected"])
+            finally:
+                process.kill()
+        kvctl(node.endpoint, "config", "forget", "c", socket.gethostname(), str(process.pid))
+        assert states("c") == states("common") == []

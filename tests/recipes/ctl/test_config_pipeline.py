@@ -14,12 +14,13 @@ from recipes import Client, ConfigStore
 from recipes.config.keys import readers_prefix
 from recipes.config.status import Progress, encode_record
 from recipes.ctl.cli import main
+from tests.recipes.config.commands import config
 from tests.recipes.config.test_callbacks import resize
 from tests.recipes.config.test_status import Declare, Settings, Strict, _short_delays, declare, shows
 from tests.recipes.ctl.test_admin import SECONDS, Kvctl, kvctl
 from tests.support.waiting import eventually
 
-__all__ = ["_short_delays", "declare", "kvctl"]
+__all__ = ["_short_delays", "config", "declare", "kvctl"]
 
 pytestmark = pytest.mark.asyncio
 
@@ -95,44 +96,28 @@ async def test_status_wait_does_not_count_a_canary_that_a_publish_has_bypassed(
     store = ConfigStore(kv, "c")
     async with declare("shop", Settings(), labels={"zone": "a"})[0]:
         staged = await store.stage({"size": 5}, labels={"zone": "a"})
-        await kvctl("config", "status", "c", "--wait=60s")
+        await kvctl("config", "status", "c", "--wait=60s", "--allow-canary")
         await store.publish({"size": 6})
         await shows(kv, ("shop", staged, "canary"))
-        assert ": canary" in await kvctl("config", "status", "c", "--wait=1ms", code=75)
+        assert ": canary" in await kvctl("config", "status", "c", "--wait=1ms", "--allow-canary", code=75)
 
 
-@pytest.fixture
-def warnings_of(endpoint: str, namespace: str) -> Kvctl:
-    """Runs a ``config`` command that must succeed, and returns its standard error."""
-
-    async def run(*arguments: str, stdin: str) -> str:
-        errors = io.BytesIO()
-        options = ["--endpoints", endpoint, "--namespace", namespace, "--command-timeout", f"{SECONDS}s"]
-        streams = io.BytesIO(stdin.encode()), io.BytesIO(), errors
-        assert await asyncio.to_thread(main, ["config", *arguments, *options], *streams, {}) == 0, errors.getvalue()
-        return errors.getvalue().decode()
-
-    return run
-
-
-async def test_if_changed_warns_that_the_equal_version_is_rejected(
-    kv: Client, warnings_of: Kvctl, declare: Declare
-) -> None:
+async def test_if_changed_warns_that_the_equal_version_is_rejected(kv: Client, config: Kvctl, declare: Declare) -> None:
     async with declare("billing", Strict())[0]:
         await ConfigStore(kv, "c").publish({"size": 50})
         await shows(kv, ("billing", 0, "rejected"))
-        warnings = await warnings_of("publish", "c", "--if-changed", stdin='{"size": 50}')
+        warnings = await config("publish", "c", "--if-changed", stdin='{"size": 50}')
     assert "a process reports a rejection: size:" in warnings
 
 
 @pytest.mark.parametrize("command", ["publish --wait=0s", "publish --dry-run", "stage --percent=50 --wait=0s"])
 async def test_new_document_of_a_base_warns_of_the_changes_that_are_overridden(
-    kv: Client, warnings_of: Kvctl, declare: Declare, command: str
+    kv: Client, config: Kvctl, declare: Declare, command: str
 ) -> None:
-    await kv.put("common", {"size": 1, "other": 1})
-    await kv.put("c", {"size": 2, "other": 2})
+    await kv.put("common", {"size": 1, "debug": True})
+    await kv.put("c", {"size": 2, "debug": False})
     async with declare("shop", Settings(), base="common")[0]:
         for key in ("c", "common"):
             await eventually(ConfigStore(kv, key).schema)
-    warnings = await warnings_of(*command.split(), "common", stdin='{"size": 3, "other": 1}')
+    warnings = await config(*command.split(), "common", stdin='{"size": 3, "debug": true}')
     assert "c overrides size, so its readers" in warnings

@@ -1,0 +1,157 @@
+"""Warnings about edits that other layers make ineffective, or wider than they look."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Literal
+
+import pytest
+from pydantic import AliasChoices, AliasPath, BaseModel, Field
+
+from recipes import Client, ConfigInvalidError, ConfigStore, Flag, HotConfig, sync
+from tests.recipes.config.commands import config, store_schemas
+from tests.recipes.ctl.test_admin import Kvctl
+
+__all__ = ["config"]
+
+pytestmark = pytest.mark.asyncio
+
+
+class Server(BaseModel):
+    host: str = "localhost"
+    port: int = 1
+
+
+class S3(BaseModel):
+    kind: Literal["s3"] = "s3"
+    bucket: str = ""
+    port: int = 443
+
+
+class Ftp(BaseModel):
+    kind: Literal["ftp"] = "ftp"
+    user: str = ""
+    port: int = Field(21, le=99)
+
+
+class Shop(BaseModel):
+    level: str = Field("INFO", validation_alias=AliasChoices("level", "log_level"))
+    timeout: int = Field(1, validation_alias=AliasPath("http", "timeout"))
+    retries: int = Field(1, alias="maxRetries")
+    upstreams: dict[str, int] = {}
+    tokens: dict[str, int] = Field({}, json_schema_extra={"writeOnly": True})
+    tls: Server | None = Field(None, validation_alias=AliasChoices("tls", "ssl"))
+    proxy: Server | None = Server()
+    db: Server = Server(host="main")
+    cache: Server = Server()
+    beta: Flag = Flag(True)
+    storage: S3 | Ftp | None = Field(None, discriminator="kind")
+    backup: S3 | Ftp | None = None
+
+
+BASE = {
+    "upstreams": {"east": 1, "west": 1},
+    "tokens": {"s3cret": 1},
+    "tls": {"host": "a"},
+    "storage": {"kind": "ftp"},
+    "backup": {"user": "ada"},
+}
+SURVIVES = "common still supplies upstreams.west, because a document cannot remove an entry"
+
+
+async def prepare(kv: Client, own: str = "") -> None:
+    await kv.put("common", BASE)
+    if own:
+        await kv.put("c.yaml", own)
+    await store_schemas(kv, "c.yaml", Shop(cache=Server(host="near")))
+
+
+async def warnings_of(config: Kvctl, command: str, document: str = "") -> list[str]:
+    output = await config(*command.split(), "--dry-run", stdin=document)
+    return [line for line in output.splitlines() if line.startswith("warning: ")]
+
+
+async def test_commands_warn_of_an_entry_that_a_base_still_supplies(kv: Client, config: Kvctl) -> None:
+    await prepare(kv, "upstreams: {west: 2}")
+    for command in (
+        'set c.yaml upstreams={"east":2}',
+        "unset c.yaml upstreams.west",
+        "publish c.yaml",
+        "stage c.yaml --percent=5",
+    ):
+        (warning,) = await warnings_of(config, command, "upstreams: {east: 2}")
+        assert SURVIVES in warning
+    for command in ("set c.yaml upstreams.east=2", "unset c.yaml upstreams", "publish c.yaml"):
+        assert await warnings_of(config, command, "upstreams: {west: 3}") == []
+    (warning,) = await warnings_of(config, "publish c.yaml", "tokens: {}")
+    assert "common still supplies tokens.<secret>," in warning
+    await config("unset", "common", "upstreams.west", "--wait=0")
+    assert await warnings_of(config, 'set c.yaml upstreams={"east":2}') == []
+
+
+async def test_programs_warn_of_an_entry_that_a_base_still_supplies(
+    kv: Client, endpoint: str, namespace: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    def update_blocking() -> None:
+        with sync.Client(endpoint, namespace=namespace) as client:
+            sync.ConfigStore(client, "c.yaml").update({"upstreams": {"east": 3}})
+
+    await prepare(kv, "upstreams: {west: 2}")
+    await ConfigStore(kv, "c.yaml").publish({"upstreams": {"east": 2}})
+    await asyncio.to_thread(update_blocking)
+    async with HotConfig(kv, "other", model=Shop, base="common", default=Shop(), store_schema=False) as settings:
+        await settings.update(upstreams={"east": 4})
+    assert caplog.text.count(SURVIVES) == 3
+
+
+async def test_publish_warns_of_a_blank_section_but_not_of_null(kv: Client, config: Kvctl) -> None:
+    await prepare(kv)
+    for name, hidden in {"tls": "its value in common", "ssl": "its value in common", "proxy": "its default"}.items():
+        (warning,) = await warnings_of(config, "publish c.yaml", f"{name}:\n  # host: own\n")
+        assert f"is empty, which YAML reads as null, and that replaces {hidden}" in warning
+    for document in ("tls: null", "tls: {}", "level: DEBUG"):
+        assert await warnings_of(config, "publish c.yaml", document) == []
+
+
+async def test_partial_group_in_a_base_warns_of_the_defaults_that_it_resets(kv: Client, config: Kvctl) -> None:
+    await prepare(kv)
+    partial = '{"db": {"port": 2}, "cache": {"port": 2}, "beta": {"percent": 5}, "proxy": {"port": 2}}'
+    warnings = await warnings_of(config, "publish common", partial)
+    assert [one.split(" declare for ")[1].partition(":")[0] for one in warnings] == [
+        "db.host",
+        "cache.host",
+        "beta.enabled",
+    ]
+    assert await warnings_of(config, "publish common", '{"db": {"port": 2, "host": "main"}}') == []
+    await kv.put("c.yaml", "{db: {host: own}, beta: {enabled: true}}")
+    assert await warnings_of(config, "publish common", partial) == []
+
+
+async def test_edit_of_a_base_warns_if_an_alias_a_null_or_a_variant_hides_it(kv: Client, config: Kvctl) -> None:
+    await prepare(kv, "{log_level: ERROR, tls: null, storage: {kind: s3}, backup: {port: 2}}")
+    (warning,) = await warnings_of(config, "set common level=DEBUG tls.port=2 storage.port=2 backup.user=bob")
+    assert "c.yaml overrides tls.port, storage.port, level, so" in warning
+
+
+async def test_set_is_judged_by_the_variant_that_the_base_chooses(kv: Client, config: Kvctl) -> None:
+    await prepare(kv, "{}")
+    assert "storage." in await config("set", "c.yaml", "storage.port=100", code=1)
+    (warning,) = await warnings_of(config, "set c.yaml storage.bucket=b")
+    assert "storage.bucket has no effect" in warning
+    (warning,) = await warnings_of(config, "set c.yaml backup.bucket=b")
+    assert "which drops backup.user" in warning
+    assert await warnings_of(config, "set c.yaml storage.kind=s3 storage.bucket=b storage.port=100 backup.port=2") == []
+
+
+async def test_only_an_alias_that_the_model_ignores_is_an_unknown_field(kv: Client, config: Kvctl) -> None:
+    await prepare(kv, "{}")
+    store = ConfigStore(kv, "c.yaml")
+    assert await warnings_of(config, "publish c.yaml", "{log_level: A, http: {timeout: 2}, ssl: {port: 2}}") == []
+    report = await store.check("{level: A, log_level: B, retries: 2, ssl: {prt: 2}, http: {timeout: soon}}")
+    assert set(report.unknown_fields) == {"log_level", "retries", "tls.prt"}
+    assert report.problems == ("timeout: should be an integer",)
+    await store.update({"log_level": "DEBUG"})
+    async with HotConfig(kv, "c.yaml", model=Shop) as settings:
+        assert settings.current.level == "DEBUG"
+    with pytest.raises(ConfigInvalidError, match="no such field"):
+        await store.update({"retries": 2})

@@ -1,0 +1,78 @@
+"""A tagged YAML value arrives as what it means, or is rejected with an error that names the tag."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from pydantic import Base64Bytes, BaseModel, SecretBytes
+
+from recipes import ConfigInvalidError
+from recipes.config._bases import Base
+from recipes.config._reading.loader import Loader
+from recipes.config.binding import Binding
+from recipes.config.document import read_document, write_document
+from recipes.config.schema import problems
+
+
+class Probe(BaseModel):
+    greeting: bytes = b""
+    key: SecretBytes = SecretBytes(b"")
+    encoded: Base64Bytes = b""
+    zones: set[str] = set()
+    steps: dict[str, int] = {}
+    headers: list[tuple[str, int]] = []
+    anything: Any = None
+
+
+BINDING = Binding("c.yaml", Probe, "yaml")
+
+
+@pytest.mark.parametrize(
+    ("field", "text", "value"),
+    [
+        ("greeting", "!!binary AAFoaQ==", b"\0\x01hi"),
+        ("key", "!!binary |\n  AAFo\n  aQ==", SecretBytes(b"\0\x01hi")),
+        ("encoded", "/w==", b"\xff"),
+        ("zones", "!!set {se, no}", {"se", "no"}),
+        ("steps", "!!omap [b: 1, a: 2]", {"b": 1, "a": 2}),
+        ("headers", "!!pairs [a: 1, a: 2]", [("a", 1), ("a", 2)]),
+    ],
+)
+def test_tagged_value_is_read_from_a_document_a_base_and_a_rewritten_document(
+    field: str, text: str, value: object
+) -> None:
+    document = f"{field}: {text}"
+    for one in (document, write_document(read_document(document, "yaml"), "yaml")):
+        assert getattr(BINDING.read({b"": one.encode()}), field) == value
+    loader = Loader(Binding("c", Probe, "json"), [Base("common.yaml", "yaml")], None)
+    assert getattr(loader.load([{b"": document.encode()}, {}]).model, field) == value
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "!!binary /w==",
+        "!!binary A*A",
+        "!!timestamp soon",
+        "!!int ''",
+        "!!omap [[a]: 1]",
+        "!include a.yaml",
+        "!Join [a]",
+    ],
+)
+def test_error_names_the_tag(text: str) -> None:
+    with pytest.raises(ConfigInvalidError, match=text.split(maxsplit=1)[0]):
+        BINDING.read({b"": f"greeting: {text}".encode()})
+
+
+def test_binary_data_is_a_schema_problem_only_in_a_field_that_the_model_reads() -> None:
+    plain = read_document("{greeting: !!binary /w==, other: !!binary /w==}", "yaml")
+    (problem,) = problems(plain, BINDING.shared_schema(), is_yaml=True)
+    assert problem.startswith("greeting: !!binary")
+    assert write_document(plain, "yaml").count("!!binary") == 2
+
+
+def test_binary_value_in_an_untyped_field_warns() -> None:
+    (warning,) = BINDING.parse({b"": b"anything: !!binary aGk="}).notes.warnings
+    assert warning.startswith("anything: !!binary gives text")
