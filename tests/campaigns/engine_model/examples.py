@@ -72,6 +72,11 @@ CONFIG = {
         (config.Set(0, "plans.pro", config.SLOW_PLAN), config.Set(0.2, "plans.pro", 10)),
         blocking=True,
     ),
+    "a base is edited after a change that conflicts with it": Script(
+        0,
+        config.Release(has_base=True),
+        (config.Set(1, "high", 50, base=True), config.Set(2, "low", 60), config.Set(3, "tags.base", 7, base=True)),
+    ),
     "a process rejects a version while it stops": Script(
         0, config.Release(closes_slowly=True), (Deploy(1, config.Release(pool_max=100)), config.Publish(1.1, 50))
     ),
