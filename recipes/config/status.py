@@ -146,11 +146,12 @@ def read_reports(
 
 def _state_of(
     progress: Progress, refusal: ConfigRefusal | None, active: int, staged: int
-) -> tuple[int, ReaderState, str]:
+) -> tuple[int | None, ReaderState, str]:
     """Return the version in use, the state and its reason."""
     is_up_to_date = (progress.active, progress.staged) == (active, staged)
     if refusal is not None and (progress.has_rejected or not is_up_to_date):  # rejections are written first
-        using = progress.using if is_up_to_date or refusal.using is None else refusal.using
+        # The rejection of a canary version names no version in use. The process may have accepted the active one since.
+        using = progress.using if is_up_to_date else refusal.using
         return using, "rejected", refusal.reason
     if not is_up_to_date:
         return progress.using, "pending", ""

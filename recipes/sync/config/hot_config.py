@@ -157,11 +157,17 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
         Raises:
             TimeoutError: The condition was not met in time.
+            RuntimeError: The configuration was closed before the condition was met.
         """
         return run(self._inner.wait_for(as_inline(condition), timeout=timeout))
 
     def wait_refused(self, count: int = 1, *, timeout: float | timedelta | None = None) -> ConfigInvalidError:
-        """Wait until at least ``count`` configurations have been rejected, and return the last error."""
+        """Wait until at least ``count`` configurations have been rejected, and return the last error.
+
+        Raises:
+            TimeoutError: Too few were rejected in time.
+            RuntimeError: The configuration was closed first.
+        """
         return run(self._inner.wait_refused(count, timeout=timeout))
 
     @overload
@@ -177,6 +183,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
         The callback may be ``async``. Callbacks run sequentially in a dedicated thread, in the order of the changes.
         One that raises, or runs for more than ten seconds, is a problem, and the process is not listed as current.
+        ``old`` is the last value that the callback applied, so a call that raises does not advance it.
 
         Args:
             field: The field name, dotted for nested fields (``"db.pool_size"``). None means the whole configuration.

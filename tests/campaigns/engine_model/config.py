@@ -1,7 +1,7 @@
 """Hot reload, through an operator's commands, canary rollouts, and deploys that change the settings model.
 
 The service may have a base, which it shares with another service that has a different model. Its callbacks raise or
-hang for some values. Its model requires ``low <= high``, where the own document sets ``low`` and the base sets ``high``.
+hang for some values. Its model requires ``low <= high``: the own document sets ``low`` and the base sets ``high``.
 
 - Convergence: each process uses the versions intended for it, and its callback has seen that; or it has a problem. A
   rejected layer does not hold back the other one.
@@ -465,6 +465,8 @@ class HotReload(Simulation):
         if restored := RESTORED.search(record.getMessage()):
             key, fields, version = restored.groups()
             document = self._base if key == BASE else self._own
+            if fields == "nothing else" and self._may_conflict:  # the update names the field that broke the rule
+                return
             if fields != document.bounded:
                 self.report("commands/restored", f"an update of {key} restores {fields}, which no release rejects")
             kept = dict(document.history)[int(version)] if version else document.defaults

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.engine_model.__main__ import SCENARIOS
-from tests.campaigns.engine_model.config import Abort, Stage
+from tests.campaigns.engine_model.config import Abort, Set, Stage
 from tests.campaigns.engine_model.config import Release as ConfigRelease
 from tests.campaigns.engine_model.examples import EXAMPLES
 from tests.campaigns.engine_model.permissions import Revoke
@@ -102,6 +102,11 @@ PUBSUB_REGRESSIONS = {
 }
 
 CONFIG_REGRESSIONS = {
+    "a rejected canary and a hung callback look like a rejection of the active version": Script(
+        77,
+        ConfigRelease(),
+        (Stage(1, 53), Set(3, "db.timeout", 500), Set(4, "db.timeout", 7), Abort(5)),
+    ),
     "a reader misses a whole rollout in an outage": Script(
         303, ConfigRelease(), (Outage(1.0), Stage(1.01), Abort(1.56), Outage(1.66, resets=True))
     ),
