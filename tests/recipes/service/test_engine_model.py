@@ -105,7 +105,7 @@ CONFIG_REGRESSIONS = {
     "a rejected canary and a hung callback look like a rejection of the active version": Script(
         77,
         ConfigRelease(),
-        (Stage(1, 53), Set(3, "db.timeout", 500), Set(4, "db.timeout", 7), Abort(5)),
+        (Set(0, "db.port", 7), Stage(1, 53), Set(3, "db.timeout", 500), Set(4, "db.timeout", 7), Abort(5)),
     ),
     "a reader misses a whole rollout in an outage": Script(
         303, ConfigRelease(), (Outage(1.0), Stage(1.01), Abort(1.56), Outage(1.66, resets=True))
