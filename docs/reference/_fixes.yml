@@ -974,6 +974,20 @@
       fix: |
         `kvctl config status KEY` names the process. Correct the file and publish it, or roll back.
     - messages:
+        - the canary version … differs from the document
+      fix: |
+        The document is active, but the canary instances run other values. End the rollout with `kvctl config abort`, or
+        promote it and update your file.
+    - messages:
+        - … still supplies …, because a document cannot remove an entry
+        - … is empty, which YAML reads as null
+        - defaults are not merged with a base
+        - … has no effect, because another layer chooses a variant
+        - … now has another variant than in the base
+      fix: |
+        The edit was stored, but it does less or more than it says. See the
+        [warnings about other layers](config.md#warnings-about-other-layers).
+    - messages:
         - … is stored under its alias …
       fix: |
         Nothing was stored. Publish the document with the field renamed, or name the alias and pass `--unchecked`.

@@ -213,6 +213,10 @@ def _read_binary(loader: Loader, node: yaml.ScalarNode) -> Binary:
         raise _invalid_value(node) from None
 
 
+def _read_set(loader: Loader, node: yaml.MappingNode) -> list[Any]:
+    return list(loader.construct_mapping(node))
+
+
 def _read_pairs(loader: Loader, node: yaml.SequenceNode) -> list[list[Any]]:
     (pairs,) = yaml.SafeLoader.yaml_constructors[node.tag](loader, node)  # It fills the list after it has yielded it.
     return [list(pair) for pair in pairs]
@@ -251,7 +255,7 @@ def _write_key(dumper: Dumper, key: PlainKey) -> yaml.ScalarNode:
 for _kind in ("bool", "int", "float", "timestamp"):
     Loader.add_constructor(_STANDARD_TAG + _kind, _read_scalar)
 Loader.add_constructor(f"{_STANDARD_TAG}binary", _read_binary)
-Loader.add_constructor(f"{_STANDARD_TAG}set", lambda loader, node: list(loader.construct_mapping(node)))
+Loader.add_constructor(f"{_STANDARD_TAG}set", _read_set)
 Loader.add_constructor(f"{_STANDARD_TAG}pairs", _read_pairs)
 Loader.add_constructor(f"{_STANDARD_TAG}omap", _read_ordered_mapping)
 Loader.yaml_constructors[None] = _reject_tag

@@ -46,7 +46,7 @@ ARGUMENTS = {
     "role grant-service": "a application:service",
     "snapshot save|snapshot diff": "backup.db",
     "topics seek": "a b oldest",
-    "topics skip": "a b 7",
+    "topics skip|config forget": "a b 7",
     "config set": "a b=1",
     "config publish|config stage": "a settings.json",
     "topics consume": "a --group=b -- PROGRAM",

@@ -350,6 +350,23 @@ async def test_config_page_lists_the_processes_of_each_service(
         assert f"Used by 1 process, rejected by 1: version {version}" in await look("/configurations", key="app")
 
 
+async def test_config_pages_show_what_a_base_does_to_an_edit_and_to_a_process(
+    kv: Client, ann: FormClient, look: Open, endpoint: str, namespace: str
+) -> None:
+    async def is_rejected() -> bool:
+        return "rejected in common: size" in await look("/configurations", key="app")
+
+    await kv.put("common", {"west": 1, "size": "large"})
+    await kv.put("app", {"west": 2})
+    svc = Service("shop", endpoints=endpoint, namespace=namespace)
+    svc.config("app", dict[str, int], default={}, base="common")
+    async with svc:
+        await eventually(is_rejected)
+    await look("/configurations/publish", key="app")
+    await ann.send(ann.form("/configurations/publish"), document='{"east": 1}', step="review")
+    assert "common still supplies west" in ann.text
+
+
 async def test_config_page_hides_the_secrets_of_a_canary_rollout(kv: Client, look: Open) -> None:
     store = ConfigStore(kv, "config/app", secrets=[("pin",)])
     await store.publish({"pin": "old-pin"})
