@@ -17,9 +17,9 @@ from recipes.client.lease_clock import now
 from recipes.client.txn import Delete, Get, ModRevision
 from recipes.config._related import read_each, read_related
 from recipes.config.keys import readers_prefix, refusals_prefix
-from recipes.config.reader import ConfigReader
 from recipes.config.reports import ConfigRefusal, has_record, read_refusal
 from recipes.config.status import ReaderState, ReaderStatus, Report, process_of, read_reports
+from recipes.config.store import ConfigStore
 from recipes.errors import ClientError, LeaseNotFoundError
 
 LEASE_CHECKS_CONCURRENT_MAX = 50
@@ -55,7 +55,7 @@ class LayerReports(NamedTuple):
     is_denied: bool
 
 
-async def read_layer_reports(store: ConfigReader) -> LayerReports:
+async def read_layer_reports(store: ConfigStore) -> LayerReports:
     """Return the reports next to one key. It takes one request, unless a process has rejected a version."""
     reads = [
         Get(store._head, prefix=store._format is None, keys_only=True),
@@ -87,7 +87,7 @@ class ProcessList:
         notes: Why the result of the last read may be incomplete.
     """
 
-    def __init__(self, store: ConfigReader) -> None:
+    def __init__(self, store: ConfigStore) -> None:
         self._store = store
         self._alive_until: dict[int, float] = {}
         self.layers = {store.key: store}
@@ -100,7 +100,7 @@ class ProcessList:
         # A process stores its schema before its record, so this order finds the layers of every listed process.
         related = await read_related(store, (await store._read(None)).schema)
         others = {
-            one.key: ConfigReader(store._client, one.key, format=one.format)
+            one.key: ConfigStore(store._client, one.key, format=one.format)
             for stack in (related.own, *related.dependents)
             for one in (*stack.weaker, *stack.stronger)
         }
@@ -157,7 +157,7 @@ class ProcessList:
         return expired
 
 
-async def _if_permitted(store: ConfigReader) -> LayerReports:
+async def _if_permitted(store: ConfigStore) -> LayerReports:
     """A role may cover the reports of a layer but not its history, without which they cannot be redacted."""
     try:
         return await read_layer_reports(store)

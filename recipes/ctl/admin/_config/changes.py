@@ -10,11 +10,12 @@ from recipes.config.document import flatten, nest
 from recipes.config.editing import describe_changes, is_same_data
 from recipes.config.history import Action, ConfigVersion
 from recipes.config.internals import parse_document
-from recipes.config.reader import BOM, ConfigReader
+from recipes.config.reader import BOM
+from recipes.config.store import ConfigStore
 from recipes.errors import ConfigInvalidError
 
 
-def is_equal(store: ConfigReader, old: ConfigVersion | None, document: str) -> bool:
+def is_equal(store: ConfigStore, old: ConfigVersion | None, document: str) -> bool:
     """Return whether a document has the same fields and values as a stored version.
 
     Raises:
@@ -59,7 +60,7 @@ async def differing_canary(store: CommandStore, document: str) -> ConfigVersion 
     return None if is_equal(store, canary, document) else canary
 
 
-def _as_read(store: ConfigReader, document: str) -> Json:
+def _as_read(store: ConfigStore, document: str) -> Json:
     """Return a document as programs read it: a tree stores 8 and "8" alike."""
     plain = parse_document(store, document.removeprefix(BOM))
     try:

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from recipes.client.lease_clock import now
 from recipes.config._processes import Process, ProcessList
-from recipes.config.reader import ConfigReader
 from recipes.config.status import ReaderStatus
+from recipes.config.store import ConfigStore
 from recipes.ctl.admin._config.changes import is_equal
 
 POLL_SECONDS_MIN = 0.1
@@ -49,14 +49,13 @@ async def _behind(listing: ProcessList, processes: Sequence[Process], allow_cana
     ]
 
 
-async def _accepts_canary(store: ConfigReader, allow_canary: bool) -> bool:
-    head = await store._read(None)
-    if head.staged is None:
+async def _accepts_canary(store: ConfigStore, allow_canary: bool) -> bool:
+    staged, current = await asyncio.gather(store.staged(), store.current())
+    if staged is None:
         return False
-    is_bypassed = head.staged.base != head.version  # A publish during a rollout does not reach the canary instances.
-    if allow_canary and not is_bypassed:
-        return True
-    return bool(head.items) and is_equal(store, store._unrecorded(head), head.staged.document)
+    # A publish during a rollout does not reach the canary instances.
+    is_bypassed = staged.base != (0 if current is None else current.version)
+    return (allow_canary and not is_bypassed) or is_equal(store, current, staged.document)
 
 
 def _describe(key: str, readers: Sequence[ReaderStatus], behind: Sequence[ReaderStatus], seconds: float) -> str:
