@@ -7,7 +7,7 @@
 - ``history``, ``rollout``, ``document``, ``binding``: stored records, document formats, and conversion to the
   application's model; ``merging`` preserves fields used by other versions of the model;
 - ``_bases``, ``_related``, ``_stored_bases``: how shared documents merge, and how tools read and show them;
-- ``_editing``: writes with the model, the recovery after a rejection, aliases, and warnings about other layers;
+- ``_editing``: writes with the model, the recovery after a rejection, YAML aliases, and warnings about other layers;
 - ``editing``: changes and comparisons by field; ``flags``: :class:`~recipes.config.flags.Flag`, per-user feature flags;
 - ``redaction``, ``secret_fields``: which fields are secret, and the one way to show a document to people;
 - ``reports``, ``schema``, ``fields``: the schema and rejections that applications report, and schema validation;

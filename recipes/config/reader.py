@@ -25,7 +25,7 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.txn import Compare, Get, ModRevision
 from recipes.client.types import Json, KeyValue
-from recipes.config._editing.field_aliases import with_main_names
+from recipes.config._field_aliases import with_main_names
 from recipes.config.document import (
     DocumentFormat,
     Path,

@@ -11,7 +11,7 @@ from functools import partial
 
 from recipes.client.types import Json
 from recipes.config._bases import bases_in, check_inherited_lists, declared_only, dependents_in, merge
-from recipes.config._editing.field_aliases import with_main_names
+from recipes.config._field_aliases import with_main_names
 from recipes.config.binding import to_plain
 from recipes.config.document import DocumentFormat, Path, flatten, nest, walk, write_document
 from recipes.config.editing import assign, assignments, for_tree, is_about, lost_nulls, misspelled

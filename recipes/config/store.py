@@ -29,11 +29,11 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.client.types import Json
-from recipes.config._editing.field_aliases import with_main_names
 from recipes.config._editing.layer_effects import Edit, describe_layer_effects
 from recipes.config._editing.model_editor import ModelEditor
 from recipes.config._editing.recovery import differences
 from recipes.config._editing.yaml_aliases import describe_detached
+from recipes.config._field_aliases import with_main_names
 from recipes.config._related import Related, read_related
 from recipes.config.binding import Binding, raw_of
 from recipes.config.document import Path, Raw, flatten, nest, read_document, write_document
