@@ -47,7 +47,9 @@ AREAS = {
         ),
         ("tests/recipes/pubsub/",),
     ),
-    "settings": Area(_in("config", "_reading/* reloader callbacks fallback _bases"), ("tests/recipes/config/",)),
+    "settings": Area(
+        _in("config", "_reading/* reloader callbacks fallback _bases _field_type"), ("tests/recipes/config/",)
+    ),
     "outbox": Area(("integrations/_outbox/*",), ("tests/recipes/outbox/",)),
 }
 
