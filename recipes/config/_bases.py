@@ -124,6 +124,9 @@ def declared_only(plain: Json, schema: Schema, *, keeps_raw_input: bool = False)
         for field, synonyms in kind.synonyms():
             names = [path for path in synonyms if len(path) == 1]
             value = _renamed(value, field.path_in(value), (field.name,), names)
+        # Unlike the own document, a base may use the attribute's name of an aliased field, as it could in 0.8.0.
+        main_names = kind.attribute_names(value)
+        value = {main_names.get(name, name): inner for name, inner in value.items()}
         keeps_all = keeps_raw_input and kind.is_raw
         return {name: visit(inner, kind.field(name)) for name, inner in value.items() if keeps_all or kind.reads(name)}
 

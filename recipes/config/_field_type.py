@@ -120,6 +120,16 @@ class FieldType:
                 shared = {path for others in fields if others != paths for path in others}
                 yield field, [path for path in paths if path not in shared]
 
+    def attribute_names(self, group: dict[str, Json]) -> dict[str, str]:
+        """Map each name that the model does not accept for an aliased field to its main name, if the field is unset."""
+        names = {}
+        for field in (field for variant in self._groups for field in variant.fields):
+            for name, *inner in decode_paths(_object(field.rules).get(ALIASES_MARK)):
+                is_declared = any(name in variant.declared for variant in self._groups)
+                if not inner and not is_declared and field.path_in(group) is None:
+                    names[name] = field.name
+        return names
+
     # unions
 
     def narrowed(self, group: dict[str, Json]) -> FieldType:

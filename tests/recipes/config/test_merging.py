@@ -86,7 +86,7 @@ class Settings(BaseModel):
         ({"storage": {"kind": "s3", "host": "a"}}, {"storage": {"port": 1}}, {"storage": {"kind": "s3", "port": 1}}),
         ({"either": {"host": "a"}}, {"either": {"eu": 1}}, {"either": {"eu": 1}}),
         ({"server": "a"}, {"reader": "b"}, {"server": "a", "reader": "b"}),
-        ({"host": "a"}, {}, {}),
+        ({"host": "a"}, {}, {"smtp_host": "a"}),
     ],
     ids=["extra", "other variant", "unknown variant", "same variant", "mapping", "shared alias", "attribute name"],
 )
