@@ -1108,6 +1108,7 @@
         Check the `cache=` file and its directory. Without it, the program has no cached state to start from during an
         outage.
   self_explanatory:
+    - "warning: some processes use the canary version"
     - "… was deleted: publish it again"
     - configuration … was deleted
     - this instance uses the canary rollout … of …

@@ -211,7 +211,7 @@ def status(invocation: Invocation) -> None:
         listing = ProcessList(store)
         if "wait" in flags.given:
             readers, error = await wait_until_applied(
-                store.key, listing, flags.seconds("wait"), allow_canary=flags.on("allow-canary")
+                store.key, listing, flags.seconds("wait"), allow_canary=not flags.on("no-canary")
             )
             return readers, listing.notes, error
         readers = [one.status for one in await listing.read()]
@@ -229,6 +229,8 @@ def status(invocation: Invocation) -> None:
     if error:
         may_succeed_later = not any(one.state in ("rejected", "failed") for one in readers)
         raise CommandError(EXIT_NOT_FREE if may_succeed_later else EXIT_ERROR, readable(error, keep="\n"))
+    if "wait" in flags.given and not flags.on("no-canary") and any(one.state == "canary" for one in readers):
+        invocation.eprint("warning: some processes use the canary version; to fail if it differs, pass --no-canary")
 
 
 def forget(invocation: Invocation) -> None:

@@ -551,7 +551,7 @@ def _config() -> Command:
                 long=_CONFIG_STATUS_LONG,
                 flags=(
                     Flag("wait", 0, "fail unless every listed process has applied it in this time", kind="duration"),
-                    Flag("allow-canary", False, "with --wait, also accept processes that use the canary version"),
+                    Flag("no-canary", False, "with --wait, also fail while a canary process uses other values"),
                 ),
             ),
             Command(

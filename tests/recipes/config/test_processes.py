@@ -127,7 +127,7 @@ async def test_pipeline_fails_while_a_canary_runs_another_value(kv: Client, conf
     async def pipeline_succeeds() -> None:
         await config("diff", "common", "-", stdin=document)
         await config("publish", "common", "--if-changed", stdin=document)
-        await config("status", "c", "--wait=60s")
+        await config("status", "c", "--wait=60s", "--no-canary")
 
     async with declare("shop", Settings(), base="common", labels={"zone": "a"})[0]:
         await store.stage({"size": 6}, labels={"zone": "a"})
@@ -136,8 +136,8 @@ async def test_pipeline_fails_while_a_canary_runs_another_value(kv: Client, conf
             "diff", "common", "-", stdin=document, code=6
         )
         assert "abort or promote" in await config("publish", "common", "--if-changed", stdin=document, code=6)
-        assert "--allow-canary" in await config("status", "c", "--wait=1ms", code=75)
-        await config("status", "c", "--wait=60s", "--allow-canary")
+        assert "promote or abort" in await config("status", "c", "--wait=1ms", "--no-canary", code=75)
+        assert "pass --no-canary" in await config("status", "c", "--wait=60s")
         await store.stage({"size": 5}, labels={"zone": "a"})
         await pipeline_succeeds()
         document = '{"size": 7}'

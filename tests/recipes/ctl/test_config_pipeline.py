@@ -96,10 +96,10 @@ async def test_status_wait_does_not_count_a_canary_that_a_publish_has_bypassed(
     store = ConfigStore(kv, "c")
     async with declare("shop", Settings(), labels={"zone": "a"})[0]:
         staged = await store.stage({"size": 5}, labels={"zone": "a"})
-        await kvctl("config", "status", "c", "--wait=60s", "--allow-canary")
+        await kvctl("config", "status", "c", "--wait=60s")
         await store.publish({"size": 6})
         await shows(kv, ("shop", staged, "canary"))
-        assert ": canary" in await kvctl("config", "status", "c", "--wait=1ms", "--allow-canary", code=75)
+        assert ": canary" in await kvctl("config", "status", "c", "--wait=1ms", code=75)
 
 
 async def test_if_changed_warns_that_the_equal_version_is_rejected(kv: Client, config: Kvctl, declare: Declare) -> None:

@@ -68,7 +68,7 @@ def _describe(key: str, readers: Sequence[ReaderStatus], behind: Sequence[Reader
     ]
     more = f"\n  and {len(behind) - NAMED_MAX} more" if len(behind) > NAMED_MAX else ""
     if any(one.state == "canary" for one in behind):
-        more += "\npromote or abort the canary rollout, or pass --allow-canary to wait for the rollout itself"
+        more += "\npromote or abort the canary rollout first"
     return (
         f"{len(behind)} of {len(readers)} processes have not applied the active version of {key} after {seconds:g} s:"
         f"{''.join(lines)}{more}"
