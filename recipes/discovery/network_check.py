@@ -146,9 +146,10 @@ class _HttpCheck:
         rejections: dict[str, str] = {}  # the first description of each distinct response
         for header in self._host_headers:
             status, problem = await _request(self._url, self._seconds, header)
+            if not problem:
+                self._host_headers = [header, *(other for other in self._host_headers if other != header)]
             # Frameworks respond to an unknown host with a redirect, 400, 403, 404 or 421.
             if not 300 <= status < 500:
-                self._host_headers = [header, *(other for other in self._host_headers if other != header)]
                 return problem
             rejections.setdefault(problem, f"{problem} (with Host: {header['Host']})" if header else problem)
         return "; ".join(rejections.values())

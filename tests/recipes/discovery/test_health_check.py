@@ -190,7 +190,7 @@ async def virtual_hosts(**statuses: int) -> AsyncIterator[tuple[str, list[str]]]
         (400, 200, "address web web", ""),
         (301, 200, "address web web", ""),
         (503, 200, "address address", "HTTP 503"),
-        (400, 503, "address web web", "HTTP 503"),
+        (404, 503, "address web address web", "HTTP 503"),  # The address may work once the application has started.
         (400, 404, "address web address web", "HTTP 400.*HTTP 404.*Host: web"),
     ],
 )
