@@ -39,7 +39,7 @@ from recipes.client.lease_clock import now
 from recipes.client.pagination import list_range
 from recipes.client.retry import Retry, is_transient
 from recipes.client.transport.watch import Subscription, WatchSink, WatchSpec
-from recipes.errors import ClientError, CompactedError, StoreReplacedError, UnavailableError
+from recipes.errors import NO_SPACE_TEXT, ClientError, CompactedError, StoreReplacedError, UnavailableError
 
 logger = get_logger("recipes._parts.mirror")
 
@@ -425,7 +425,7 @@ class Mirror(WatchSink):
         try:
             return await self._client._core.verifier.verify(self._plan_proof, random.random() * RECHECK_SECONDS_MAX)
         except ClientError as error:
-            if is_transient(error):
+            if is_transient(error) and error.message != NO_SPACE_TEXT:  # A full store may serve ranges but no txns.
                 raise
             if isinstance(error, CompactedError) and self._proof.uses_old_revisions:
                 self._proof.uses_old_revisions = False

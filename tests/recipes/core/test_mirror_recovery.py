@@ -19,7 +19,7 @@ from recipes._core.file_cache import Snapshot
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client.transport.keepalive import KeepaliveHub
 from recipes.client.txn import Delete, Put
-from recipes.errors import CompactedError, StoreReplacedError, UnavailableError
+from recipes.errors import NO_SPACE_TEXT, CompactedError, StoreReplacedError, UnavailableError
 from recipes.testing import EmbeddedNode, FaultProxy, compact, drop_connection
 from tests.recipes.conftest import Connect
 from tests.recipes.discovery.interception import (
@@ -415,8 +415,9 @@ async def test_mirror_keeps_watching_if_its_check_after_a_reconnect_fails(
         ([UnavailableError("no leader")] * 2, ["Txn", "Txn", "Txn"]),
         ([CompactedError()] * 2, ["Txn", "Txn", "Range"]),
         ([denied()], ["Txn", "Range"]),
+        ([ClientError(Code.RESOURCE_EXHAUSTED, NO_SPACE_TEXT)], ["Txn", "Range"]),
     ],
-    ids=["confirmed", "unavailable", "compacted", "denied"],
+    ids=["confirmed", "unavailable", "compacted", "denied", "full"],
 )
 async def test_mirror_relists_only_if_its_verification_is_rejected(
     scene: Scene, monkeypatch: pytest.MonkeyPatch, errors: list[ClientError], sent: list[str]
