@@ -1297,8 +1297,10 @@
         - "no lease was granted: …"
         - no lease was granted in … s
         - "the write was not sent: another put of this key is still in flight"
+        - … has the value that was put
       fix: |
-        A `put` with `ttl` or `if_absent` met an outage. The key was not written, so it is safe to repeat the call.
+        A `put` with `ttl` or `if_absent` met an outage. Only after the last may the key have been written. Then a value
+        that is unique to the caller proves that the write was its own.
     - messages:
         - "topic …: this process may have missed broadcasts: …"
         - "…: … failed, and is not retried"

@@ -2,7 +2,7 @@
 
 A client is bound to one event loop. It follows the retry rule of :mod:`recipes.client.transport.channel`: reads, and
 requests known to have had no effect, are retried until the deadline. A write with an unknown outcome raises
-:class:`~recipes.errors.OutcomeUnknownError` and is not retried automatically.
+:class:`~recipes.errors.OutcomeUnknownError` and is not retried automatically, except by ``put(if_absent=True)``.
 """
 
 from __future__ import annotations
@@ -350,8 +350,8 @@ class Client:
 
         Raises:
             LeaseNotFoundError: the lease does not exist.
-            OutcomeUnknownError: the response was lost; the write may have been applied. With ``if_absent`` and ``ttl``,
-                the client first reads the key, and returns normally if it finds its own write.
+            OutcomeUnknownError: the response was lost; the write may have been applied. With ``if_absent``: it could
+                not be resent safely; or there is no ``ttl``, and the key has the same value, possibly another client's.
         """
         raw = self._prefix + to_bytes(key)
         if not raw:

@@ -1,16 +1,17 @@
 """``put(ttl=, if_absent=)``: keys that expire on shared leases, and a create that recognizes its own write.
 
-A create whose response is lost is never resent. The first attempt could still arrive after the key has been deleted,
-and create it again. Fencing that attempt would take a key of the library's among the application's own.
+An attempt whose response is lost could still arrive after the key has been deleted, and create it again. So a create is
+resent only after that attempt has been fenced: it requires the absence of a unique key, which the client now puts.
+A client without access to the fences does not resend.
 
-The client reads the key instead. Its value cannot show who put it, since competing clients often put the same
+Before a resend, the client reads the key. Its value cannot show who put it, since competing clients often put the same
 one. So creates use leases that only this client knows, and the key is the call's own if it was created
 
 - on such a lease;
 - after every create that this client has completed before the call.
 
 For that, the client runs one create per key at a time, and changes its leases when a create ends without an outcome.
-A key without ``ttl`` has no such mark: its outcome stays unknown.
+A key without ``ttl`` has no such mark: if it has the same value, the outcome stays unknown.
 """
 
 from __future__ import annotations
@@ -24,19 +25,21 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Protocol
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from recipes._base.arguments import duration, in_seconds
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.loop_bypass import to_loop
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
-from recipes.client.retry import Retry
+from recipes.client.retry import AttemptTimeout, Retry
 from recipes.client.shared_lease import KEEP_SECONDS_MAX, LeaseClient, SharedLease
 from recipes.client.txn import Compare, CreateRevision, Operation, Put
 from recipes.client.types import KeyValue, PutResult, TxnResult, lease_id_of
 from recipes.errors import (
     ClientError,
     DeadlineExceededError,
+    LeaseNotFoundError,
     OutcomeUnknownError,
     UnavailableError,
     is_outage,
@@ -47,6 +50,12 @@ if TYPE_CHECKING:
     from recipes.client.core import Core
 
 logger = get_logger(__name__)
+
+FENCES = b"puts.voided/"
+"""The prefix of the fences. It is outside the namespace, where an application may expect only its own keys."""
+
+FENCE_SECONDS = 7 * 86_400
+"""How long a create without a TTL stays fenced. One with a TTL needs its lease, so its fence expires with that."""
 
 TTL_BITS = 6
 """A TTL is rounded up to this many significant bits, or by at most 3.2%, so that computed TTLs share leases too."""
@@ -78,11 +87,13 @@ class _Creates:
     """What one client knows about its own creates.
 
     Attributes:
+        may_fence: Whether the client is expected to have access to :data:`FENCES`.
         scope: Selects the client's private leases.
         revision: That of its latest create.
         turns: A lock for each key that is being created.
     """
 
+    may_fence: bool
     scope: str = field(default_factory=secrets.token_hex)
     revision: int = 0
     turns: WeakValueDictionary[bytes, asyncio.Lock] = field(default_factory=WeakValueDictionary)
@@ -95,7 +106,7 @@ _creates: WeakKeyDictionary[Core, _Creates] = WeakKeyDictionary()
 def _creates_of(core: Core) -> _Creates:
     creates = _creates.get(core)
     if creates is None or creates.loop is not asyncio.get_running_loop():  # a forked child has another loop
-        creates = _Creates()
+        creates = _Creates(may_fence=core.config.user in (None, "root"))
         _creates[core] = creates
     return creates
 
@@ -124,6 +135,7 @@ class _PutCall:
         self._retry = Retry(logger, f"put of {put.key!r}", on=is_outage, seconds=seconds)
         self._deadline = now() + seconds
         self._lease_id = 0  # of the latest attempt
+        self._fence = b""  # the key that voids the latest attempt, if there is one
         self._may_have_written = False
 
     @property
@@ -144,7 +156,7 @@ class _PutCall:
         except TimeoutError:
             raise DeadlineExceededError("the write was not sent: another put of this key is still in flight") from None
         try:
-            result = await self._create(creates.scope, after=creates.revision)
+            result = await self._create(creates)
         except BaseException:
             if self._may_have_written:
                 creates.scope = secrets.token_hex()  # a later call must not take this call's key for its own
@@ -155,34 +167,60 @@ class _PutCall:
             creates.revision = max(creates.revision, result.revision)
         return result
 
-    async def _create(self, scope: str, *, after: int) -> PutResult | None:
-        absent = CreateRevision(self._put.key) == 0
+    async def _create(self, creates: _Creates) -> PutResult | None:
+        scope = creates.scope
+        after = creates.revision
         while True:
+            when = [CreateRevision(self._put.key) == 0]
+            self._fence = b""
+            if creates.may_fence:
+                self._fence = FENCES + secrets.token_hex(8).encode()
+                when.append(replace(CreateRevision(self._fence) == 0, absolute=True))
             try:
-                result = await self._commit([absent], scope)
-            except OutcomeUnknownError as doubt:
-                return await self._confirm(doubt, after=after)
+                result = await self._commit(when, scope)
             except ClientError as error:
+                if self._fence and error.code == Code.PERMISSION_DENIED:  # A token or a certificate names the user.
+                    creates.may_fence = False
+                    continue
+                if isinstance(error, OutcomeUnknownError) and (own := await self._resolve(error, after=after)):
+                    return own
                 await self._retry.after(error)
                 if self._retry.remaining <= 0:
                     raise
             else:
                 return _put_result(result) if result.succeeded else None
 
-    async def _confirm(self, doubt: OutcomeUnknownError, *, after: int) -> PutResult:
-        """Return the result of an attempt whose response was lost. Raise ``doubt`` unless it has created the key."""
-        if self._ttl is None:
-            raise doubt
+    async def _resolve(self, doubt: OutcomeUnknownError, *, after: int) -> PutResult | None:
+        """Return the result of an attempt whose response was lost, or None if it is void. Otherwise raise ``doubt``."""
         try:
+            is_fenced = bool(self._fence) and await self._retry.call(lambda: self._put_fence(after))
             created = await self._retry.call(self._first_version)
         except ClientError as error:
             raise doubt from error
-        if created is None or created.create_revision <= after:
+        own = (self._put.value, self._lease_id)
+        if created is not None and created.create_revision > after and (created.value, created.lease_id) == own:
+            if self._ttl is None:
+                raise OutcomeUnknownError(
+                    Code.UNAVAILABLE,
+                    f"{self._put.key!r} has the value that was put, but the response was lost, so another client may "
+                    "have put it; pass ttl= to tell them apart",
+                ) from doubt
+            header = rpc_pb2.ResponseHeader(revision=created.create_revision)
+            return PutResult(rpc_pb2.PutResponse(header=header), 0)
+        if not is_fenced:
             raise doubt
-        if created.value != self._put.value or created.lease_id != self._lease_id:
-            raise doubt
-        header = rpc_pb2.ResponseHeader(revision=created.create_revision)
-        return PutResult(rpc_pb2.PutResponse(header=header), 0)
+        return None
+
+    async def _put_fence(self, after: int) -> bool:
+        """Void the latest attempt. Return False if that failed, or if revisions prove nothing in a replaced store."""
+        request = rpc_pb2.PutRequest(key=self._fence, lease=self._lease_id)
+        if self._ttl is None:
+            request.lease = await self._lease(SharedLease(self._client, FENCE_SECONDS, FENCES.decode()))
+        try:
+            response = await self._client._core.rpc.kv.put(request, timeout=AttemptTimeout(self._timeout))
+        except LeaseNotFoundError:
+            return request.lease == self._lease_id  # The attempt cannot succeed without its lease.
+        return response.header.revision > after
 
     async def _first_version(self) -> KeyValue | None:
         """Return the key as it was created, if it exists."""
@@ -213,8 +251,10 @@ class _PutCall:
     async def _send(self, when: Sequence[Compare], put: Put) -> TxnResult:
         self._lease_id = lease_id_of(put.lease)
         self._may_have_written = True
+        is_resolvable = bool(self._fence) and self._ttl is not None  # Only a lease marks a key as this call's own.
+        timeout = AttemptTimeout(self._timeout) if is_resolvable else self._timeout
         try:
-            return await self._client.txn(when, [put], [], timeout=self._timeout)
+            return await self._client.txn(when, [put], [], timeout=timeout)
         except ClientError as error:
             self._may_have_written = may_have_written(error)
             raise

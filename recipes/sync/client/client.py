@@ -284,8 +284,8 @@ class Client(BlockingProxy):
 
         Raises:
             LeaseNotFoundError: the lease does not exist.
-            OutcomeUnknownError: the response was lost; the write may have been applied. With ``if_absent`` and ``ttl``,
-                the client first reads the key, and returns normally if it finds its own write.
+            OutcomeUnknownError: the response was lost; the write may have been applied. With ``if_absent``: it could
+                not be resent safely; or there is no ``ttl``, and the key has the same value, possibly another client's.
         """
         return run_here(
             self._inner.put(

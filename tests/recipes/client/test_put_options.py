@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import nullcontext
 from datetime import timedelta
+from typing import Any
 
 import pytest
 import pytest_asyncio
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvserver.errors import Code
 from recipes import Client, ClientError, OutcomeUnknownError, sync
 from recipes.client.lease_clock import now
 from recipes.client.put_options import rounded_ttl
+from recipes.client.transport.channel import Channel
 from recipes.errors import is_outage
 from tests.recipes.conftest import Connect
 from tests.recipes.unreliable import Deliver, lose_response
@@ -84,9 +86,9 @@ async def test_put_with_ttl_replaces_a_revoked_shared_lease(kv: Client, if_absen
 @pytest.mark.asyncio
 @pytest.mark.parametrize(
     ("steps", "is_created"),
-    [("", False), ("deliver", True), ("deliver overwrite", True), ("compete", False), ("compete deliver", False)],
+    [("", True), ("deliver", True), ("deliver overwrite", True), ("compete", False), ("compete deliver", False)],
 )
-async def test_put_if_absent_succeeds_after_a_lost_response_only_if_it_finds_its_own_write(
+async def test_put_if_absent_recognizes_its_own_write_after_a_lost_response(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch, steps: str, is_created: bool
 ) -> None:
     other = await connect()
@@ -101,30 +103,26 @@ async def test_put_if_absent_succeeds_after_a_lost_response_only_if_it_finds_its
             await actions[step]()
 
     lost = lose_response(monkeypatch, b"seen", meanwhile)
-    with nullcontext() if is_created else pytest.raises(OutcomeUnknownError):
-        result = await kv.put("seen", "1", ttl=HOUR, if_absent=True)
-        assert result.revision == (await kv.get("seen")).create_revision
+    result = await kv.put("seen", "1", ttl=HOUR, if_absent=True)
     assert lost
+    assert (result and result.revision) == ((await kv.get("seen")).create_revision if is_created else None)
 
 
 @pytest.mark.asyncio
-async def test_put_if_absent_does_not_claim_the_write_of_another_call(
+async def test_put_if_absent_retry_does_not_claim_the_write_of_another_call(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert await kv.put("earlier", "1", ttl=HOUR, if_absent=True)
     lose_response(monkeypatch, b"earlier", lambda deliver: deliver())
-    with pytest.raises(OutcomeUnknownError):
-        await kv.put("earlier", "1", ttl=HOUR, if_absent=True)
+    assert await kv.put("earlier", "1", ttl=HOUR, if_absent=True) is None
 
     lose_response(monkeypatch, b"together", lambda _: kv.get("round trip"))
-    puts = [kv.put("together", "1", ttl=HOUR, if_absent=True) for _ in range(2)]
-    first, second = await asyncio.gather(*puts, return_exceptions=True)
-    assert isinstance(first, OutcomeUnknownError)
-    assert second.revision == (await kv.get("together")).create_revision
+    results = await asyncio.gather(*(kv.put("together", "1", ttl=HOUR, if_absent=True) for _ in range(2)))
+    assert sum(map(bool, results)) == 1
 
 
 @pytest.mark.asyncio
-async def test_put_if_absent_does_not_claim_the_write_of_a_cancelled_call(
+async def test_put_if_absent_retry_does_not_claim_the_write_of_a_cancelled_call(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def cancel(deliver: Deliver) -> None:
@@ -135,19 +133,54 @@ async def test_put_if_absent_does_not_claim_the_write_of_a_cancelled_call(
     with pytest.raises(asyncio.CancelledError):
         await kv.put("seen", "1", ttl=HOUR, if_absent=True)
     lose_response(monkeypatch, b"seen", lambda deliver: deliver())
-    with pytest.raises(OutcomeUnknownError):
-        await kv.put("seen", "1", ttl=HOUR, if_absent=True)
+    assert await kv.put("seen", "1", ttl=HOUR, if_absent=True) is None
 
 
 @pytest.mark.asyncio
-@pytest.mark.parametrize("is_delivered", [False, True])
-async def test_put_if_absent_without_a_ttl_is_neither_resent_nor_confirmed(
-    kv: Client, monkeypatch: pytest.MonkeyPatch, is_delivered: bool
+@pytest.mark.parametrize("ttl", [None, HOUR])
+@pytest.mark.parametrize("exists", [False, True])
+async def test_late_first_attempt_of_put_if_absent_does_not_create_a_deleted_key(
+    kv: Client, monkeypatch: pytest.MonkeyPatch, exists: bool, ttl: int | None
 ) -> None:
-    lose_response(monkeypatch, b"seen", lambda deliver: deliver() if is_delivered else asyncio.sleep(0))
+    if exists:
+        await kv.put("seen", "other")
+    lost = lose_response(monkeypatch, b"seen", lambda _: asyncio.sleep(0))
+    assert (await kv.put("seen", "1", ttl=ttl, if_absent=True) is None) is exists
+    await kv.delete("seen")
+    await lost[0]()
+    assert not list(await kv.range("", prefix=True))
+
+
+@pytest.mark.asyncio
+async def test_put_if_absent_without_access_to_the_fences_is_confirmed_but_not_resent(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    original = Channel.unary
+
+    async def deny_fences(self: Channel, path: bytes, message: bytes, *args: Any, **options: Any) -> bytes:
+        if b"puts.voided/" in message:
+            raise ClientError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
+        return await original(self, path, message, *args, **options)
+
+    monkeypatch.setattr(Channel, "unary", deny_fences)
+    assert await kv.put("first", "1", ttl=HOUR, if_absent=True)
+    lose_response(monkeypatch, b"delivered", lambda deliver: deliver())
+    assert await kv.put("delivered", "1", ttl=HOUR, if_absent=True)
+    lose_response(monkeypatch, b"delayed", lambda _: asyncio.sleep(0))
     with pytest.raises(OutcomeUnknownError):
+        await kv.put("delayed", "1", ttl=HOUR, if_absent=True)
+    assert await kv.get("delayed") is None
+
+
+@pytest.mark.asyncio
+async def test_put_if_absent_after_a_lost_response_raises_outcome_unknown_only_if_the_value_matches(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lose_response(monkeypatch, b"seen", lambda deliver: deliver())
+    with pytest.raises(OutcomeUnknownError, match="another client may have put it"):
         await kv.put("seen", "1", if_absent=True)
-    assert (await kv.get("seen") is not None) is is_delivered
+    lose_response(monkeypatch, b"seen", lambda deliver: deliver())
+    assert await kv.put("seen", "2", if_absent=True) is None
 
 
 @pytest.mark.asyncio
