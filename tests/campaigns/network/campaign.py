@@ -17,7 +17,8 @@ from random import Random
 
 from recipes.errors import ClientError
 from recipes.sync import Client, ConfigStore, Registry
-from tests.campaigns.network.faults import DISK_BYTES, Fault, Target
+from tests.campaigns.network.balancer import PORT, Balancer
+from tests.campaigns.network.faults import DISK_BYTES, Fault, Route, Target
 from tests.campaigns.network.history import SETTINGS_KEY, WATCHED_SERVICE, Event, History
 from tests.campaigns.network.topology import Nat, delay_link, firewall
 from tests.cluster.machines import JoiningProcess, Machines, context_of
@@ -31,7 +32,7 @@ RECOVERY_SECONDS_MAX = 60.0
 
 @dataclass
 class ApplicationHost:
-    """A network namespace for one application at a time."""
+    """A network namespace for one application or balancer at a time."""
 
     name: str
     host: str
@@ -57,7 +58,7 @@ class NoRecoveryError(Exception):
 
 
 class Campaign:
-    """Three members with delayed links, and three application hosts behind a NAT.
+    """Three members with delayed links, three application hosts behind a NAT, and a host for a balancer.
 
     Args:
         stack: Ends all of it.
@@ -69,10 +70,12 @@ class Campaign:
         self._rng = Random(seed)
         become_router()
         volumes = {name: stack.enter_context(_volume(directory / f"{name}-volume")) for name in ("m1", "m2", "m3")}
-        machines = stack.enter_context(Machines(directory, hosts=HOSTS[:3], start=False))
+        self._balancer_host = ApplicationHost("balancer", HOSTS[6])
+        flags = ["--tls-san", self._balancer_host.host]
+        machines = stack.enter_context(Machines(directory, args=flags, hosts=HOSTS[:3], start=False))
         self._members = list(machines)
         self._hosts = [ApplicationHost(f"a{number}", host) for number, host in enumerate(HOSTS[3:6], 1)]
-        stack.enter_context(wired([*self._members, *self._hosts]))
+        stack.enter_context(wired([*self._members, *self._hosts, self._balancer_host]))
         self._nat = Nat(host.host for host in self._hosts)
         for member in self._members:
             delay_link(stack, member, directory)
@@ -87,18 +90,21 @@ class Campaign:
         """
         target = self._target(fault)
         trial = _Trial(self._directory, fault.name)
-        environment = self._members[0].admin_env()
-        environment["ETCDCTL_ENDPOINTS"] = ",".join(member.client_url for member in self._members)
+        routed = self._hosts[self._members.index(target.member)]
+        routes = {host.name: fault.route if host is routed else Route.DIRECT for host in self._hosts}
         with ExitStack() as stack:
             stack.enter_context(trial.operator(target.peers[0]))
-            with firewall(*self._one_member_each()):
-                for host in self._hosts:
-                    stack.enter_context(trial.application(host, environment))
-                trial.wait_until_all_work()
+            if fault.route is Route.HAPROXY:
+                balancer = Balancer(self._balancer_host, target, self._directory / fault.name)
+                stack.enter_context(balancer.running())
+                self._start_applications(stack, trial, target, routes)
+                balancer.use_all_members()
+            else:
+                self._start_applications(stack, trial, target, routes)
             time.sleep(self._rng.random())  # varies the phase of the clients' timers
             began = time.monotonic()
             with fault.inject(target):
-                trial.wait_until_all_work()
+                trial.wait_until_all_work(excused=routed.name if fault.route is Route.STRANDED else None)
                 time.sleep(max(0.0, began + seconds - time.monotonic()))
             ended = time.monotonic()
             trial.wait_until_all_work()
@@ -114,12 +120,26 @@ class Campaign:
         member = leader if fault.affects == "leader" else self._rng.choice(followers)
         return Target(member, [peer for peer in self._members if peer is not member], self._nat)
 
-    def _one_member_each(self) -> list[str]:
-        """Return rules that make each application connect to a different member, so that a fault always hits one."""
+    def _start_applications(self, stack: ExitStack, trial: _Trial, target: Target, routes: dict[str, Route]) -> None:
+        endpoints = {
+            Route.DIRECT: ",".join(member.client_url for member in self._members),
+            Route.HAPROXY: f"https://{self._balancer_host.host}:{PORT}",
+            Route.SINGLE: target.peers[-1].client_url,
+            Route.STRANDED: target.member.client_url,
+        }
+        with firewall(*self._one_member_each(routes)):
+            for host in self._hosts:
+                environment = self._members[0].admin_env() | {"ETCDCTL_ENDPOINTS": endpoints[routes[host.name]]}
+                stack.enter_context(trial.application(host, environment))
+            trial.wait_until_all_work()
+
+    def _one_member_each(self, routes: dict[str, Route]) -> list[str]:
+        """Return rules that make each application with a choice start on a different member."""
         pairs = zip(self._hosts, self._members, strict=True)
         return [
             f"ip saddr {one.host} ip daddr != {member.host} tcp flags syn reject with tcp reset"
             for one, member in pairs
+            if routes[one.name] is Route.DIRECT
         ]
 
 
@@ -212,9 +232,9 @@ class _Trial:
         lines = [line for output in self._outputs.values() for line in output.read_text().split("\n")[:-1]]
         return History([*self._changes, *map(Event.decode, lines)], list(self._outputs))
 
-    def wait_until_all_work(self) -> None:
+    def wait_until_all_work(self, excused: str | None = None) -> None:
         since = time.monotonic()
-        while lagging := self.history().lagging(since):
+        while lagging := self.history().lagging(since, excused):
             if time.monotonic() > since + RECOVERY_SECONDS_MAX:
                 raise NoRecoveryError(f"still waiting after {RECOVERY_SECONDS_MAX:g} s for: {', '.join(lagging[:10])}")
             time.sleep(POLL_SECONDS)

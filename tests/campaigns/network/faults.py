@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from enum import Enum
 from typing import Literal
 
 from tests.campaigns.network.topology import Nat, address_set, firewall
@@ -31,6 +32,15 @@ class Target:
         return address_set(peer.host for peer in self.peers)
 
 
+class Route(Enum):
+    """How one of the applications reaches the cluster. The others always know every member."""
+
+    DIRECT = "knows every member"
+    HAPROXY = "is behind haproxy"
+    SINGLE = "knows only one healthy member"
+    STRANDED = "knows only that member"
+
+
 @dataclass(frozen=True)
 class Fault:
     """A row of the table.
@@ -43,6 +53,7 @@ class Fault:
     description: str
     affects: Literal["leader", "follower", "all"]
     inject: Callable[[Target], AbstractContextManager[None]]
+    route: Route = Route.DIRECT
 
 
 def _black_hole(target: Target) -> AbstractContextManager[None]:
@@ -82,7 +93,7 @@ def _fill_disk(target: Target) -> Iterator[None]:
         ballast.unlink()
 
 
-FAULTS = [
+_DIRECT_FAULTS = [
     Fault("leader", "the leader is black-holed", "leader", _black_hole),
     Fault("follower", "a follower is black-holed", "follower", _black_hole),
     Fault("leader-out", "the leader cannot connect to its peers", "leader", _block_outgoing_connections),
@@ -91,4 +102,19 @@ FAULTS = [
     Fault("disk", "a follower's disk is full", "follower", _fill_disk),
     Fault("loss", "5 % of all packets are lost", "all", _lose_packets),
     Fault("nat", "a NAT forgets the applications' connections", "all", _forget_connections),
+]
+
+
+def _with_route(route: Route, *names: str) -> Iterator[Fault]:
+    faults = {fault.name: fault for fault in _DIRECT_FAULTS}
+    for name in names:
+        description = f"{faults[name].description}, and a client {route.value}"
+        yield replace(faults[name], name=f"{route.name.lower()}-{name}", description=description, route=route)
+
+
+FAULTS = [
+    *_DIRECT_FAULTS,
+    *_with_route(Route.HAPROXY, "leader", "follower", "follower-in", "disk"),
+    *_with_route(Route.SINGLE, "leader", "leader-out", "nat"),
+    *_with_route(Route.STRANDED, "follower", "follower-in"),
 ]

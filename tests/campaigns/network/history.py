@@ -49,11 +49,13 @@ class History:
     def of(self, kind: str, process: str | None = None) -> list[Event]:
         return [event for event in self._events if event.kind == kind and process in (None, event.process)]
 
-    def lagging(self, since: float) -> list[str]:
-        """Return what has not yet worked from start to end after a moment."""
+    def lagging(self, since: float, excused: str | None = None) -> list[str]:
+        """Return what has not yet worked from start to end after a moment, except in the process ``excused``."""
         delivered = {event.text for event in self.of("delivery")}
         found = [f"delivery of {one.text}" for one in self._published(until=since) if one.text not in delivered]
         for process in self._applications:
+            if process == excused:
+                continue
             for kind in ("lock", "publish", "term"):
                 if not any(event.began > since for event in self.of(kind, process)):
                     found.append(f"{kind} of {process}")

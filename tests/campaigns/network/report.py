@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from tests.campaigns.network.campaign import Outcome
-from tests.campaigns.network.faults import Fault
+from tests.campaigns.network.faults import Fault, Route
 
 CALL_SECONDS_MAX = 4.0
 READER_SECONDS_MAX = 8.0
@@ -29,6 +29,8 @@ _TABLE = re.compile(r"(?<=<!-- network results -->\n).*?(?=<!-- end -->)", re.DO
 def missed_limits(fault: Fault, outcome: Outcome) -> list[str]:
     """Return the waits that were too long, and the calls that failed although only one member was affected."""
     if fault.affects == "all":
+        return []
+    if fault.route is Route.STRANDED:  # The others may have to wait until that application's leases expire.
         return []
     waits = outcome.disturbances
     slow = [f"{name} took {waits[name]:.1f} s, over {limit:g}" for name, limit in LIMITS.items() if waits[name] > limit]

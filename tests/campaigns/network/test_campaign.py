@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.network.campaign import Outcome
-from tests.campaigns.network.faults import FAULTS
+from tests.campaigns.network.faults import FAULTS, Route
 from tests.campaigns.network.history import Event, History
 from tests.campaigns.network.report import LIMITS, missed_limits
 from tests.campaigns.network.topology import missing_requirement
@@ -51,7 +51,14 @@ def test_lost_message_and_missed_change_are_lagging_until_they_arrive() -> None:
     assert history.disturbances(3, 10) == dict.fromkeys(LIMITS, 0) | {"delivery": 6, "settings": 4}
 
 
-def test_limits_apply_only_while_one_member_is_affected() -> None:
+def test_excused_application_may_lag_but_its_messages_must_arrive() -> None:
+    lagging = History([Event("a", "publish", 1, 2, text="m")], ["a", "b"]).lagging(3, excused="a")
+    assert {"delivery of m", "lock of b"} <= set(lagging)
+    assert "lock of a" not in lagging
+
+
+def test_limits_apply_only_while_every_application_can_reach_a_healthy_member() -> None:
     outcome = Outcome(dict.fromkeys(LIMITS, 5.0), ["a failed call"], [])
     for fault in FAULTS:
-        assert len(missed_limits(fault, outcome)) == (0 if fault.affects == "all" else 3)
+        is_exempt = fault.affects == "all" or fault.route is Route.STRANDED
+        assert len(missed_limits(fault, outcome)) == (0 if is_exempt else 3)

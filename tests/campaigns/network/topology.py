@@ -27,6 +27,7 @@ PROGRAMS = {
     "nft": "nftables",
     "vde_switch": "vde-switch",
     "wirefilter": "vde-wirefilter",
+    "haproxy": "haproxy",
 }
 
 DELAY = "5+1"
