@@ -1,9 +1,9 @@
 """``python -m tests.campaigns.chaos``: the recipes' guarantees under faults; exits with 1 after a violation.
 
 Async and blocking workers use three members through a proxy that drops responses and delivers requests late, while
-workers are killed and paused, leaders are killed, and history is compacted. Service processes are also
-terminated and lose their sessions. Other workers have their calls interrupted at random instants, under threads and
-under gevent.
+workers are killed and paused, leaders are killed, members are frozen, and history is compacted. Service processes are
+also terminated and lose their sessions. Other workers have their calls interrupted at random instants, under threads
+and under gevent.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ A round injects each process fault once, in a seeded order, while the proxy keep
 requests. The ``Service`` processes get their faults at the same time. A round ends when they have recovered and every
 kind of work has made progress, so a slow machine takes longer but checks no less. The seed fixes the faults, not the
 timing of the processes.
+
+Every second round also freezes a member, for longer than a request's timeout. The short form has only the first round.
 """
 
 from __future__ import annotations
@@ -21,8 +23,8 @@ from pathlib import Path
 from random import Random
 
 from recipes import Client, CompactedError, Get, LeaseNotFoundError, OutcomeUnknownError, Queue
-from tests.campaigns.chaos import limits, schedules, service_keys, task_calls
-from tests.campaigns.chaos.history import SERVICE_FAULTS, WORK, DeadLetter, History, Write
+from tests.campaigns.chaos import frozen_member, limits, schedules, service_keys, task_calls
+from tests.campaigns.chaos.history import FROZEN, SERVICE_FAULTS, WORK, DeadLetter, History, Write
 from tests.campaigns.chaos.names import (
     EVENTS,
     FILES,
@@ -86,6 +88,7 @@ TASKS = (*(f"{SERVICE}.{task}" for task in (SHIP, NOTIFY, task_calls.INDEX, task
 PERMANENT = (
     "journal/",
     "interrupted/",
+    frozen_member.PREFIX,
     "fires/",
     "fires.last/",
     "fires.schedule/",
@@ -284,6 +287,8 @@ class Campaign:
             "leader killed": self._kill_leader,
             "compaction": self._compact,
         }
+        if self._history.rounds % 2:
+            faults[FROZEN] = self._freeze_member
         await self._inject(faults, self._rng)
 
     async def _disturb_services(self) -> None:
@@ -384,6 +389,9 @@ class Campaign:
         await self._wait(self._rng.uniform(0.2, 1.5))
         leaders[0].start(wait=False)
         await asyncio.to_thread(leaders[0].wait_ready, PATIENCE_SECONDS)
+
+    async def _freeze_member(self) -> None:
+        await frozen_member.freeze(self._rng.choice(self._members), self._cluster.endpoints, self._history)
 
     async def _compact(self) -> None:
         revision = (await self._kv.range("journal/")).revision

@@ -40,6 +40,10 @@ WORK = (
 SERVICE_FAULTS = ("service killed", "service paused", "service terminated", "session revoked")
 FAULTS = ("worker killed", "worker paused", "leader killed", "compaction", DROPPED, LATE, *SERVICE_FAULTS)
 
+FROZEN = "member frozen"
+HELD_WRITE = "write executed after a freeze"
+"""A fault of every second round, and the evidence that the member has executed what it held."""
+
 
 @dataclass(frozen=True, slots=True)
 class Write:

@@ -37,6 +37,7 @@ BUSY_READS = 25
 """Enough for a client to open its second connection."""
 
 POLL_SECONDS = 0.2
+WRITE_TIMEOUT_SECONDS = 5.0
 
 
 class InterruptedWorker(Worker):
@@ -45,11 +46,12 @@ class InterruptedWorker(Worker):
     def __init__(self, endpoints: str, events: str, slow_endpoints: str, style: str, seed: str) -> None:
         super().__init__(endpoints, events, INTERRUPTED, style, seed)
         self._kv = sync.Client(endpoints)
-        self._slow_kv = sync.Client(slow_endpoints)
+        self._slow_kv = sync.Client(slow_endpoints, timeout=WRITE_TIMEOUT_SECONDS)
         self._name = f"interrupted/{seed}"
         self._shared = self._semaphore()
         self._inside: set[Any] = set()
         self._values = map(str, itertools.count())
+        self._timed_out_writes = 0
         self._is_idle = False
 
     def run(self) -> None:
@@ -184,7 +186,7 @@ class InterruptedWorker(Worker):
     def _write(self, limit: TimeLimit) -> None:
         """Interrupt a write that the network delays, write again, and see which of the two stays."""
         kv = self._slow_kv
-        key = f"{self._name}/{SLOW}"
+        key = f"{self._name}/{SLOW}/{self._timed_out_writes}"
         for _ in range(BUSY_READS):
             kv.get(self._name, serializable=True)
         earlier = self.rng.choice(
@@ -195,10 +197,18 @@ class InterruptedWorker(Worker):
             limit.arm(self._instant(SLOW_SECONDS))
             earlier()
 
-        if not self._interruptible("write", limit, write):
+        began = time.monotonic()
+        try:
+            if not self._interruptible("write", limit, write):
+                return
+            # The later write is to another key, so that it is not delayed as well. Revisions show the order.
+            later = kv.put(f"{self._name}/later", next(self._values)).revision
+        finally:
+            # A write that timed out has no order. A frozen member may apply it at any time, so its key is not reused.
+            has_timed_out = time.monotonic() - began >= WRITE_TIMEOUT_SECONDS
+            self._timed_out_writes += has_timed_out
+        if has_timed_out:
             return
-        # The later write is to another key, so that it is not delayed as well. Revisions show the order.
-        later = kv.put(f"{self._name}/later", next(self._values)).revision
         time.sleep(3 * SLOW_SECONDS)
         try:
             then = kv.range(key, revision=later)
