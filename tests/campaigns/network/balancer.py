@@ -31,6 +31,7 @@ listen members
     balance roundrobin
     option redispatch 1
     timeout connect 500ms
+    timeout check 3s
     timeout client 1h
     timeout server 1h
     option httpchk GET /readyz
