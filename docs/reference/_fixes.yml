@@ -540,6 +540,7 @@
       fix: |
         The next holder may run beside a thread of the cancelled one. Use one of the
         [safe forms](locks.md#cancellation-and-threads). The warning is harmless if the locked code uses no thread.
+        If the function is already shielded, its event loop has shut down before it finished.
     - messages:
         - … failed after its caller was cancelled
       fix: |

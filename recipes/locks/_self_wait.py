@@ -81,9 +81,10 @@ def record_hold(owner: object, context: object, what: str, places: Sequence[Cont
 def enclose_in_holds(owner: object) -> None:
     """Record that the tasks and threads that inherit the current context run under the locks that ``owner`` has now.
 
-    A blocking caller needs this, because its locks are acquired in a copy of its context.
+    A blocking caller needs this, because its locks are acquired in a copy of its context. In an event loop's
+    callback, the owner is None.
     """
-    if (holder := _holders.get(owner)) is not None:
+    if owner is not None and (holder := _holders.get(owner)) is not None:
         _enclose(holder)
 
 

@@ -35,10 +35,16 @@ async def run_shielded(function: Callable[[], Awaitable[object]], held: Held, se
     The function needs a task of its own, so that the timeouts and task groups inside it can still cancel their blocks.
     """
     is_handler = is_handler_of(service)
+    system_exit: SystemExit | None = None
 
     async def run() -> object:
-        with HandlerScope(service, asyncio.current_task()) if is_handler else nullcontext():
-            return await function()
+        nonlocal system_exit
+        try:
+            with HandlerScope(service, asyncio.current_task()) if is_handler else nullcontext():
+                return await function()
+        except SystemExit as error:  # A task that raised it would stop the loop before the caller could handle it.
+            system_exit = error
+            return None
 
     task = asyncio.create_task(with_callers_locks(run()), name=label)
     cancellation: asyncio.CancelledError | None = None
@@ -52,9 +58,13 @@ async def run_shielded(function: Callable[[], Awaitable[object]], held: Held, se
             if not is_lost and held.lost.is_set():
                 is_lost = True
                 task.cancel()
+    if system_exit is not None:
+        raise system_exit
     if cancellation is None:
         return task.result()
-    if not task.cancelled() and (failure := task.exception()) is not None:
+    if task.cancelled():  # The function has not finished, so it may have left a thread behind.
+        raise cancellation
+    if (failure := task.exception()) is not None:
         logger.error("%s failed after its caller was cancelled", label, exc_info=failure)
     setattr(cancellation, _DEFERRED_IN, id(asyncio.current_task()))
     raise cancellation

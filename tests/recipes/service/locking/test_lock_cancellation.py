@@ -127,6 +127,24 @@ async def test_failure_of_a_shielded_function_is_logged_only_after_a_cancellatio
     assert [record.exc_info[0] for record in logged()] == [KeyError]
 
 
+def test_exit_of_a_shielded_function_reaches_its_caller_and_does_not_stop_the_loop(make):
+    @make().locked("x", shield=True)
+    async def leave():
+        sys.exit(3)
+
+    async def main():
+        with pytest.raises(SystemExit, match="3"):
+            await leave()
+
+    asyncio.run(main())
+
+
+def test_loop_shutdown_that_cancels_a_shielded_function_warns(make, logged):
+    work = Work()
+    asyncio.run(work.cancel(make().locked("x", shield=True)(work.run)()))
+    assert [record.args[0] for record in logged()] == ["x"]
+
+
 @pytest.mark.asyncio
 async def test_anyio_does_not_repeat_its_cancellation_during_a_shielded_function(make):
     caller = asyncio.current_task()

@@ -162,6 +162,18 @@ def test_wait_in_a_loop_or_a_thread_that_a_blocking_holder_runs_warns(make, stor
 
 
 @pytest.mark.asyncio
+async def test_from_thread_works_in_another_loops_callback_which_has_no_lock_owner(make):
+    results = []
+
+    async def other_loop():
+        asyncio.get_running_loop().call_soon(lambda: results.append(svc.from_thread(asyncio.sleep(0, "done"))))
+
+    async with make() as svc:
+        await asyncio.to_thread(asyncio.run, other_loop())
+    assert results == ["done"]
+
+
+@pytest.mark.asyncio
 async def test_wait_for_another_holder_does_not_warn(kv: Client, long_wait):
     async with Lock(kv, "x", session=await recipes.Session(kv).open()) as released:
         pass
