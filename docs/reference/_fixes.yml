@@ -950,7 +950,8 @@
         - "… is ambiguous: …"
       fix: |
         Drop the leading zero, quote the value, or
-        [give the field a type](config.md#yaml-values).
+        [give the field a type](config.md#yaml-values). If the model does not accept a name in a base, add the field
+        under its alias.
     - messages:
         - "… was not updated: …"
         - "… cannot be parsed (…): publish a whole document"

@@ -130,16 +130,35 @@ def declared_only(plain: Json, schema: Schema, *, keeps_raw_input: bool = False)
     return visit(plain, FieldType.of(schema))
 
 
-def undeclared_paths(plain: Json, kind: FieldType, path: Path = ()) -> Iterator[Path]:
+def undeclared_paths(plain: Json, kind: FieldType) -> Iterator[Path]:
     """Yield the paths of the fields that the schema does not declare in the variants that a document chooses."""
-    if isinstance(plain, list):
-        for index, item in enumerate(plain):
-            yield from undeclared_paths(item, kind.item(index), (*path, str(index)))
-    elif isinstance(plain, dict):
-        kind = kind.narrowed(plain)
-        for name, value in plain.items():
-            inner = (*path, name)
-            yield from undeclared_paths(value, kind.field(name), inner) if kind.reads(name) else [inner]
+    for path, group, inner in kind.groups_in(plain):
+        yield from ((*path, name) for name in group if not inner.reads(name))
+
+
+def describe_misnamed(base: Json, schema: Schema) -> Iterator[str]:
+    """Yield a warning for each name of a base that release 0.8.0 read as a field, although the model does not."""
+    for path, group, kind in FieldType.of(schema).groups_in(base):
+        for name, field in kind.misnamed_fields(group):
+            accepted = ".".join(field.paths[0])
+            yield f"{'.'.join((*path, name))}: the model does not accept this name; add {accepted} to set that field"
+
+
+def without_extra_values(notes: Sequence[str], base: Json, schema: Schema) -> list[str]:
+    """Return notes on a base's YAML scalars without the values of extra fields, which may be other models' secrets."""
+    extras = tuple(
+        ".".join((*path, name, ""))
+        for path, group, kind in FieldType.of(schema).groups_in(base)
+        for name in group
+        if kind.is_extra(name)
+    )
+
+    def redacted(note: str) -> str:
+        place = note.partition(": ")[0]
+        is_extra = f"{place}.".startswith(extras)
+        return f"{place}: its type is unclear in YAML; quote it, or declare the field" if is_extra else note
+
+    return [redacted(note) for note in notes]
 
 
 def _renamed(group: dict[str, Json], old: Path | None, new: Path | None, synonyms: Sequence[Path]) -> dict[str, Json]:

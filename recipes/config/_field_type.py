@@ -85,13 +85,13 @@ class FieldType:
     Attributes:
         definitions: The schema's ``$defs``.
         variants: The branches of a union, or else the only type.
-        is_discriminated: Whether a tag alone chooses the variant.
+        discriminators: The names of the fields that alone choose the variant, if the union declares any.
         is_raw: Whether a function of the application sees the value, or one around it, before pydantic does.
     """
 
     definitions: dict[str, Json]
     variants: Sequence[_Variant] = ()
-    is_discriminated: bool = False
+    discriminators: Sequence[Json] = ()
     is_raw: bool = False
 
     @classmethod
@@ -120,20 +120,48 @@ class FieldType:
                 shared = {path for others in fields if others != paths for path in others}
                 yield field, [path for path in paths if path not in shared]
 
+    def is_extra(self, name: str) -> bool:
+        """Return whether this group is a model that does not declare a name."""
+        return bool(self._groups) and all(one.is_model and name not in one.declared for one in self._groups)
+
+    def misnamed_fields(self, group: dict[str, Json]) -> Iterator[tuple[str, Field]]:
+        """Yield the fields that a group has only under a name that the model does not accept, with that name."""
+        unset = [field for variant in self._groups for field in variant.fields if field.path_in(group) is None]
+        for field in unset:
+            for name, *inner in decode_paths(_object(field.rules).get(ALIASES_MARK)):
+                if not inner and name in group and self.is_extra(name):
+                    yield name, field
+
+    def groups_in(self, plain: Json, path: Path = ()) -> Iterator[tuple[Path, dict[str, Json], FieldType]]:
+        """Yield each group in a value of this type, with its path and the variants that it chooses."""
+        if isinstance(plain, list):
+            for index, item in enumerate(plain):
+                yield from self.item(index).groups_in(item, (*path, str(index)))
+        elif isinstance(plain, dict):
+            kind = self.narrowed(plain)
+            yield path, plain, kind
+            for name, value in plain.items():
+                yield from kind.field(name).groups_in(value, (*path, name))
+
     # unions
 
     def narrowed(self, group: dict[str, Json]) -> FieldType:
         """Return the type without the variants that a group's tags rule out, unless they rule out all."""
         return replace(self, variants=self._matching_tags(group) or self.variants)
 
-    def are_different_variants(self, first: dict[str, Json], second: dict[str, Json]) -> bool:
+    def are_different_variants(self, weak: dict[str, Json], strong: dict[str, Json]) -> bool:
         """Return whether two partial groups cannot belong to the same variant of a union."""
-        return len(self._groups) > 1 and not set(self._chosen_by(first)) & set(self._chosen_by(second))
+        if len(self._groups) < 2:
+            return False
+        if not self._matching_tags(weak):
+            # This may be a typo, which the model must get to reject, unless the stronger group overrides the tag.
+            weak = {name: value for name, value in weak.items() if name in strong}
+        return not set(self._chosen_by(weak)) & set(self._chosen_by(strong))
 
     def _chosen_by(self, group: dict[str, Json]) -> list[_Variant]:
         """Return the variants that a group may mean. Without a discriminator, its names count as well as its tags."""
         variants = self._matching_tags(group)
-        if self.is_discriminated:
+        if self.discriminators:
             return variants
         known = {one: {name for name in group if self._fits(one, name, group[name])} for one in variants}
         return [one for one in variants if not any(known[one] < names for names in known.values())]
@@ -152,7 +180,8 @@ class FieldType:
         literals: dict[Path, dict[_Variant, frozenset[str]]] = {}
         for variant in self._groups:
             for field in variant.fields:
-                if (path := field.path_in(group)) and (allowed := self._literals(field)):
+                may_be_tag = not self.discriminators or field.name in self.discriminators
+                if may_be_tag and (path := field.path_in(group)) and (allowed := self._literals(field)):
                     literals.setdefault(path, {})[variant] = allowed
         ruled_out: set[_Variant] = set()
         for path, by_variant in literals.items():
@@ -177,7 +206,7 @@ class FieldType:
         return FieldType(
             self.definitions,
             [_Variant(rules) for rules in reached if not self._branches(rules)],
-            is_discriminated=any("discriminator" in rules for rules in reached),
+            discriminators=[name for one in reached if (name := _object(one.get("discriminator")).get("propertyName"))],
             is_raw=self.is_raw or any(RAW_INPUT_MARK in rules for rules in reached),
         )
 

@@ -21,7 +21,15 @@ import pydantic
 
 from kvserver.system.textfile import decode_text
 from recipes.client.types import Json
-from recipes.config._bases import Base, declared_only, merge, sources, undeclared_paths
+from recipes.config._bases import (
+    Base,
+    declared_only,
+    describe_misnamed,
+    merge,
+    sources,
+    undeclared_paths,
+    without_extra_values,
+)
 from recipes.config._field_type import FieldType
 from recipes.config.document import (
     DocumentFormat,
@@ -116,7 +124,8 @@ class Binding(Generic[Model]):
         suppliers = sources(dict(enumerate(plains)), self.own_schema) if forbidden else {}
         own_paths = [path for path, layer in suppliers.items() if layer == len(bases)]
         for path in forbidden:
-            if not any(path[: len(one)] == one[: len(path)] for one in own_paths):
+            is_own = own is not None and has_field(own.plain, path)  # An empty group has no supplier.
+            if not is_own and not any(path[: len(one)] == one[: len(path)] for one in own_paths):
                 merged = with_field(merged, path, None)
         return merged
 
@@ -145,22 +154,26 @@ class Binding(Generic[Model]):
             text = json.dumps(nest(raw)) if format is None else decode_text(raw[b""])
             plain = read_document(text, format or "json")
             if base is not None:
-                plain = self._part_of_base(plain, notes if format == "yaml" else None)
+                plain = self._part_of_base(plain, base.format, notes)
             elif format == "yaml":
                 plain = coerce_scalars(plain, self.own_schema, notes)
         except (ValueError, TypeError, RecursionError) as error:
             raise self._invalid(str(error), self.key if base is None else base.key) from None
         return ParsedDocument(plain, text, format or "json", notes)
 
-    def _part_of_base(self, plain: Json, yaml_notes: ScalarNotes | None) -> Json:
+    def _part_of_base(self, plain: Json, format: DocumentFormat, notes: ScalarNotes) -> Json:
         if not isinstance(plain, dict):
             raise ValueError("a base must be a group of fields")
         part = declared_only(plain, self._raw_input_schema, keeps_raw_input=True)
-        if yaml_notes is None:
-            return part
-        # Notes quote values, and an undeclared field may be the secret of another model.
-        coerce_scalars(declared_only(plain, self.own_schema), self.own_schema, yaml_notes)
-        return coerce_scalars(part, self.own_schema)
+        if format == "yaml":
+            # Notes quote values, and an undeclared field may be the secret of another model.
+            declared = declared_only(plain, self.own_schema)
+            coerce_scalars(declared, self.own_schema, notes)
+            notes.warnings = without_extra_values(notes.warnings, declared, self.own_schema)
+            notes.errors = without_extra_values(notes.errors, declared, self.own_schema)
+            part = coerce_scalars(part, self.own_schema)
+        notes.warnings += describe_misnamed(plain, self.own_schema)
+        return part
 
     @cached_property
     def _raw_input_schema(self) -> dict[str, Json]:
@@ -320,15 +333,20 @@ class Binding(Generic[Model]):
 def _located(location: Path, paths: Sequence[Path]) -> Path:
     """Return the path that the location of an error means, or (). A location also names the variants of unions.
 
+    A validator may have changed the case or the punctuation of the names.
+
     >>> _located(("storage", "ftp", "bucket"), [("bucket",), ("storage", "bucket")])
     ('storage', 'bucket')
     """
 
-    def is_subsequence(path: Path) -> bool:
-        remaining = iter(location)
-        return path[-1] == location[-1] and all(name in remaining for name in path)
+    def normalized(name: str) -> str:
+        return "".join(filter(str.isalnum, name.casefold()))
 
-    return max(filter(is_subsequence, paths), key=len, default=())
+    def is_subsequence(path: Path) -> bool:
+        remaining = map(normalized, location)
+        return normalized(path[-1]) == normalized(location[-1]) and all(normalized(one) in remaining for one in path)
+
+    return max(filter(is_subsequence, paths), key=lambda path: (len(path), path[-1] == location[-1]), default=())
 
 
 def _adapter_of(model: type[Model]) -> pydantic.TypeAdapter[Model]:

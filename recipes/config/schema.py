@@ -188,14 +188,20 @@ def coerce_scalars(document: Json, schema: Schema, notes: ScalarNotes | None = N
 
 
 def _binary_problems(document: Json, schema: Schema) -> list[str]:
-    paths = [path for path, value in walk(document) if isinstance(value, Binary) and not value.is_text]
+    values = {path: value for path, value in walk(document) if isinstance(value, Binary)}
+    if not values:
+        return []
     # A field that the model ignores may hold anything, but a name that the schema lacks could be an alias.
-    ignored = unknown_fields(document, schema) if paths and ALIASES_MARK not in repr(schema) else {}
-    return [
-        f"{_place(path)}: !!binary is supported only for UTF-8 data: remove the tag, and declare pydantic.Base64Bytes"
-        for path in paths
-        if not any(path[: len(one)] == one for one in ignored)
-    ]
+    aliases = [name for path, name in walk(dict(schema)) if ALIASES_MARK in path]
+    ignored = [path for path in unknown_fields(document, schema) if path[-1] not in aliases]
+    errors = []
+    for path, value in values.items():
+        if any(rules.get("format") == "base64" for rules in rules_at(schema, path)):
+            errors.append(f"{_place(path)}: !!binary would be decoded twice in a Base64 field: remove the tag")
+        elif not value.is_text and not any(path[: len(one)] == one for one in ignored):
+            advice = "remove the tag, and declare pydantic.Base64Bytes"
+            errors.append(f"{_place(path)}: !!binary is supported only for UTF-8 data: {advice}")
+    return errors
 
 
 class _SchemaWalker:

@@ -130,3 +130,64 @@ def test_no_warning_quotes_a_field_for_another_model() -> None:
             return data
 
     assert load(Parsed, "pin: 0123", {}, format="yaml").notes[0].warnings == []
+
+
+class Postgres(BaseModel):
+    kind: Literal["postgres"] = "postgres"
+    tls: Literal["off", "verify"] = "off"
+    host: str = "localhost"
+
+
+class MySql(BaseModel):
+    kind: Literal["mysql"] = "mysql"
+    tls: Literal["off", "required"] = "off"
+    host: str = "localhost"
+
+
+TAGGED_DATABASE = Annotated[Postgres | MySql, Field(discriminator="kind")]
+
+
+@pytest.mark.parametrize("union", [TAGGED_DATABASE, Postgres | MySql], ids=["discriminated", "plain"])
+@pytest.mark.parametrize(
+    ("base", "own"),
+    [({"kind": "postgres", "tls": "typo"}, {"kind": "postgres"}), ({"kind": "typo"}, {"host": "a"})],
+    ids=["option", "tag"],
+)
+def test_misspelled_literal_in_a_base_is_rejected_and_not_replaced_by_defaults(union: Any, base: Any, own: Any) -> None:
+    assert isinstance(load(dict[str, union], {"db": base}, {"db": own}), Invalid)
+
+
+def test_only_the_discriminator_chooses_the_variant() -> None:
+    base = {"db": {"tls": "required", "host": "main"}}
+    own = {"db": {"kind": "postgres", "tls": "verify"}}
+    assert load(dict[str, TAGGED_DATABASE], base, own).model == {"db": Postgres(tls="verify", host="main")}
+
+
+class Dashed(BaseModel, extra="forbid"):
+    pool_size: int = 1
+
+    @model_validator(mode="before")
+    @classmethod
+    def normalize(cls, data: Any) -> Any:
+        return {name.lower().replace("-", "_"): value for name, value in data.items()}
+
+
+def test_field_for_another_model_is_ignored_after_a_validator_has_normalized_its_name() -> None:
+    assert load(Dashed, {"pool-size": 2, "SMTP-host": "a"}, {}).model.pool_size == 2
+
+
+def test_forbidden_empty_group_of_the_own_document_is_rejected() -> None:
+    assert isinstance(load(Dashed, {}, {"typo": {}}), Invalid)
+
+
+def test_warning_does_not_quote_an_extra_field_of_a_base() -> None:
+    warnings = load(Broker, "pin: 0123\nmail: {pin: 0123}", {}, format="yaml").notes[0].warnings
+    assert [one.partition(": ")[0] for one in warnings] == ["pin", "mail.pin"]
+    assert not any("123" in one for one in warnings)
+    assert load(Broker, "pin: '0123'", {}, format="yaml").notes[0].warnings == []
+
+
+def test_attribute_name_in_a_base_warns_until_the_base_has_the_alias() -> None:
+    (warning,) = load(Settings, {"host": "a"}, {}).notes[0].warnings
+    assert "add smtp_host" in warning
+    assert load(Settings, {"host": "a", "smtp_host": "a"}, {}).notes[0].warnings == []

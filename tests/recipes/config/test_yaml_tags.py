@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from pydantic import Base64Bytes, BaseModel, SecretBytes
+from pydantic import Base64Bytes, BaseModel, Field, SecretBytes
 
 from recipes import ConfigInvalidError
 from recipes.config._bases import Base
@@ -76,3 +76,19 @@ def test_binary_data_is_a_schema_problem_only_in_a_field_that_the_model_reads() 
 def test_binary_value_in_an_untyped_field_warns() -> None:
     (warning,) = BINDING.parse({b"": b"anything: !!binary aGk="}).notes.warnings
     assert warning.startswith("anything: !!binary gives text")
+
+
+def test_binary_value_is_not_decoded_twice() -> None:
+    with pytest.raises(ConfigInvalidError, match=r"!!binary.*remove the tag"):
+        BINDING.read({b"": b"encoded: !!binary YWJjZA=="})
+    assert BINDING.read({b"": b"encoded: YWJjZA=="}).encoded == b"abcd"
+
+
+def test_model_with_aliases_ignores_binary_data_in_an_unknown_field() -> None:
+    class Aliased(BaseModel, populate_by_name=True):
+        key: bytes = Field(b"", alias="signingKey")
+
+    binding = Binding("c.yaml", Aliased, "yaml")
+    assert binding.read({b"": b"other: !!binary /w=="}) == Aliased()
+    with pytest.raises(ConfigInvalidError, match="!!binary"):
+        binding.read({b"": b"key: !!binary /w=="})
