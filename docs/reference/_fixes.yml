@@ -525,10 +525,30 @@
       fix: |
         The timeout expired, or `--try` failed. `kvctl locks` shows the holder.
     - messages:
-        - … waits for lock …
+        - "…: the caller is waiting for itself"
       fix: |
-        `@svc.locked` is reentrant only within one task, and `asyncio.gather` and `create_task` start new ones. This is
-        harmless if the caller does not wait for the task.
+        Only the locks of a service [reenter each other](locks.md#nested-and-reentrant-locks). Remove the inner lock, or
+        replace the outer one with `svc.lock`. For a `MultiLock`, nest one block for each name, in sorted order.
+    - messages:
+        - "…: the caller is waiting for …, held by the call"
+      fix: |
+        A lock is reentrant only within one task. Under a middleware or a dependency that holds it, remove the lock from
+        the endpoint or the streamed body. In place of `asyncio.gather` or `create_task`, await a locked function
+        directly. The warning is harmless if the holder does not wait for the task.
+    - messages:
+        - a cancellation is releasing lock
+      fix: |
+        The next holder may run beside a thread of the cancelled one. Use one of the
+        [safe forms](locks.md#cancellation-and-threads). The warning is harmless if the locked code uses no thread.
+    - messages:
+        - … failed after its caller was cancelled
+      fix: |
+        A function with `shield=True` raised this exception. Its caller got the cancellation instead.
+    - messages:
+        - … got a value of type …
+      fix: |
+        Two calls with equal arguments may not exclude each other. See
+        [lock names](locks.md#lock-names-and-placeholders), also for how to keep the current name.
     - messages:
         - "kv_service: kv and sync_kv are not in the namespace of …"
       fix: |
@@ -792,6 +812,11 @@
         A handler ignores cancellation, or blocks a thread, and may overlap with the next attempt. Give its calls
         timeouts. `run(timeout=)` abandons such handlers.
     - messages:
+        - … is still running, but its keys proceed because …
+      fix: |
+        A consumer group [gave up on a call](pubsub.md#timeouts) that may still write. Check the data of its keys after it has
+        ended. Give the handler's own requests a timeout that is shorter than `timeout=`, or pass `max_tries=None` to wait for it.
+    - messages:
         - …; to store it once
         - the history of topic … could not be read before the timeout
       fix: |
@@ -950,8 +975,7 @@
         - "… is ambiguous: …"
       fix: |
         Drop the leading zero, quote the value, or
-        [give the field a type](config.md#yaml-values). If the model does not accept a name in a base, add the field
-        under its alias.
+        [give the field a type](config.md#yaml-values).
     - messages:
         - "… was not updated: …"
         - "… cannot be parsed (…): publish a whole document"
@@ -1261,6 +1285,7 @@
         - cancelled by the caller
         - the call has ended
         - the client was closed
+        - … was closed before the condition was met
         - configuration … is closed
         - the watch was closed before it had started
         - the subscription was closed before it had started
@@ -1307,16 +1332,31 @@
         - "no lease was granted: …"
         - no lease was granted in … s
         - "the write was not sent: another put of this key is still in flight"
-        - … has the value that was put
       fix: |
-        A `put` with `ttl` or `if_absent` met an outage. Only after the last may the key have been written. Then a value
-        that is unique to the caller proves that the write was its own.
+        A `put` with `ttl` or `if_absent` met an outage. The key was not written, so it is safe to repeat the call.
     - messages:
         - "topic …: this process may have missed broadcasts: …"
         - "…: … failed, and is not retried"
       fix: |
         Whatever the [broadcasts](pubsub.md#broadcasts) maintain in this process may be stale; pass `on_gap=` to
         rebuild it.
+    - messages:
+        - "…: this member has no handler for …, but member … has"
+        - "…: the last member with a handler for … has left"
+      fix: |
+        The members of a group [declare different kinds](pubsub.md#add-or-remove-a-kind-in-a-rolling-deploy). Finish the
+        deploy, and then retry the group's dead letters. The second warning is expected if the deploy removes the kind.
+        Otherwise restore the handler, and replay the ignored messages with `kvctl topics seek`.
+    - messages:
+        - "…: member … does not record its kinds"
+      fix: |
+        Upgrade every member of the group before you publish a new [kind](pubsub.md#kinds). If the deploy adds no kind, or
+        the member comes from `Topic.consume`, there is nothing to do.
+    - messages:
+        - "topic …: replay=True has no effect on a broadcast"
+      fix: |
+        Remove `replay=True`. Load the process's initial state from its source, or read the retained messages with
+        `Topic.subscribe(replay=True)`.
     - messages:
         - topic names have no wildcards or placeholders
       fix: |
@@ -1434,7 +1474,8 @@
         - "serving unhealthy: …"
       fix: |
         Half of the members or more are down or partitioned from this one. **Do not delete any data directory.**
-        [Restore the quorum](../troubleshooting.md#quorum-lost).
+        [Restore the quorum](../troubleshooting.md#quorum-lost). If the other members work, the one that responds with
+        "no leader" may be [stale](server.md#stale-members); its log and its `/health` name the cause.
 
 - heading: "### Member unreachable"
   fixes:
@@ -1569,6 +1610,11 @@
         - "--log-outputs=…: …"
       fix: |
         Check the log file's directory. After SIGHUP the old file stays in use.
+    - messages:
+        - dropped … log lines because their reader did not keep up
+      fix: |
+        The program that reads the server's output, such as a log collector, stopped reading. Repair it, or log to a
+        file with `--log-outputs`.
 
 - heading: "### Unbounded growth"
   introduction: |

@@ -124,6 +124,9 @@ def declared_only(plain: Json, schema: Schema, *, keeps_raw_input: bool = False)
         for field, synonyms in kind.synonyms():
             names = [path for path in synonyms if len(path) == 1]
             value = _renamed(value, field.path_in(value), (field.name,), names)
+        # Unlike the own document, a base may use the attribute's name of an aliased field, as it could in 0.8.0.
+        main_names = kind.attribute_names(value)
+        value = {main_names.get(name, name): inner for name, inner in value.items()}
         keeps_all = keeps_raw_input and kind.is_raw
         return {name: visit(inner, kind.field(name)) for name, inner in value.items() if keeps_all or kind.reads(name)}
 
@@ -134,14 +137,6 @@ def undeclared_paths(plain: Json, kind: FieldType) -> Iterator[Path]:
     """Yield the paths of the fields that the schema does not declare in the variants that a document chooses."""
     for path, group, inner in kind.groups_in(plain):
         yield from ((*path, name) for name in group if not inner.reads(name))
-
-
-def describe_misnamed(base: Json, schema: Schema) -> Iterator[str]:
-    """Yield a warning for each name of a base that release 0.8.0 read as a field, although the model does not."""
-    for path, group, kind in FieldType.of(schema).groups_in(base):
-        for name, field in kind.misnamed_fields(group):
-            accepted = ".".join(field.paths[0])
-            yield f"{'.'.join((*path, name))}: the model does not accept this name; add {accepted} to set that field"
 
 
 def without_extra_values(notes: Sequence[str], base: Json, schema: Schema) -> list[str]:

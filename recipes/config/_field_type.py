@@ -124,14 +124,6 @@ class FieldType:
         """Return whether this group is a model that does not declare a name."""
         return bool(self._groups) and all(one.is_model and name not in one.declared for one in self._groups)
 
-    def misnamed_fields(self, group: dict[str, Json]) -> Iterator[tuple[str, Field]]:
-        """Yield the fields that a group has only under a name that the model does not accept, with that name."""
-        unset = [field for variant in self._groups for field in variant.fields if field.path_in(group) is None]
-        for field in unset:
-            for name, *inner in decode_paths(_object(field.rules).get(ALIASES_MARK)):
-                if not inner and name in group and self.is_extra(name):
-                    yield name, field
-
     def groups_in(self, plain: Json, path: Path = ()) -> Iterator[tuple[Path, dict[str, Json], FieldType]]:
         """Yield each group in a value of this type, with its path and the variants that it chooses."""
         if isinstance(plain, list):
@@ -142,6 +134,16 @@ class FieldType:
             yield path, plain, kind
             for name, value in plain.items():
                 yield from kind.field(name).groups_in(value, (*path, name))
+
+    def attribute_names(self, group: dict[str, Json]) -> dict[str, str]:
+        """Map each name that the model does not accept for an aliased field to its main name, if the field is unset."""
+        names = {}
+        for field in (field for variant in self._groups for field in variant.fields):
+            for name, *inner in decode_paths(_object(field.rules).get(ALIASES_MARK)):
+                is_declared = any(name in variant.declared for variant in self._groups)
+                if not inner and not is_declared and field.path_in(group) is None:
+                    names[name] = field.name
+        return names
 
     # unions
 

@@ -24,7 +24,6 @@ from recipes.client.types import Json
 from recipes.config._bases import (
     Base,
     declared_only,
-    describe_misnamed,
     merge,
     sources,
     undeclared_paths,
@@ -172,7 +171,6 @@ class Binding(Generic[Model]):
             notes.warnings = without_extra_values(notes.warnings, declared, self.own_schema)
             notes.errors = without_extra_values(notes.errors, declared, self.own_schema)
             part = coerce_scalars(part, self.own_schema)
-        notes.warnings += describe_misnamed(plain, self.own_schema)
         return part
 
     @cached_property

@@ -22,7 +22,7 @@ from recipes._base.lazy_module import LazyModule
 from recipes.client.event_loops.concurrency import prepare_for_late_patch
 from recipes.primitives.partitioner.partitioner import PARTITIONS_MAX
 from recipes.primitives.rate_limiter.limit import Limit, OnOutage
-from recipes.pubsub.arguments import Publishable, to_payload, topic_name
+from recipes.pubsub.arguments import DEFAULT_REPLAY, Publishable, to_payload, topic_name
 from recipes.pubsub.retention_policy import MESSAGES_KEPT, RetentionPolicy
 from recipes.pubsub.subscriber import Resync
 from recipes.pubsub.topic import SHARDS
@@ -283,7 +283,7 @@ class BaseService(Generic[Enqueued]):
         concurrency: int = 1,
         timeout: float | timedelta | None = None,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
-        replay: bool = True,
+        replay: bool = DEFAULT_REPLAY,
         on_dead_letter: Callable[[hints.DeadLetter], object] | None = None,
         pool: str = DEFAULT_POOL,
         broadcast: bool = False,
@@ -306,7 +306,8 @@ class BaseService(Generic[Enqueued]):
                 while the later messages of its key wait. Invalid and rejected messages are still dead-lettered.
             retry_delay: Seconds before the first retry; each further delay is four times as long.
             concurrency: How many messages are handled concurrently in each process. Those with one key stay in order.
-            timeout: Seconds after which an attempt fails. Defaults to no limit.
+            timeout: Seconds after which an attempt fails. A plain handler still holds its keys until it returns.
+                Defaults to no limit.
             keep: How long dead letters are kept; None keeps them forever.
             replay: Whether a new group starts at the oldest retained message instead of the next one.
             on_dead_letter: Called at least once with each ``DeadLetter``.
@@ -318,13 +319,15 @@ class BaseService(Generic[Enqueued]):
             on_gap: Called if this process may have missed a message, or if the function failed on one. It may take a
                 ``Resync``. This requires ``broadcast``.
             retry_on: The exceptions to retry; any other dead-letters the message immediately. Defaults to all. A
-                timeout is a ``TimeoutError``. A message whose process died is always redelivered.
+                timeout is a ``TimeoutError``, but is always retried with ``max_tries=None``. A message whose process
+                died is always redelivered.
             match: The field that names a message's kind, such as ``"kind"``. The function gets the kinds that its
                 model declares there, with a ``Literal`` or an enum. Several functions may then share the topic and the
-                group, and a key's order holds across them. Other kinds are acknowledged without a call.
+                group, and a key's order holds across them. A kind that no live member declares is ignored.
             batch: Pass a list of up to this many waiting messages, as ``list[Model]`` or ``list[Delivery]``. A batch
                 never waits to fill. One that fails is split, and only a message that fails alone uses an attempt.
         """
+        from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
         from recipes.service.declarations.broadcasts import broadcast_decorator
         from recipes.service.declarations.subscriptions import declare_subscription
 
@@ -346,7 +349,7 @@ class BaseService(Generic[Enqueued]):
             }
             if unusable := ", ".join(f"{option}=" for option, given in is_given.items() if given):
                 raise TypeError(f"a broadcast reaches every process once, without a consumer group: remove {unusable}")
-            return broadcast_decorator(self._runtime, topic, on_gap, timeout, is_prefix=prefix)
+            return broadcast_decorator(self._runtime, topic, on_gap, timeout, is_prefix=prefix, replay=replay)
         if prefix:
             raise TypeError(
                 "prefix=True needs broadcast=True, because a consumer group reads one topic; to share the work "
@@ -354,11 +357,7 @@ class BaseService(Generic[Enqueued]):
             )
         if on_gap is not None:
             raise TypeError("on_gap= needs broadcast=True; the messages that a consumer group loses are logged")
-        return partial(
-            declare_subscription,
-            self._runtime,
-            self._topics,
-            topic=topic,
+        options = SubscriptionOptions(
             group=self.name if group is None else group,
             max_tries=max_tries,
             retry_delay=retry_delay,
@@ -372,6 +371,7 @@ class BaseService(Generic[Enqueued]):
             match=match,
             batch=batch,
         )
+        return partial(declare_subscription, self._runtime, self._topics, topic, options)
 
     def cron(
         self,
@@ -450,16 +450,28 @@ class BaseService(Generic[Enqueued]):
 
     @overload
     def locked(  # type: ignore[overload-overlap]
-        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: Literal[False] = False
+        self,
+        name: str,
+        *,
+        timeout: float | timedelta | None = None,
+        limit: int = 1,
+        skip: Literal[False] = False,
+        shield: bool = False,
     ) -> LockedDecorator: ...
 
     @overload
     def locked(
-        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: bool
+        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: bool, shield: bool = False
     ) -> SkippingDecorator: ...
 
     def locked(
-        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: bool = False
+        self,
+        name: str,
+        *,
+        timeout: float | timedelta | None = None,
+        limit: int = 1,
+        skip: bool = False,
+        shield: bool = False,
     ) -> LockedDecorator | SkippingDecorator:
         """Run the decorated function under a distributed lock.
 
@@ -479,12 +491,15 @@ class BaseService(Generic[Enqueued]):
                 change the limit with a deploy. While the old and the new code both run, the larger limit applies.
             skip: If the lock is taken, return None without calling the function. The call returns immediately, unless
                 you also pass a ``timeout``. An unreachable cluster still raises ``ClientError``.
+            shield: If the caller is cancelled, let an async function finish before the lock is released and the
+                cancellation is raised. Use it if the function passes work to a thread, as ``sync_to_async`` does.
+                Losing the lock still cancels the function. A plain function always finishes.
         """
         if not isinstance(name, str) or not name:
             raise TypeError('@locked takes a lock name: write @svc.locked("orders/{order_id}")')
         if skip and timeout is None:
             timeout = 0
-        spec = LockSpec(self._runtime, "@locked", name, timeout, limit, skip)
+        spec = LockSpec(self._runtime, "@locked", name, timeout, limit, skips=skip, shields=shield)
         return cast(LockedDecorator, Locker(spec, self._lock_type))
 
     def register(
@@ -512,7 +527,8 @@ class BaseService(Generic[Enqueued]):
                 stands for this machine's address.
             check: The health check. The instance is listed only while it passes. ``"tcp"`` checks that the port accepts
                 connections. A URL, or a path such as ``"/healthz"``, must respond with 2xx. A function must return
-                True, or a response object with a status below 400. None disables the check.
+                True, or a response object with a status below 400. None disables the check. If a path responds with 3xx
+                or 4xx, the check also tries the service's name as the ``Host`` header, which is what callers send.
             drain: Seconds that callers get to stop choosing the instance before its port closes.
             metadata: Key-value labels.
             tags: Tags that callers can filter by.

@@ -143,7 +143,7 @@ class Runtime:
         self.workload = workload
         self.is_blocking = is_blocking
         self.expose = expose
-        self.group_overrides: Mapping[str, object] = {}
+        self.group_overrides: Mapping[str, Any] = {}
         self.uses: set[RecipeUse] = set()
         self.declarations = Declarations(name)
         self.broadcasts: dict[str, Broadcast] = {}
@@ -364,11 +364,13 @@ class Runtime:
             shared = self.host.shared_session if run.loops is not None and run.loops.has_handlers else None
             lease = None if run.announcer is None else run.announcer.lease
             run.reader_records = [config_internals.reader_record(one, self.name, shared, lease) for one in self.configs]
-        if shared is not None:
-            await first_of(self._wait_for_session(shared, deadline), run.hurried.wait(), run.ended.wait())
+        if shared is not None and workload is not None:
+            await first_of(self._wait_for_handlers(shared, workload, deadline), run.hurried.wait(), run.ended.wait())
 
-    async def _wait_for_session(self, shared: SharedSession, deadline: float) -> None:
-        """Wait briefly for the handlers' lease, so that ``health().ok`` is true when the start returns."""
+    async def _wait_for_handlers(self, shared: SharedSession, workload: Workload, deadline: float) -> None:
+        """Wait briefly for the handlers' lease, so that ``health().ok`` is true after the start, and for new kinds."""
+        # Both steps share a round trip, because the lease was requested when the service was opened.
+        await running.wait_for_kinds(workload.select(self.declarations))
         with suppress(TimeoutError):
             async with asyncio.timeout(max(deadline - now(), SESSION_SECONDS_MIN)):
                 await self._request_lease(shared)

@@ -20,7 +20,9 @@ from recipes._core.handler_runner import Runner
 from recipes._core.stop_signal import AttemptStoppedError
 from recipes._core.telemetry import BatchTrace
 from recipes._core.tracebacks import format_traceback
+from recipes.client.lease_clock import now
 from recipes.errors import SessionLostError
+from recipes.pubsub.consumer_group._batch_pacing import BatchPacing
 from recipes.pubsub.consumer_group._delivery import Delivery, GroupAttempt, reason_text
 from recipes.pubsub.consumer_group.shard import Shard
 from recipes.pubsub.keys import KEY_DIGITS
@@ -103,6 +105,12 @@ class Batch:
         shard, (first, *_) = next(iter(self.parts.items()))
         return BatchTrace({**shard.fields, "message_id": first.id, "attempt": shard.tries(first) + 1}, self.messages)
 
+    def unsettled(self) -> dict[Shard, list[Message]]:
+        """Return the valid messages that the handler has neither acknowledged nor rejected."""
+        deliveries = list(self._deliveries.values())  # the handler's thread may be adding some
+        ended = {one.message.id for one in deliveries if one._settled and one.give_back is None} | self._invalid.keys()
+        return {shard: [one for one in part if one.id not in ended] for shard, part in self.parts.items()}
+
     def succeed(self) -> None:
         """Acknowledge the messages. Raises as :meth:`_settle` does."""
         self._settle(None)
@@ -172,26 +180,51 @@ class BatchAttempt(GroupAttempt[Batch]):
 
     Args:
         is_retried: Returns whether a message that has failed alone with an exception gets another attempt.
+        pacing: Learns the outcome.
     """
 
     def __init__(
-        self, runner: Runner[Any], handler: Handler[Batch], batch: Batch, is_retried: Callable[[Exception], bool]
+        self,
+        runner: Runner[Any],
+        handler: Handler[Batch],
+        batch: Batch,
+        is_retried: Callable[[Exception], bool],
+        pacing: BatchPacing,
     ) -> None:
         super().__init__(runner, handler, batch)
         self.trace = batch.trace
         self._is_retried = is_retried
+        self._pacing = pacing
         for shard in batch.parts:
             shard.add_attempt(self)
 
     def _has(self, message_id: str) -> bool:
         return any(message.id == message_id for message in self.item.messages)
 
+    @property
+    def _is_alone(self) -> bool:
+        return len(self.item.messages) == 1
+
+    def _unsettled(self) -> dict[Shard, list[Message]]:
+        return self.item.unsettled()
+
     async def _settle(self, failure: BaseException | None) -> None:
-        if failure is not None:
-            with suppress(SessionLostError):  # the handler's exception is more useful
-                self.item.fail(failure, is_retried=not isinstance(failure, Exception) or self._is_retried(failure))
+        if failure is None:
+            return
+        shard = next(iter(self.item.parts))
+        is_retried = not isinstance(failure, Exception) or self._is_always_retried(shard) or self._is_retried(failure)
+        if len(self.item.messages) > 1 and not self._skipped and not self._is_drained:
+            if self._has_timed_out:
+                self._pacing.timed_out(len(self.item.messages))
+            if is_retried:  # Any other exception blames a message, so waiting would not help.
+                self._pacing.failed(self._runner.loop.time(), shard.settings.retry_delay())
+        with suppress(SessionLostError):  # the handler's exception is more useful
+            self.item.fail(failure, is_retried=is_retried)
 
     def _ack_later(self) -> bool:
+        timeout = self._handler.timeout
+        count = sum(map(len, self.item.parts.values()))
+        self._pacing.succeeded(count, (now() - self._began_at) / timeout if timeout else 0)
         try:
             self.item.succeed()
         except SessionLostError as error:

@@ -11,15 +11,16 @@ from typing import Any, TypeVar
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.loggers import get_logger
-from recipes._core._return_signal import ReturnSignal
+from recipes._core._return_signal import Returnable
 from recipes._core.attempt import Attempt, Handler
 from recipes._core.handler_runner import Runner
-from recipes._core.stop_signal import AttemptStoppedError
+from recipes._core.stop_signal import AttemptStoppedError, StopReason
 from recipes._core.telemetry import AttemptTrace
 from recipes._core.tracebacks import format_traceback, without_frames
 from recipes.client.cancellation import closing
 from recipes.client.txn import Compare
 from recipes.errors import RecipeError, SessionLostError
+from recipes.pubsub.consumer_group._overdue_call import OverdueCall
 from recipes.pubsub.consumer_group.shard import Shard
 from recipes.pubsub.subscriber import Message
 
@@ -41,7 +42,7 @@ def reason_text(show: Callable[[object], str], reason: object) -> str:
         return f"{type(reason).__name__} ({show.__name__}() raised {type(error).__name__})"
 
 
-class Delivery:
+class Delivery(Returnable):
     """A message delivered to this member. Created by :class:`GroupSubscriber`.
 
     ``async with delivery:`` acknowledges the message when the body succeeds, and commits that in the background. If the
@@ -53,27 +54,19 @@ class Delivery:
         group: The consumer group's name.
     """
 
+    _is_acknowledged = False
+
     def __init__(self, shard: Shard, message: Message, tries: int) -> None:
         self.message = message
         self.tries = tries
         self.group: str = shard.fields["group"]
         self._shard = shard
         self._settled = False
-        self._is_acknowledged = False  # by the handler itself
 
     @cached_property
     def _trace(self) -> AttemptTrace:
         fields = {**self._shard.fields, "message_id": self.message.id, "attempt": self.tries + 1}
         return AttemptTrace(fields, self.message)
-
-    @cached_property
-    def _return_signal(self) -> ReturnSignal:
-        return ReturnSignal()
-
-    def _signal_return(self, *, final: bool = False) -> None:
-        """Tell the inbox that the handler has returned the message. After its own ack, that has no effect."""
-        if not self._is_acknowledged:
-            self._return_signal.set(final=final)
 
     @any_thread
     def guard(self) -> Compare:
@@ -187,6 +180,9 @@ class GroupAttempt(Attempt[T]):
     _skipped = ""
     """The id of the message for which an operator has stopped it."""
 
+    _is_drained = False
+    _overdue: OverdueCall | None = None
+
     def skip(self, message_id: str) -> None:
         """End the attempt as a timeout would, if it has this message."""
         if self._has(message_id) and not self._has_ended and self._signal.reason is None:
@@ -196,7 +192,43 @@ class GroupAttempt(Attempt[T]):
     def withdraw(self) -> None:
         """Do nothing: only a prefetched attempt waits before it starts."""
 
+    def stop(self, reason: StopReason) -> None:
+        self._is_drained |= reason is StopReason.DRAIN
+        super().stop(reason)
+
+    def abandon(self, _: object = None) -> None:
+        """End a stopped attempt. After a timeout, its function keeps the keys for as long as it runs."""
+        if self._has_timed_out and not self._has_ended and not self._is_drained:
+            self._overdue = OverdueCall(self._runner, self.trace, self._handler.timeout, is_alone=self._is_alone)
+            self._overdue.hold(self._unsettled())
+        super().abandon()
+
+    async def _conclude(self, failure: BaseException | None) -> None:
+        await super()._conclude(failure)
+        if self._overdue is not None:  # only now, since a dead letter has freed the keys already
+            self._overdue.wait()
+
+    def _returned_late(self) -> None:
+        if self._overdue is not None:
+            self._overdue.returned()
+
+    @property
+    def _has_timed_out(self) -> bool:
+        return self._signal.reason is StopReason.TIMEOUT
+
+    def _is_always_retried(self, shard: Shard) -> bool:
+        """With ``max_tries=None`` the caller has chosen order, so ``retry_on`` does not apply to a timeout."""
+        return self._has_timed_out and shard.settings.tries is None
+
+    @property
+    def _is_alone(self) -> bool:
+        return True
+
     def _has(self, message_id: str) -> bool:
+        raise NotImplementedError
+
+    def _unsettled(self) -> dict[Shard, list[Message]]:
+        """Return the messages that are still in flight."""
         raise NotImplementedError
 
     def _timeout_error(self) -> Exception:
@@ -219,6 +251,16 @@ class DeliveryAttempt(GroupAttempt[T]):
 
     def _has(self, message_id: str) -> bool:
         return self._delivery.message.id == message_id
+
+    def _unsettled(self) -> dict[Shard, list[Message]]:
+        delivery = self._delivery
+        return {} if delivery._settled else {delivery._shard: [delivery.message]}
+
+    async def _recover_or_report(self, error: Exception) -> bool:
+        if not self._is_always_retried(self._delivery._shard):
+            return await super()._recover_or_report(error)
+        self._report(error)
+        return False
 
     async def _settle(self, failure: BaseException | None) -> None:
         await self._delivery._exit(failure)

@@ -4,43 +4,37 @@
                                                 ^                 | failed           ^
                                                 +-- release_due --+--> dead ---------+
 
-Ordering: messages with the same key share their first 8 hexadecimal digits and are delivered sequentially, in order. No
-other message waits for a slow message or a retry. A batch may hold several consecutive messages of a key, and the key
-is free again when the last of them has left it.
+Each of its parts keeps one rule, and :class:`Backlog` moves the messages between them:
 
-A member may have been killed by a poison message, and any message that it may have had in flight could be the one. The
-next attempt of each is counted in the record before it is delivered, and needs the consent of
-:mod:`recipes._core.crash_isolation`. The shard's other messages do not wait for that.
+- ``ReadBuffer``: messages are read ahead in whole revisions, up to a limit in bytes;
+- ``DeliveryWindow``: the record says how far its owner may have delivered;
+- ``KeyQueues``: one key's messages leave in order;
+- ``CrashSuspects``: after a crash, an attempt is stored before it starts;
+- ``AttemptCounts``: a failed attempt survives a takeover;
+- ``PendingOffsets``: the offset never passes an unsettled message.
 
 This module must not use the event loop, the clock or the store.
 """
 
 from __future__ import annotations
 
-import math
-from bisect import bisect_left, insort_left
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from heapq import heapify, heappop, heappush
-from itertools import accumulate, groupby, islice
-from operator import attrgetter
 
-from recipes._core.crash_isolation import Suspicion
+from recipes.pubsub.consumer_group._attempt_counts import AttemptCounts
+from recipes.pubsub.consumer_group._batch_room import BatchRoom
+from recipes.pubsub.consumer_group._crash_suspects import Admit, CrashSuspects
+from recipes.pubsub.consumer_group._delivery_window import DeliveryWindow
+from recipes.pubsub.consumer_group._key_queues import KeyQueues, Take, remove_by_id
+from recipes.pubsub.consumer_group._pending_offsets import PendingOffsets
+from recipes.pubsub.consumer_group._read_buffer import ReadBuffer
 from recipes.pubsub.consumer_group.offsets import LEFT_MAX, Failure, ShardProgress
-from recipes.pubsub.keys import KEY_DIGITS
 from recipes.pubsub.subscriber import Message
 
 FAILING_MAX = 100
 """Maximum messages awaiting a retry before the shard pauses. If all messages fail, the cause lies elsewhere."""
-
-AHEAD_MIN = 16
-AHEAD_MAX = 512
-"""Messages delivered ahead of the committed record. The window grows for fast handlers, so that they do not wait for
-commits, and shrinks for slow ones, because after a crash all these messages are suspects. It has room for at least
-one batch.
-"""
 
 PREFETCH_BYTES = 8 * 1024 * 1024
 """Prefetched bytes at which reading pauses. A group's shards share them equally, so they bound each member."""
@@ -51,19 +45,11 @@ WAITING_BYTES = 32 * 1024 * 1024
 SHARES_MAX = 32
 """With more shards than this, the shares shrink no further."""
 
-MESSAGE_BYTES = 300
-"""The memory of a prefetched message besides its value and headers."""
-
-BATCH_BYTES_MAX = 8 * 1024 * 1024
-"""Payload bytes at which a batch takes no further message."""
-
 SKIPPED = "an operator skipped it"
 """The error in the dead letter of a skipped message."""
 
 ERROR_CHARS_MAX = 1000
 """Maximum length of the error of a message that awaits a retry."""
-
-_OFFSET = attrgetter("offset")
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,50 +62,6 @@ class PendingLetter:
     traceback: str = ""
 
 
-class BatchRoom:
-    """The room that is left in a batch, while a member collects it from its shards.
-
-    Attributes:
-        size: The number of messages that the batch may have.
-        count: The number that it has.
-    """
-
-    __slots__ = ("_bytes", "count", "size")
-
-    def __init__(self, size: int) -> None:
-        self.size = size
-        self.count = 0
-        self._bytes = 0
-
-    @property
-    def is_full(self) -> bool:
-        """Whether no further message fits."""
-        return self.count >= self.size
-
-    def add(self, message: Message, size_max: int) -> bool:
-        """Count a message that may be in a batch of up to ``size_max``. Return False if it does not fit."""
-        if self.count >= self.size or self.count >= size_max:
-            return False
-        self.count += 1
-        self._bytes += len(message.value)
-        if self._bytes >= BATCH_BYTES_MAX:
-            self.size = self.count
-        elif size_max < self.size:
-            self.size = size_max
-        return True
-
-    def take_from(self, queue: deque[Message]) -> list[Message]:
-        """Remove and count as many of a queue's first messages as fit, if none of them limits the size."""
-        sizes = [len(message.value) for message in islice(queue, self.size - self.count)]
-        totals = list(accumulate(sizes, initial=self._bytes))
-        count = min(len(sizes), bisect_left(totals, BATCH_BYTES_MAX))
-        self.count += count
-        self._bytes = totals[count]
-        if self._bytes >= BATCH_BYTES_MAX:
-            self.size = self.count
-        return [queue.popleft() for _ in range(count)]
-
-
 class Backlog:
     """The owner's state of a shard's messages: prefetched, in flight, failing, or processed out of order.
 
@@ -130,112 +72,68 @@ class Backlog:
 
     Attributes:
         shards: The group's number of shards.
-        prefetch_bytes: This shard's share of :data:`PREFETCH_BYTES`.
-        is_full: Whether reading has to pause: from a full prefetch buffer until it is half empty.
-        admitted: How many messages have left the prefetch buffer.
         may_deliver: False if nothing has changed since :meth:`take` returned None.
         in_flight: The messages being processed, by id.
         dead: Messages to be dead-lettered. Call :meth:`dead_lettered` after removing one.
         postponed: Dead letters that a full store rejected; see :meth:`postpone`.
         ended: Settled revived messages, whose keys are deleted with the next commit; see :meth:`forget`.
-        settled: The offset of each settled message. The caller clears it.
     """
 
     def __init__(self, progress: ShardProgress, *, tries_max: int, batch: int = 1) -> None:
         shares = min(progress.shards or 1, SHARES_MAX)
-        self.prefetch_bytes = PREFETCH_BYTES // shares
-        self.is_full = False
         self.may_deliver = False
         self.in_flight: dict[str, Message] = {}
         self.dead: deque[PendingLetter] = deque()
         self.postponed: deque[PendingLetter] = deque()
         self.ended: deque[Message] = deque()
-        self.settled: list[int] = []
-        self._done = {offset: set(ids) for offset, ids in progress.done.items()}
-        """The settled messages of revisions that have several, until the whole revision is committed."""
+        self.shards = progress.shards
+        self._buffer = ReadBuffer(PREFETCH_BYTES // shares, progress.offset)
+        self._window = DeliveryWindow(batch)
+        self._queues = KeyQueues(progress.due, WAITING_BYTES // shares)
+        self._attempts = AttemptCounts(progress, tries_max)
+        self._suspects = CrashSuspects(progress, self._attempts)
+        self._offsets = PendingOffsets(progress)
         self._revived: dict[tuple[str, int], Message] = {}
         self._knows_revived = False
-        self._tries_max = tries_max
-        self._taken_over_at = math.inf
-        self._tries = dict(progress.tries)
-        self._failure = progress.failure
-        self._through = progress.reached
-        self._position = progress.offset
-        self.shards = progress.shards
-        self._left = dict.fromkeys(progress.left, 0)
-        """Unsettled message counts by revision, oldest first. 0 for revisions in the record that are not read yet."""
-        self._known_through = self._through
-        self._unread = deque(progress.left)
-        self._read: deque[list[Message]] = deque()
-        self._read_bytes = 0
-        self._free: deque[Message] = deque()
-        self._behind: dict[str, deque[Message]] = {}
-        self._followers: dict[str, int] = {}
-        """By key, how many of its messages are in a batch besides the first."""
-        self._batch = batch
-        self._size_limits: dict[str, int] = {}
-        """By id, the largest batch for a message whose last batch has failed."""
         self._skips: dict[str, int] = {}
         """The offsets of the messages that an operator wants dead-lettered, by id."""
-        self._open = 0
-        self._due = dict(progress.due)
-        self._retries: list[tuple[float, str, int, Message]] = []
-        """A heap of the messages that wait for their due time."""
-        self._waiting_bytes = 0
-        self._waiting_bytes_max = WAITING_BYTES // shares
-        self.admitted = 0
-        self._admitted_stored = 0
-        self._died = progress.owner != 0
-        self._guessing = self._died and not progress.alone
-        if progress.alone:  # it was the only message in flight
-            self._tries[progress.alone] = self._tries.get(progress.alone, 0) + 1
-        self._suspects_ahead = progress.ahead
-        self._ahead_min = max(AHEAD_MIN, min(batch, LEFT_MAX))
-        self._ahead_max = max(AHEAD_MAX, 2 * self._ahead_min)
-        self._ahead = self._ahead_min
-        self._after_crash = set(self._tries) if self._died else set()
-        self._suspects: dict[str, bool] = {}
-        """The messages whose next attempt is counted in advance, and whether they may have been in a crash."""
-        self._uncounted: deque[Message] = deque()
-        self._isolated: list[Message] = []
-        """The suspect or batch of suspects whose attempt is being counted, until it is delivered."""
-        self._counted: frozenset[str] = frozenset()
-        self._counted_stored = self._counted
-        self._written = (self._counted, 0, self._ahead)
-        self._unseen = set(self._tries)
 
     def taken_over(self, revision: int) -> None:
         """Record that the first result of :meth:`progress` was committed. Earlier owners left before ``revision``."""
-        self._taken_over_at = revision
+        self._suspects.taken_over_at = revision
         self.stored()
 
     # reading
 
     def read(self, messages: list[Message], position: int = 0) -> None:
         """Add the messages of the next revisions. There are no others up to the revision ``position``."""
-        self._read.extend([list(together) for _, together in groupby(messages, _OFFSET)])
-        self._read_bytes += _memory_of(messages)
-        self.is_full = self._read_bytes >= self.prefetch_bytes
-        self._position = position
+        self._buffer.add(messages, position)
         self.may_deliver = True
+
+    @property
+    def prefetch_bytes(self) -> int:
+        """This shard's share of :data:`PREFETCH_BYTES`."""
+        return self._buffer.bytes_max
+
+    @property
+    def is_full(self) -> bool:
+        """Whether reading has to pause."""
+        return self._buffer.is_full
 
     @property
     def has_unread(self) -> bool:
         """Whether the record lists revisions that were not found yet. After a trim or a split, some never are."""
-        return bool(self._unread)
+        return self._offsets.has_unread
 
     def _skip_to_position(self) -> None:
         """Move past the revisions without messages, and forget the messages that were deleted."""
-        revision = self._position
-        if not self._read:
-            self._forget_before(revision + 1)
-            if not self._left:
-                self._through = max(self._through, revision)
-            if revision >= self._taken_over_at and self._knows_revived:
-                for message_id in self._unseen:
-                    del self._tries[message_id]
-                    self._due.pop(message_id, None)
-                self._unseen.clear()
+        revision = self._buffer.position
+        if not self._buffer.revisions:
+            self._offsets.advance_to(revision)
+            if revision >= self._suspects.taken_over_at and self._knows_revived:
+                self._suspects.forget_deleted()
+                for message_id in self._attempts.forget_unseen():
+                    self._queues.due.pop(message_id, None)
 
     def revive(self, messages: Iterable[Message], *, are_all: bool) -> None:
         """Add revived dead letters, skipping those that are already known.
@@ -250,9 +148,8 @@ class Backlog:
             if (message.id, message.offset) in self._revived:
                 continue
             self._revived[message.id, message.offset] = message
-            self._unseen.discard(message.id)
-            if self._may_be_handed_out(message, has_crashed=message.id in self._after_crash):
-                self._enqueue([message])
+            self._attempts.see([message])
+            self._queue_suspect(message, is_revived=True)
         self._knows_revived = are_all
         self._apply_skips()
         self.may_deliver = True
@@ -265,50 +162,41 @@ class Backlog:
         """Tell a revived message from the topic's own copy, which a seek or a conversion may deliver too."""
         return bool(self._revived) and self._revived.get((message.id, message.offset)) is message
 
-    def _forget_before(self, revision: int) -> None:
-        """Drop pending revisions that were trimmed and so will never be read."""
-        while self._unread and self._unread[0] < revision:
-            del self._left[self._unread.popleft()]
-
     # delivery
 
-    def take(self, admit: Callable[[Message, Suspicion], bool]) -> Message | None:
-        """Return the next message to process, or None if there is none or the shard waits for a commit.
-
-        Args:
-            admit: Returns whether a suspect may start. If so, it is delivered after the next commit.
-        """
+    def take(self, admit: Admit) -> Message | None:
+        """Return the next message to process, or None if there is none or the shard waits for a commit."""
         self.may_deliver = False
-        if self._isolated:
-            return self._take_isolated()[0] if self._is_isolated_counted else None
+        if self._suspects.isolated:
+            return self._take_isolated()[0] if self._suspects.may_start else None
         message = self._next_free(admit)
         if message is None:
             return None
-        if message.id in self._suspects:
-            self._isolated = [message]
+        if message.id in self._suspects.marked:
+            self._suspects.isolate([message])
             return None
         self.in_flight[message.id] = message
         self.may_deliver = True
         return message
 
-    def take_batch(self, room: BatchRoom, admit: Callable[[Message, Suspicion], bool]) -> list[Message]:
+    def take_batch(self, room: BatchRoom, admit: Admit) -> list[Message]:
         """Like :meth:`take`, for as many messages as fit. Each key's messages are in order."""
-        if self._isolated:  # they are a batch of their own
-            self.may_deliver = self._is_isolated_counted
-            if room.count or not self._is_isolated_counted:
+        if self._suspects.isolated:  # they are a batch of their own
+            self.may_deliver = self._suspects.may_start
+            if room.count or not self._suspects.may_start:
                 return []
-            room.count = room.size = len(self._isolated)
+            room.count = room.size = len(self._suspects.isolated)
             return self._take_isolated()
         first = self._next_free(admit)
         self.may_deliver = first is not None
         if first is None:
             return []
-        if first.id in self._suspects:
-            self._isolated = self._with_other_suspects(first, admit)
+        if first.id in self._suspects.marked:
+            self._suspects.isolate(self._with_other_suspects(first, room.capacity), is_batch=True)
             return []
         joins = partial(self._joins, room)
         if not joins(first):
-            self._free.appendleft(first)
+            self._queues.free.appendleft(first)
             return []
         messages = self._gather(first, room, room.take_from if self._is_calm else partial(_take_while, joins))
         self.in_flight.update({message.id: message for message in messages})
@@ -317,96 +205,72 @@ class Backlog:
     @property
     def _is_calm(self) -> bool:
         """Whether no pending message has failed, is a suspect or is revived, so that a batch need not check each."""
-        has_history = self._tries or self._due or self._size_limits or self._suspects or self._revived
-        return not has_history and not self._died
+        has_history = self._attempts.tries or self._queues.has_restrictions or self._suspects.marked or self._revived
+        return not has_history and not self._suspects.expects_more
 
     @property
     def may_prefetch(self) -> bool:
         """Whether the handler is quick, no message is in flight, and the next one could be returned without harm."""
-        is_quick = self._ahead > self._ahead_min
+        is_quick = self._window.size > self._window.size_min
         return is_quick and not self.in_flight and not self._skips and self._is_calm
 
     @property
     def has_isolated(self) -> bool:
         """Whether an attempt is counted, or about to be, and has not been delivered."""
-        return bool(self._isolated)
-
-    @property
-    def _is_isolated_counted(self) -> bool:
-        return all(message.id in self._counted_stored for message in self._isolated)
+        return bool(self._suspects.isolated)
 
     def _take_isolated(self) -> list[Message]:
-        messages = self._isolated
-        self._isolated = []
+        messages = self._suspects.start()
         self.in_flight.update({message.id: message for message in messages})
         self.may_deliver = True
         return messages
 
-    def _gather(
-        self, first: Message, room: BatchRoom, take: Callable[[deque[Message]], list[Message]]
-    ) -> list[Message]:
+    def _gather(self, first: Message, room: BatchRoom, take: Take) -> list[Message]:
         """Return a batch: the first message of as many keys as possible, and then the messages behind those."""
-        heads = [first, *take(self._free)]
-        while not room.is_full and not self._free and self._admit_next(room.size - room.count):
-            heads += take(self._free)
-        followers: list[Message] = []
-        for head in heads:
-            if room.is_full:
-                break
-            key = head.id[:KEY_DIGITS]
-            if self._behind[key] and (taken := _take_distinct(take, self._behind[key], head)):
-                self._followers[key] = len(taken)
-                followers += taken
-        self._waiting_bytes -= sum([len(message.value) for message in followers])
-        return heads + followers
+        heads = [first, *take(self._queues.free)]
+        while not room.is_full and not self._queues.free and self._admit_next(room.size - room.count):
+            heads += take(self._queues.free)
+        return heads + self._queues.take_followers(heads, room, take)
 
     def _joins(self, room: BatchRoom, message: Message) -> bool:
         """Count a message as part of a batch, if it may be delivered now and fits."""
         message_id = message.id
-        if message_id in self._due or message_id in self._suspects:
+        if self._queues.must_wait(message) or message_id in self._suspects.marked:
             return False
         # A revived message runs alone, because the topic's own copy, with the same id, may be next to it.
-        return room.add(message, 1 if self._is_revived(message) else self._size_limits.get(message_id, room.size))
+        return room.add(
+            message, 1 if self._is_revived(message) else self._queues.size_limits.get(message_id, room.size)
+        )
 
-    def _with_other_suspects(self, first: Message, admit: Callable[[Message, Suspicion], bool]) -> list[Message]:
-        """Return a batch of messages whose attempts are counted in advance. Most crashes are not a message's fault."""
-        room = BatchRoom(self._batch)
+    def _with_other_suspects(self, first: Message, size: int) -> list[Message]:
+        """Return a batch of up to ``size`` suspects. Most crashes are not a message's fault."""
+        suspects = self._suspects
+        queues = self._queues
+        room = BatchRoom(size)
 
-        def may_share(message: Message) -> bool:
-            return message.id not in self._due and self._suspicion(message) is not Suspicion.SUSPECT
+        def fits(message: Message) -> bool:
+            return room.add(message, suspects.size_limit(message, queues.size_limits.get(message.id, size)))
 
         def joins(message: Message) -> bool:
-            if message.id not in self._suspects or message.id in self._counted or not may_share(message):
-                return False
-            if not room.add(message, room.size) or not admit(message, self._suspicion(message)):
-                return False
-            self._counted |= {message.id}
-            return True
+            return suspects.may_join(first, message) and not queues.must_wait(message) and fits(message)
 
-        if not may_share(first):
-            return [first]
-        room.add(first, room.size)
-        self._free.extendleft(reversed(self._uncounted))
-        self._uncounted.clear()
+        fits(first)
+        queues.free.extendleft(reversed(suspects.waiting))
+        suspects.waiting.clear()
         return self._gather(first, room, partial(_take_while, joins))
 
-    def _next_free(self, admit: Callable[[Message, Suspicion], bool]) -> Message | None:
+    def _next_free(self, admit: Admit) -> Message | None:
         while True:
-            if self._uncounted and admit(self._uncounted[0], self._suspicion(self._uncounted[0])):
-                self._counted |= {self._uncounted[0].id}
-                return self._uncounted.popleft()
-            if self._free:
-                message = self._free.popleft()
-                if message.id in self._due:  # it failed at the previous owner
-                    self._await_retry(message)
-                elif message.id in self._suspects:
-                    self._uncounted.append(message)
-                else:
+            if self._suspects.waiting and (message := self._suspects.next_admitted(admit)) is not None:
+                return message
+            if (message := self._queues.take()) is not None:
+                if message.id not in self._suspects.marked:
                     return message
+                self._suspects.waiting.append(message)
                 continue
             # Admitting messages costs less in bulk. Only a fast handler widens the window, so a slow one gets them one
             # by one. So does a failing one, to pause at exactly FAILING_MAX.
-            if not self._admit_next(1 if self._retries else self._ahead // self._ahead_min):
+            if not self._admit_next(1 if self._queues.retries else self._window.size // self._window.size_min):
                 return None
 
     def _admit_next(self, wanted: int = 1) -> bool:
@@ -415,47 +279,33 @@ class Backlog:
         Returns:
             False if there is none, or it has to wait.
         """
-        read = self._read
+        read = self._buffer.revisions
         if not read:
             return False
-        self._forget_before(read[0][0].offset)
-        window = self._ahead - (self.admitted - self._admitted_stored)
+        self._offsets.forget_before(read[0][0].offset)
+        window = self._window.room
         if self.is_stopped or window <= 0:
             return False
-        is_inherited = self._died or read[0][0].offset <= self._known_through
-        wanted = 1 if is_inherited else min(wanted, window, LEFT_MAX - self._open)
-        revisions = []
-        while read and wanted > 0:
-            revisions.append(read.popleft())
-            wanted -= len(revisions[-1])
-        messages = [message for together in revisions for message in together]
-        self._read_bytes -= _memory_of(messages)
-        if self._read_bytes <= self.prefetch_bytes // 2:
-            self.is_full = False
+        is_inherited = self._suspects.expects_more or read[0][0].offset <= self._offsets.inherited_through
+        wanted = 1 if is_inherited else min(wanted, window, LEFT_MAX - self._offsets.unsettled)
+        revisions, messages = self._buffer.take(wanted)
         if is_inherited:
             self._admit_inherited(messages)
         else:
-            self._track(revisions)
-            self._enqueue(messages)
+            self._track(revisions, messages)
+            self._queues.add(messages)
         if self._skips and any(message.id in self._skips for message in messages):
             self._apply_skips()
         return True
 
-    def _suspicion(self, message: Message) -> Suspicion:
-        if not self._suspects[message.id]:
-            return Suspicion.NONE
-        tries = self.tries(message)
-        return Suspicion.after(max(1, tries), is_last=tries + 1 >= self._tries_max)
-
     def is_counted(self, message_id: str) -> bool:
-        """Return whether a crash would cost a message an attempt that was counted in advance."""
-        return message_id in self._counted or message_id in self._counted_stored
+        """Return whether the call that begins with this message is counted in advance, also if only in the store."""
+        return self._suspects.is_counted(message_id)
 
     @property
     def must_be_stored(self) -> bool:
         """Whether messages are waiting for a commit."""
-        ahead = self.admitted - self._admitted_stored
-        return ahead >= self._ahead // 2 or self._counted != self._counted_stored or self.has_more
+        return self._window.is_half_used or self._suspects.must_be_stored or self.has_more
 
     @property
     def has_more(self) -> bool:
@@ -465,98 +315,75 @@ class Backlog:
     @property
     def is_stopped(self) -> bool:
         """Whether prefetched messages are held back because too many earlier ones are unfinished."""
-        has_too_many = self._open >= LEFT_MAX or len(self._retries) >= FAILING_MAX
-        return (has_too_many or self._waiting_bytes >= self._waiting_bytes_max) and bool(self._read)
+        has_too_many = self._offsets.unsettled >= LEFT_MAX or len(self._queues.retries) >= FAILING_MAX
+        return (has_too_many or self._queues.is_full) and bool(self._buffer.revisions)
+
+    @property
+    def admitted(self) -> int:
+        """How many messages have left the read buffer."""
+        return self._window.admitted
 
     @property
     def failing(self) -> int:
         """The number of messages that wait for a retry."""
-        return len(self._retries)
+        return len(self._queues.retries)
+
+    @property
+    def returned(self) -> int:
+        """Like :attr:`failing`, with the waiting messages of the batches that have failed."""
+        return len((self._queues.size_limits.keys() | self._queues.due.keys()) - self.in_flight.keys())
 
     def longest_key_queue(self) -> Sequence[Message]:
         """Return the waiting messages of the ordering key that has the most."""
-        return max(self._behind.values(), key=len, default=())
+        return self._queues.longest()
 
     def _admit_inherited(self, messages: list[Message]) -> None:
         """Admit a revision that an earlier owner may have handled, or may have had in flight when it died."""
         offset = messages[0].offset
-        if self._unread and self._unread[0] == offset:
-            self._unread.popleft()
-            messages = [message for message in messages if message.id not in self._done.get(offset, ())]
-            if not messages:  # after a split, the pending ones are in another shard
-                del self._left[offset]
-                return
-        elif offset <= self._known_through:
-            return  # processed by a previous owner
-        self._track([messages])
-        if self._died and offset > self._known_through:
-            self._died = self._suspects_ahead > 0 and offset <= self._taken_over_at
-            self._suspects_ahead -= len(messages)
-        self._enqueue([message for message in messages if not self._died or self._examine(message)])
-
-    def _track(self, revisions: list[list[Message]]) -> None:
-        """Record the messages of consecutive revisions as pending."""
-        count = 0
-        for messages in revisions:
-            offset = messages[0].offset
-            size = len(messages)
-            self._left[offset] = size
-            count += size
-            if size > 1:
-                self._done.setdefault(offset, set())
-            if self._unseen:
-                self._unseen.difference_update(message.id for message in messages)
-        self._through = max(self._through, offset)
-        self._open += count
-        self.admitted += count
-
-    def _enqueue(self, messages: list[Message]) -> None:
-        """Queue messages for delivery, each behind the earlier messages with the same key."""
+        messages = self._offsets.inherit(messages)
+        if not messages:
+            return
+        self._track([messages], messages)
+        if offset > self._offsets.inherited_through:
+            self._suspects.pass_unrecorded(messages)
+        if not self._suspects.expects_more:
+            self._queues.add(messages)
+            return
         for message in messages:
-            key = message.id[:KEY_DIGITS]
-            if key in self._behind:
-                self._behind[key].append(message)
-                self._waiting_bytes += len(message.value)
-            else:
-                self._behind[key] = deque()
-                self._free.append(message)
+            self._queue_suspect(message, is_revived=False)
 
-    def _examine(self, message: Message) -> bool:
-        """Check a message that may have crashed the previous owner. Return whether to redeliver it."""
-        if not self._may_be_handed_out(message, has_crashed=True):
-            return False
-        if self._guessing:
-            self._guessing = False
-            # Usually the oldest in flight. Guess only once, and never use up a message's last attempt.
-            if message.id not in self._tries and self._tries_max > 1:
-                self._tries[message.id] = 1
-        return True
+    def _track(self, revisions: list[list[Message]], messages: list[Message]) -> None:
+        """Record consecutive revisions as pending. ``messages`` has all their messages."""
+        self._offsets.track(revisions)
+        self._window.admitted += len(messages)
+        self._attempts.see(messages)
 
-    def _may_be_handed_out(self, message: Message, *, has_crashed: bool) -> bool:
-        """Mark a message as a suspect. Dead-letter it and return False if it has no attempts left."""
-        tries = self._tries.get(message.id, 0)
-        if tries < self._tries_max:
-            self._suspects[message.id] = has_crashed
-            return True
-        self._due.pop(message.id, None)
-        self.dead.append(PendingLetter(message, tries, "the members that handled it died"))
-        return False
+    def _queue_suspect(self, message: Message, *, is_revived: bool) -> None:
+        """Queue a message whose attempt has to be stored in advance, or dead-letter it if it has none left."""
+        tries = self.tries(message)
+        if tries < self._attempts.tries_max:
+            self._suspects.mark(message, is_revived=is_revived)
+            self._queues.add([message])
+        else:
+            self._suspects.clear(message.id)
+            self._queues.due.pop(message.id, None)
+            self.dead.append(PendingLetter(message, tries, "the members that handled it died"))
 
     # settling
 
     def tries(self, message: Message) -> int:
         """Return the number of failed attempts of a message."""
-        return self._tries.get(message.id, 0)
+        return self._attempts.tries.get(message.id, 0)
 
     def tried(self, times: int) -> str | None:
         """Return the id of a pending message that has failed at least so many times, if there is one."""
-        return next((message_id for message_id, tries in self._tries.items() if tries >= times), None)
+        return next((message_id for message_id, tries in self._attempts.tries.items() if tries >= times), None)
 
     def done(self, message: Message) -> None:
         """Mark a message as processed."""
         self._let_go(message)
         self._settle(message)
-        self._next_behind(message)
+        self._queues.finish(message)
 
     def all_done(self, messages: list[Message]) -> None:
         """Like :meth:`done`, for the messages of a batch. Hot: the ``coordination`` benchmark covers it."""
@@ -566,61 +393,33 @@ class Backlog:
             return
         for message in messages:
             del self.in_flight[message.id]
-            self._settle_offset(message)
-            self._next_behind(message)
+            self._offsets.settle(message)
+            self._queues.finish(message)
         self.may_deliver = True
 
     def failed(self, message: Message, reason: str, *, due: float, final: bool = False, traceback: str = "") -> None:
         """Count a failed attempt. The message is delivered again from the time ``due``, or moves to ``dead``."""
         self._let_go(message)
-        tries = self._tries.get(message.id, 0) + 1
-        self._tries[message.id] = tries
-        if final or tries >= self._tries_max:
+        tries = self._attempts.count(message.id)
+        if final or tries >= self._attempts.tries_max:
             self.dead.append(PendingLetter(message, tries, reason, traceback))
-            self._next_behind(message)
+            self._queues.finish(message)
             return
-        self._failure = Failure(message.id, reason[:ERROR_CHARS_MAX], traceback)
-        self._due[message.id] = due
-        self._size_limits[message.id] = 1
-        if not self._return_behind(message):
-            self._await_retry(message)
+        self._attempts.failure = Failure(message.id, reason[:ERROR_CHARS_MAX], traceback)
+        self._queues.retry(message, due)
         self._apply_skips()
-
-    def _await_retry(self, message: Message) -> None:
-        heappush(self._retries, (self._due[message.id], message.id, message.offset, message))
-        self._waiting_bytes += len(message.value)
 
     def release_due(self, now: float) -> float:
         """Queue the retries that are due for delivery. Return when the next one is due."""
-        while self._retries and self._retries[0][0] <= now:
-            message = heappop(self._retries)[-1]
-            del self._due[message.id]
-            self._waiting_bytes -= len(message.value)
-            self._free.appendleft(message)
-            self.may_deliver = True
-        return self._retries[0][0] if self._retries else math.inf
+        self.may_deliver |= self._queues.release_due(now)
+        return self._queues.next_due
 
     def requeue(self, message: Message, *, batch_max: int | None = None) -> None:
         """Queue a message for redelivery without counting an attempt, in a batch of at most ``batch_max``."""
-        self._let_go(message)
-        if batch_max is not None:
-            self._size_limits[message.id] = batch_max
-        if not self._return_behind(message):
-            self._free.appendleft(message)
+        # A batch that has failed may not have reached its poison message.
+        self._let_go(message, stays_suspect=batch_max is not None)
+        self._queues.requeue(message, batch_max)
         self._apply_skips()
-
-    def _return_behind(self, message: Message) -> bool:
-        """Queue a message behind those of its key that are still in its batch. Return False if there are none.
-
-        A batch has to return its messages newest first.
-        """
-        key = message.id[:KEY_DIGITS]
-        if key not in self._followers:
-            return False
-        self._drop_follower(key)
-        self._behind[key].appendleft(message)
-        self._waiting_bytes += len(message.value)
-        return True
 
     def dead_lettered(self, message: Message) -> None:
         """Record that a message from ``dead`` is written as a dead letter in the next commit."""
@@ -629,69 +428,53 @@ class Backlog:
     def postpone(self, letter: PendingLetter) -> None:
         """Undo :meth:`dead_lettered`: the message stays pending in the record, but does not hold up the shard."""
         self.postponed.append(letter)
-        message = letter.message
-        if self._is_revived(message):
-            return
-        self.settled.remove(message.offset)
-        self._done.get(message.offset, set()).discard(message.id)
-        if message.offset in self._left:
-            self._left[message.offset] += 1
-            return
-        self._left = dict(sorted([*self._left.items(), (message.offset, 1)]))
+        if not self._is_revived(letter.message):
+            self._offsets.postpone(letter.message)
 
     def resume(self, count: int) -> None:
         """Move up to ``count`` postponed letters back to ``dead``."""
         for _ in range(min(count, len(self.postponed))):
             letter = self.postponed.popleft()
             if not self._is_revived(letter.message):
-                self._open += 1
+                self._offsets.resume()
             self.dead.append(letter)
 
-    def _let_go(self, message: Message) -> None:
+    def _let_go(self, message: Message, *, stays_suspect: bool = False) -> None:
         del self.in_flight[message.id]
         self.may_deliver = True
-        if message.id in self._suspects:
-            del self._suspects[message.id]
-            self._counted -= {message.id}
+        if message.id in self._suspects.marked:
+            self._suspects.end_call(message.id)
+            if not stays_suspect:
+                self._suspects.clear(message.id)
 
     def _settle(self, message: Message) -> None:
-        if self._tries or self._size_limits:
-            self._tries.pop(message.id, None)
-            self._size_limits.pop(message.id, None)
+        if self._attempts.tries or self._queues.size_limits:
+            self._attempts.forget(message.id)
+            self._queues.size_limits.pop(message.id, None)
         if self._revived and self._is_revived(message):
             self.ended.append(message)
         else:
-            self._settle_offset(message)
+            self._offsets.settle(message)
 
-    def _settle_offset(self, message: Message) -> None:
-        offset = message.offset
-        self._open -= 1
-        self.settled.append(offset)
-        if offset in self._done:
-            self._done[offset].add(message.id)
-        left = self._left[offset] - 1
-        if left:
-            self._left[offset] = left
-        else:
-            del self._left[offset]
+    # calls that outlive their timeout
 
-    def _next_behind(self, message: Message) -> None:
-        key = message.id[:KEY_DIGITS]
-        if key in self._followers:
-            self._drop_follower(key)
+    def hold_keys(self, messages: list[Message]) -> None:
+        """Deliver nothing with the keys of these in-flight messages, however they end, until :meth:`free_keys`."""
+        self._queues.hold(messages)
+        self._suspects.keep_split(messages)
+
+    def free_keys(self, messages: list[Message]) -> None:
+        """Undo :meth:`hold_keys`."""
+        self._queues.end_hold(messages)
+        self.may_deliver = True
+
+    def count_timeout(self, message: Message, reason: str) -> None:
+        """Count an attempt of a failed message that waits for its own call. After the last, it moves to ``dead``."""
+        if message.id not in self._attempts.tries:  # its handler settled it just as the call timed out
             return
-        behind = self._behind[key]
-        if behind:
-            self._waiting_bytes -= len(behind[0].value)
-            # The oldest free message goes first, so a member with one slot handles a shard in the order of publication.
-            insort_left(self._free, behind.popleft(), key=_OFFSET)
-        else:
-            del self._behind[key]
-
-    def _drop_follower(self, key: str) -> None:
-        self._followers[key] -= 1
-        if not self._followers[key]:
-            del self._followers[key]
+        tries = self._attempts.count(message.id)
+        if tries >= self._attempts.tries_max and self._withdraw(message.id) is not None:
+            self.dead.append(PendingLetter(message, tries, reason))
 
     # skipping
 
@@ -708,31 +491,21 @@ class Backlog:
     def _apply_skips(self) -> None:
         for message_id in self._skips:
             if (message := self._withdraw(message_id)) is not None:
-                self._suspects.pop(message_id, None)
-                self._due.pop(message_id, None)
                 self.dead.append(self._skipped_letter(message))
                 self.may_deliver = True
 
     def _withdraw(self, message_id: str) -> Message | None:
-        """Remove and return a message that waits for its key, for a slot or for its retry."""
-        behind = self._behind.get(message_id[:KEY_DIGITS])
-        if behind is None:
-            return None
-        if (message := _remove(behind, message_id)) is not None:
-            self._waiting_bytes -= len(message.value)
-            return message
-        message = _remove(self._free, message_id) or _remove(self._uncounted, message_id)
-        if retry := next((retry for retry in self._retries if retry[1] == message_id), None):
-            self._retries.remove(retry)
-            heapify(self._retries)
-            message = retry[-1]
-            self._waiting_bytes -= len(message.value)
+        """Remove and return a message that waits to be delivered."""
+        message = self._queues.withdraw(message_id)
+        if message is None and (message := remove_by_id(self._suspects.waiting, message_id)) is not None:
+            self._queues.finish(message)
         if message is not None:
-            self._next_behind(message)
+            self._suspects.clear(message_id)
+            self._queues.due.pop(message_id, None)
         return message
 
     def _skipped_letter(self, message: Message) -> PendingLetter:
-        failure = self._failure
+        failure = self._attempts.failure
         if failure is None or failure.id != message.id:
             return PendingLetter(message, self.tries(message), SKIPPED)
         return PendingLetter(message, self.tries(message), f"{SKIPPED}; last error: {failure.error}", failure.traceback)
@@ -742,11 +515,11 @@ class Backlog:
         if not self._skips or not self._knows_revived:
             return []
         letters = (letter.message for letter in (*self.dead, *self.postponed))
-        pending = {message.id for message in (*self.in_flight.values(), *self._isolated, *letters)}
+        pending = {message.id for message in (*self.in_flight.values(), *self._suspects.isolated, *letters)}
         return [
             message_id
             for message_id, offset in self._skips.items()
-            if offset <= self._through and offset not in self._unread and message_id not in pending
+            if self._offsets.has_reached(offset) and message_id not in pending
         ]
 
     def forget_skips(self, message_ids: Iterable[str]) -> None:
@@ -756,6 +529,11 @@ class Backlog:
 
     # committing
 
+    @property
+    def settled(self) -> list[int]:
+        """The offset of each settled message. The caller clears it."""
+        return self._offsets.settled
+
     def progress(self, owner: int) -> ShardProgress:
         """Return the record to commit.
 
@@ -763,52 +541,31 @@ class Backlog:
             owner: The fencing token of the shard's owner, or 0 when releasing the shard.
         """
         self._skip_to_position()
-        used = self.admitted - self._admitted_stored
-        ahead = self._ahead
-        if used >= ahead // 2:
-            ahead = min(2 * ahead, self._ahead_max)
-        elif used < ahead // 8:
-            ahead = max(ahead // 2, self._ahead_min)
-        counted = self._counted if owner else frozenset()  # a member that releases the shard has not crashed
-        tries = self._tries | {message_id: self._tries.get(message_id, 0) + 1 for message_id in counted}
-        self._written = (counted, self.admitted, ahead)
-        left = tuple(self._left)
-        offset = left[0] - 1 if left else self._through
-        if self._failure is not None and self._failure.id not in self._tries:
-            self._failure = None
-        ahead = ahead if owner else 0
-        due = {message_id: time for message_id, time in self._due.items() if message_id in tries}
-        done = {revision: frozenset(ids) for revision, ids in self._done.items() if ids and revision in self._left}
-        return ShardProgress(
-            offset,
-            left,
-            self._through,
-            tries,
-            owner,
-            ahead=ahead,
-            failure=self._failure,
+        ahead = self._window.next_size()
+        tries, split = self._suspects.record(releases=not owner)
+        due = {message_id: time for message_id, time in self._queues.due.items() if message_id in tries}
+        return replace(
+            self._offsets.progress(),
+            tries=tries,
+            split=split,
+            owner=owner,
+            ahead=ahead if owner else 0,
+            failure=self._attempts.failure,
             due=due,
             shards=self.shards,
-            done=done,
             obeys_controls=bool(owner),
         )
 
     def forget_failure(self) -> None:
         """Omit the latest failure from the record, because the store has no room for it."""
-        self._failure = None
+        self._attempts.failure = None
 
     def stored(self) -> None:
         """Record that the last result of :meth:`progress` was committed."""
-        self._counted_stored, self._admitted_stored, self._ahead = self._written
-        self._done = {offset: ids for offset, ids in self._done.items() if offset in self._left}
+        self._suspects.stored()
+        self._window.stored()
+        self._offsets.stored()
         self.may_deliver = True
-
-
-def _remove(queue: deque[Message], message_id: str) -> Message | None:
-    message = next((message for message in queue if message.id == message_id), None)
-    if message is not None:
-        queue.remove(message)
-    return message
 
 
 def _take_while(joins: Callable[[Message], bool], queue: deque[Message]) -> list[Message]:
@@ -816,25 +573,3 @@ def _take_while(joins: Callable[[Message], bool], queue: deque[Message]) -> list
     while queue and joins(queue[0]):
         taken.append(queue.popleft())
     return taken
-
-
-def _take_distinct(
-    take: Callable[[deque[Message]], list[Message]], queue: deque[Message], head: Message
-) -> list[Message]:
-    """Take the messages behind ``head``, up to the first that repeats an id.
-
-    A batch's messages are tracked by id. An id can be published again once retention has deleted its message, which
-    a member may still hold.
-    """
-    taken = take(queue)
-    ids = {head.id}
-    for place, message in enumerate(taken):
-        if message.id in ids:
-            queue.extendleft(reversed(taken[place:]))
-            return taken[:place]
-        ids.add(message.id)
-    return taken
-
-
-def _memory_of(messages: list[Message]) -> int:
-    return sum([MESSAGE_BYTES + len(message.value) + len(message._metadata) for message in messages])

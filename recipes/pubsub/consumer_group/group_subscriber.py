@@ -133,9 +133,9 @@ class GroupSubscriber(_GroupAdmin, Openable):
         self._is_withdrawn = False
         self._joining = asyncio.Lock()
         self._opened_by_run = False
-        self._ready = ReadyShards()
         self._working: set[Shard] = set()
         self._condition = Condition()
+        self._ready = ReadyShards(self._condition.notify_all)
         self._task: asyncio.Task[None] | None = None
         self._origin: Origin | None = None
         self._closed = False
@@ -189,10 +189,6 @@ class GroupSubscriber(_GroupAdmin, Openable):
             raise StopAsyncIteration
         return None
 
-    def _offered(self, shard: Shard) -> None:
-        self._ready.offer(shard)
-        self._condition.notify_all()
-
     def _missed(self, gap: Resync) -> None:
         self.last_gap = gap
 
@@ -220,7 +216,8 @@ class GroupSubscriber(_GroupAdmin, Openable):
             retry_delay: Overrides the ``retry_delay`` of ``Topic.consume``.
             drain: Seconds to wait for running handlers on shutdown or when their shard is reassigned. They are then
                 cancelled, which uses an attempt; a blocking handler is waited for, and its outcome counts.
-            timeout: Seconds after which the attempt fails and the handler is abandoned. Defaults to no limit.
+            timeout: Seconds after which the attempt fails. A handler that keeps running still holds its message's key.
+                Defaults to no limit.
             on_dead_letter: Called at least once with each :class:`DeadLetter` that this member writes, also after a
                 crash, and retried if it raises. Pass it to every member.
 
@@ -413,7 +410,7 @@ class GroupSubscriber(_GroupAdmin, Openable):
             begin=self._find_begin,
             retry_delay=lambda: self._retry_delay,
             drain=self._hand_over_seconds,
-            on_ready=self._offered,
+            on_ready=self._ready.offer,
         )
         shard = await load_shard(settings, partition)
         if shard is None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from datetime import timedelta
 
 from recipes._core.host import Host
 from recipes.client.client import Client
 from recipes.pubsub.consumer_group._ready_shards import NextAttempt
+from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber
 from recipes.pubsub.consumer_group.shard_count import DeclaredShardCount
@@ -15,14 +16,36 @@ from recipes.pubsub.keys import TopicKeys
 
 
 class ServiceSubscriber(GroupSubscriber):
-    """A member that joins with any stored number of shards. If ``declares_shards``, the group converts to its own."""
+    """A member that joins with any stored number of shards. If ``declares_shards``, the group converts to its own.
+
+    Its ``metadata`` is stored for the other members to read, for as long as it is in the group.
+    """
 
     def __init__(
-        self, client: Client, keys: TopicKeys, group: str, *, declares_shards: bool, batch: int = 1, **options: Any
+        self,
+        client: Client,
+        keys: TopicKeys,
+        options: SubscriptionOptions,
+        *,
+        shards: int,
+        declares_shards: bool,
+        ttl: int | timedelta,
+        metadata: str,
     ) -> None:
         self._declares_shards = declares_shards
-        super().__init__(client, keys, group, **options)
-        self._batch = batch
+        self._metadata = metadata
+        super().__init__(
+            client,
+            keys,
+            options.group,
+            shards=shards,
+            replay=options.replay,
+            max_tries=options.max_tries,
+            ttl=ttl,
+            retry_delay=options.retry_delay,
+            keep=options.keep,
+        )
+        self._batch = options.batch or 1
 
     async def create_group(self) -> None:
         """Create the group without joining it, unless it exists."""
@@ -41,4 +64,11 @@ class ServiceSubscriber(GroupSubscriber):
         await self._run_on(host, next_attempt, concurrency, drain, self._hook(on_dead_letter, timeout))
 
     def _new_count(self) -> DeclaredShardCount:
-        return DeclaredShardCount(self._client, self._keys, self.group, self._shards, is_declared=self._declares_shards)
+        return DeclaredShardCount(
+            self._client,
+            self._keys,
+            self.group,
+            self._shards,
+            is_declared=self._declares_shards,
+            metadata=self._metadata,
+        )

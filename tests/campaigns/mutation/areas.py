@@ -36,12 +36,15 @@ AREAS = {
     "discovery": Area(
         (
             *_in("discovery", "registration shared_registration discovery instance_set removal_grace outlier_ejection"),
-            *_in("_core", "prefix_mirror leased_key"),
+            *_in("_core", "prefix_mirror _mirror_proof leased_key"),
         ),
         ("tests/recipes/discovery/", "tests/recipes/core/"),
     ),
     "groups": Area(
-        _in("pubsub/consumer_group", "backlog committer offsets shard _batch _delivery"),
+        (
+            *_in("pubsub/consumer_group", "backlog committer offsets shard _batch* _delivery* _read_buffer"),
+            *_in("pubsub/consumer_group", "_attempt_counts _crash_suspects _key_queues _pending_offsets"),
+        ),
         ("tests/recipes/pubsub/",),
     ),
     "settings": Area(

@@ -86,7 +86,7 @@ class Settings(BaseModel):
         ({"storage": {"kind": "s3", "host": "a"}}, {"storage": {"port": 1}}, {"storage": {"kind": "s3", "port": 1}}),
         ({"either": {"host": "a"}}, {"either": {"eu": 1}}, {"either": {"eu": 1}}),
         ({"server": "a"}, {"reader": "b"}, {"server": "a", "reader": "b"}),
-        ({"host": "a"}, {}, {}),
+        ({"host": "a"}, {}, {"smtp_host": "a"}),
     ],
     ids=["extra", "other variant", "unknown variant", "same variant", "mapping", "shared alias", "attribute name"],
 )
@@ -185,9 +185,3 @@ def test_warning_does_not_quote_an_extra_field_of_a_base() -> None:
     assert [one.partition(": ")[0] for one in warnings] == ["pin", "mail.pin"]
     assert not any("123" in one for one in warnings)
     assert load(Broker, "pin: '0123'", {}, format="yaml").notes[0].warnings == []
-
-
-def test_attribute_name_in_a_base_warns_until_the_base_has_the_alias() -> None:
-    (warning,) = load(Settings, {"host": "a"}, {}).notes[0].warnings
-    assert "add smtp_host" in warning
-    assert load(Settings, {"host": "a", "smtp_host": "a"}, {}).notes[0].warnings == []

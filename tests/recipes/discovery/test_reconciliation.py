@@ -239,10 +239,10 @@ async def test_lost_session_is_replaced_without_a_watch_event_and_despite_a_fail
     assert (await scene.record()).lease_id == registration.session.lease_id
 
 
-async def test_session_past_its_deadline_counts_as_lost_and_its_lease_is_revoked(
+async def test_exposed_session_past_its_deadline_counts_as_lost_and_its_lease_is_revoked(
     scene: Scene, registration: Registration, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    expired = (await scene.record()).lease_id
+    expired = registration.session.lease_id
 
     async def is_revoked() -> bool:
         return expired not in await scene.kv.leases()
@@ -336,3 +336,15 @@ async def test_unexpected_error_stops_the_registration_and_fails_its_waiters(
         await registration.update(weight=2, timeout=SECONDS_MAX)
     assert scene.requests.sent == ["Txn"]
     assert warning_levels(caplog) == ["ERROR"]
+
+
+async def test_registered_waits_for_the_put_that_restores_the_record(scene: Scene, registration: Registration) -> None:
+    released = asyncio.Event()
+    scene.requests.before("Txn", released.wait)
+    await scene.delete()
+    await eventually(lambda: scene.requests.in_flight)
+    with pytest.raises(TimeoutError):
+        await registration.registered(timeout=0.01)
+    released.set()
+    await registration.registered(timeout=SECONDS_MAX)
+    assert await scene.kv.get(KEY) is not None

@@ -9,7 +9,8 @@ from contextlib import suppress
 import pytest
 
 from recipes import Client, DeadLetter, Delivery, Message, Service, Topic, sync
-from recipes.pubsub.consumer_group import backlog
+from recipes.pubsub.consumer_group import _batch_pacing, _batch_room
+from recipes.pubsub.consumer_group._ready_shards import ReadyShards
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.testing import expire_session
 from tests.recipes.pubsub.groups import KEYS, commit_prepared, service
@@ -69,7 +70,7 @@ async def test_id_that_is_published_again_after_a_trim_starts_another_batch(kv, 
         await proceed.wait()
 
     def prefetched() -> int:
-        return len(batches[0][1]._read)
+        return len(batches[0][1]._buffer.revisions)
 
     topic = Topic(kv, "orders")
     async with service(endpoint, namespace, store, 1, batch=10):
@@ -111,7 +112,7 @@ async def test_batch_takes_messages_from_all_shards(kv):
     for key in range(16):
         await topic.publish("event", key=key)
     async with topic.consume("billing", shards=4) as member:
-        await eventually(lambda: sum(len(one._backlog._read) for one in member._working) == 16)
+        await eventually(lambda: sum(len(one._backlog._buffer.revisions) for one in member._working) == 16)
         batch = member._ready.take_batch(100)
         offsets = [message.offset for message in batch.messages]
         assert (len(batch.parts), len(offsets), offsets) == (4, 16, sorted(offsets))
@@ -189,6 +190,45 @@ async def test_batch_that_times_out_is_split_and_retry_on_applies_to_the_message
     assert (handled, letter.message.text, letter.tries) == ([1], "0", 1)
 
 
+async def test_batch_that_times_out_also_shrinks_the_batches_of_other_messages(kv, endpoint, namespace, monkeypatch):
+    monkeypatch.setattr(_batch_pacing, "QUICK_SHARE", 0)
+    await fill(kv, 24, keys=1)
+    batches = []
+
+    async def store(numbers: list[int]) -> None:
+        batches.append(numbers)
+        if len(batches) == 1:
+            await asyncio.Event().wait()
+
+    async with service(endpoint, namespace, store, 1, batch=8, timeout=0.2):
+        await eventually(lambda: batches and 23 in batches[-1])
+    assert (len(batches[0]), max(map(len, batches[1:]))) == (8, 4)
+
+
+async def test_splitting_backs_off_while_every_call_fails_and_then_resumes(kv, endpoint, namespace, monkeypatch):
+    topic = Topic(kv, "orders")
+    await commit_prepared(kv, [await topic.prepare_publish(str(number), key=number) for number in range(24)])
+    backoffs = []
+    resumed_at = []
+    handled = set()
+    wake_at = ReadyShards.wake_at
+
+    def record(ready: ReadyShards, time: float) -> None:
+        backoffs.append(time)
+        wake_at(ready, time)
+
+    async def store(numbers: list[int]) -> None:
+        if not backoffs:
+            raise ConnectionError
+        resumed_at.append(asyncio.get_running_loop().time())
+        handled.update(numbers)
+
+    monkeypatch.setattr(ReadyShards, "wake_at", record)
+    async with service(endpoint, namespace, store, 1, batch=24, retry_delay=0.5, max_tries=None):
+        await eventually(lambda: len(handled) == 24)
+    assert resumed_at[0] >= backoffs[0]
+
+
 async def test_drain_that_stops_a_batch_counts_one_attempt_for_each_message(kv, endpoint, namespace):
     await fill(kv, 6, keys=1)
     batches = []
@@ -217,7 +257,7 @@ async def test_messages_in_flight_at_a_crash_are_redelivered_as_a_batch_that_is_
 
     async def store(numbers: list[int]) -> None:
         [record] = (await read_layout(kv, KEYS, "billing")).shards
-        calls.append((len(numbers), len(record.tries)))
+        calls.append((len(numbers), len(record.split)))
 
     async with service(endpoint, namespace, store, 1, batch=100):
         await eventually(lambda: calls)
@@ -225,7 +265,7 @@ async def test_messages_in_flight_at_a_crash_are_redelivered_as_a_batch_that_is_
 
 
 async def test_batch_is_bounded_in_bytes(kv, endpoint, namespace, monkeypatch):
-    monkeypatch.setattr(backlog, "BATCH_BYTES_MAX", 2500)
+    monkeypatch.setattr(_batch_room, "BATCH_BYTES_MAX", 2500)
     await Topic(kv, "orders").publish_many([bytes(1000)] * 9)
     sizes = []
 

@@ -71,7 +71,9 @@ async def member(kv: Client, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[M
 
     monkeypatch.setattr(ReadyShards, "prefetch", record)
     async with member.subscriber:
-        await eventually(lambda: sum(bool(shard._backlog._read) for shard in member.subscriber._working) == SHARDS)
+        await eventually(
+            lambda: sum(bool(shard._backlog._buffer.revisions) for shard in member.subscriber._working) == SHARDS
+        )
         member.start()
         try:
             await eventually(lambda: member.is_blocked)
@@ -104,7 +106,7 @@ async def test_member_goes_on_if_tracing_is_configured_while_messages_are_prefet
 
 async def test_pause_returns_the_prefetched_messages(kv, member):
     await pause_group(kv, KEYS, "billing")
-    await eventually(lambda: member.prefetched[0]._shard._settings.controls.is_paused)
+    await eventually(lambda: member.prefetched[0]._shard.settings.controls.is_paused)
     member.proceed.set()
     await eventually(lambda: not any(shard._backlog.in_flight for shard in member.subscriber._working))
     assert not member.has_handled_prefetched
