@@ -969,6 +969,12 @@
       fix: |
         Probably a typo, or an empty file.
     - messages:
+        - "configuration … ignores part of a base: …"
+      fix: |
+        The process runs without the named field or group of a base. If a validator is the cause, make it skip unknown
+        fields and prefer the declared name to a legacy one. If a union is the cause, remove the stray field, or choose
+        the variant with a `Literal` field. See [how bases are merged](config.md#how-bases-are-merged).
+    - messages:
         - "configuration … uses an ambiguous value: …"
         - "…: … is … in YAML 1.1 and text in YAML 1.2"
         - "…: … is … in YAML 1.1 and … in YAML 1.2"
@@ -1012,6 +1018,10 @@
       fix: |
         The edit was stored, but it does less or more than it says. See the
         [warnings about other layers](config.md#warnings-about-other-layers).
+    - messages:
+        - … has no effect, because the field is stored as …
+      fix: |
+        The document now has two names for one field, and the model reads the other one. Set that name, and unset this one.
     - messages:
         - … is stored under its alias …
       fix: |

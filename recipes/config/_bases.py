@@ -88,6 +88,31 @@ def sources(layers: Mapping[T, Json], schema: Schema) -> dict[Path, T]:
     return {path: suppliers[path] for path, value in leaves(merged) if path in suppliers and value != {}}
 
 
+def implicit_switches(layers: Sequence[Json], schema: Schema) -> Iterator[str]:
+    """Yield a warning for each group that a stronger layer replaces because of its field names, and not by a tag."""
+    merged: Json = None
+    root = FieldType.of(schema)
+    for layer in layers:
+        weaker = merged
+        merged, supplied = _overlaid(weaker, layer, root)
+        for path in _switched_groups(weaker, supplied, root, ()):
+            yield (
+                f"{'.'.join(path) or 'document'}: a stronger document has a field of another variant; "
+                "remove that field, or choose the variant with a Literal field"
+            )
+
+
+def _switched_groups(weak: Json, strong: Json, kind: FieldType, path: Path) -> Iterator[Path]:
+    if not (isinstance(weak, dict) and isinstance(strong, dict)):
+        return
+    if not kind.are_different_variants(weak, strong):
+        kind = kind.narrowed(strong).narrowed(weak)
+        for name, value in strong.items():
+            yield from _switched_groups(weak.get(name), value, kind.field(name), (*path, name))
+    elif kind.tags_allow(weak, strong):
+        yield path
+
+
 def _overlaid(weak: Json, strong: Json, kind: FieldType) -> tuple[Json, Json]:
     """Return the merged value, and the stronger value with the names that it has in the merged one."""
     if not (isinstance(weak, dict) and isinstance(strong, dict)) or kind.are_different_variants(weak, strong):

@@ -145,6 +145,16 @@ class FieldType:
                     names[name] = field.name
         return names
 
+    def shadowed_names(self, group: dict[str, Json]) -> Iterator[tuple[str, Path]]:
+        """Yield each name in a group whose field the model reads from another path, with that path."""
+        found = [(field, path) for one in self._groups for field in one.fields if (path := field.path_in(group))]
+        unread = group.keys() - {path[0] for _, path in found}
+        for field, path in found:
+            marks = _object(field.rules)
+            if ACCEPTED_MARK in marks:  # A schema of 0.8.0 does not say which name the model tries first.
+                spellings = ((field.name,), *decode_paths(marks.get(ALIASES_MARK)))
+                yield from ((name, path) for name, *inner in spellings if name in unread and not inner)
+
     # unions
 
     def narrowed(self, group: dict[str, Json]) -> FieldType:
@@ -159,6 +169,10 @@ class FieldType:
             # This may be a typo, which the model must get to reject, unless the stronger group overrides the tag.
             weak = {name: value for name, value in weak.items() if name in strong}
         return not set(self._chosen_by(weak)) & set(self._chosen_by(strong))
+
+    def tags_allow(self, weak: dict[str, Json], strong: dict[str, Json]) -> bool:
+        """Return whether the tags of the stronger group, if it has any, allow the variant of the weaker one."""
+        return bool(set(self._chosen_by(weak)) & set(self._matching_tags(strong)))
 
     def _chosen_by(self, group: dict[str, Json]) -> list[_Variant]:
         """Return the variants that a group may mean. Without a discriminator, its names count as well as its tags."""

@@ -105,13 +105,16 @@ class ProcessList:
             for one in (*stack.weaker, *stack.stronger)
         }
         self.layers = {store.key: store, **others}
-        self.notes = []
+        denied = set(related.denied)
         expired = await self._expired({one.named_lease for one in own.reports} - {0})
         processes = [Process({store.key: one}) for one in own.reports if one.named_lease not in expired]
         for key, layer in zip(others, await asyncio.gather(*map(_if_permitted, others.values())), strict=True):
             if layer.is_denied:
-                self.notes.append(f"this user may not read the status of {key}, so the states ignore that layer")
+                denied.add(key)
             _join(processes, key, layer.reports)
+        self.notes = [
+            f"this user may not read the status of {key}, so the states ignore that layer" for key in sorted(denied)
+        ]
         return processes
 
     async def forget(self, host: str, pid: int) -> None:

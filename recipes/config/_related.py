@@ -69,10 +69,14 @@ class Stack:
 
 
 class Related(NamedTuple):
-    """The configurations that a key is a layer of: its own, and those that use it as a base."""
+    """The configurations that a key is a layer of: its own, and those that use it as a base.
+
+    ``denied`` has the keys of the dependents that are missing because this user may not read their schemas.
+    """
 
     own: Stack
     dependents: Sequence[Stack]
+    denied: Sequence[str] = ()
 
 
 async def read_related(store: ConfigReader, schema: Schema, timeout: float | timedelta | None = None) -> Related:
@@ -102,7 +106,8 @@ async def read_related(store: ConfigReader, schema: Schema, timeout: float | tim
         keys = [*_base_keys(one), key]
         position = keys.index(store.key)
         dependents.append(Stack(one, documents(keys[:position]), documents(keys[position:])))
-    return Related(Stack(schema, documents(_base_keys(schema))), dependents)
+    denied = [key for key in formats if found[schema_key(key)] is None]
+    return Related(Stack(schema, documents(_base_keys(schema))), dependents, denied)
 
 
 def related_of(schema: Schema, bases: Sequence[Base], raws: Sequence[Raw]) -> Related:

@@ -12,7 +12,7 @@ import dataclasses
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import PurePath
 from typing import Any, Generic, NamedTuple, TypeVar, cast, get_origin
@@ -24,12 +24,14 @@ from recipes.client.types import Json
 from recipes.config._bases import (
     Base,
     declared_only,
+    implicit_switches,
     merge,
     sources,
     undeclared_paths,
     without_extra_values,
 )
 from recipes.config._field_type import FieldType
+from recipes.config._foreign_fields import Values, withheld_fields, without_fields
 from recipes.config.document import (
     DocumentFormat,
     Path,
@@ -85,6 +87,13 @@ class ParsedDocument(NamedTuple):
     notes: ScalarNotes
 
 
+class _Merged(NamedTuple):
+    """The data to validate, and warnings about the parts of the bases that it omits."""
+
+    plain: Json
+    warnings: Sequence[str] = ()
+
+
 class Binding(Generic[Model]):
     """Parses, validates and dumps configurations for one model.
 
@@ -108,25 +117,60 @@ class Binding(Generic[Model]):
             ConfigInvalidError: Parsing or validation failed.
         """
         own = self.parse(raw)
-        return self.validate(self.merge(bases, own), [*bases, own])
+        return self.validate(self.merge(bases, own).plain, [*bases, own])
 
-    def merge(self, bases: Sequence[ParsedDocument], own: ParsedDocument | None, default: Model | None = None) -> Json:
+    def merge(
+        self, bases: Sequence[ParsedDocument], own: ParsedDocument | None, default: Model | None = None
+    ) -> _Merged:
         """Return the data to validate. While there is no own document, ``default`` supplies what no base does."""
         plains = [one.plain for one in (*bases, own) if one is not None]
         merged = merge(plains, self.own_schema)
         if own is None and default is not None and isinstance(merged, dict):
             merged = self.preset_fields(default) | merged
+        if not bases:
+            return _Merged(merged)
 
         # Whether a field of a base is meant for another model may depend on a validator, or on the variant that another
         # layer chooses. Such a field is still here, and is removed if the model forbids it.
-        forbidden = self._forbidden_paths(merged) if bases else []
-        suppliers = sources(dict(enumerate(plains)), self.own_schema) if forbidden else {}
+        merged = without_fields(merged, self._only_in_bases(self._forbidden_paths(merged), bases, own))
+        foreign = self._only_in_bases(self._raw_input_paths(merged), bases, own)
+        withheld = withheld_fields(merged, foreign, partial(self._own_values, own)) if foreign else {}
+
+        warnings = [f"{'.'.join(path)}: {reason}" for path, reason in withheld.items()]
+        warnings += implicit_switches(plains, self.own_schema)
+        for base in bases:
+            warnings = self._scrubbed(warnings, base)
+        return _Merged(without_fields(merged, withheld), warnings)
+
+    def _only_in_bases(
+        self, paths: list[Path], bases: Sequence[ParsedDocument], own: ParsedDocument | None
+    ) -> list[Path]:
+        """Omit the fields of the merged layers to which the own document contributes."""
+        if own is None or not paths:
+            return paths
+        suppliers = sources({index: one.plain for index, one in enumerate((*bases, own))}, self.own_schema)
         own_paths = [path for path, layer in suppliers.items() if layer == len(bases)]
-        for path in forbidden:
-            is_own = own is not None and has_field(own.plain, path)  # An empty group has no supplier.
-            if not is_own and not any(path[: len(one)] == one[: len(path)] for one in own_paths):
-                merged = with_field(merged, path, None)
-        return merged
+        return [
+            path
+            for path in paths
+            if not has_field(own.plain, path)  # An empty group has no supplier.
+            and not any(path[: len(one)] == one[: len(path)] for one in own_paths)
+        ]
+
+    def _raw_input_paths(self, plain: Json) -> list[Path]:
+        """Return the undeclared fields that a validator sees before pydantic does."""
+        groups = FieldType.of(self._raw_input_schema).groups_in(plain) if self.traits.met_parser else ()
+        return [(*path, name) for path, group, kind in groups if kind.is_raw for name in group if kind.is_extra(name)]
+
+    def _own_values(self, own: ParsedDocument | None, plain: Json) -> Values:
+        """Validate merged data, and return what the model makes of each value that the own document sets."""
+        model = self._validate(plain)
+        if own is None:
+            return {}
+        dump = self._adapter.dump_python(model, by_alias=False, warnings=False)
+        values = dict(walk(declared_only(dump, self.own_schema)))
+        named = (path for path, _ in walk(declared_only(own.plain, self.own_schema)))
+        return {path: values[path] for path in named if path in values and not isinstance(values[path], dict)}
 
     def _forbidden_paths(self, plain: Json) -> list[Path]:
         """Return the undeclared fields that the model rejects as extra ones."""

@@ -352,8 +352,16 @@ def secrets_below(secrets: Iterable[Path], name: str | int) -> tuple[Path, ...]:
 
 def _shown(name: str | int, value: Json, secrets: tuple[Path, ...], before: Json) -> Json:
     inner = secrets_below(secrets, name)
-    # Text in place of a group with secrets may be that group, as embedded JSON or after a syntax mistake.
-    replaces_group = isinstance(value, str) and any(path[:1] != ("**",) for path in inner)
+    replaces_group = any(path[:1] != ("**",) for path in inner) and _may_be_group(name, value, inner)
     if () in inner or replaces_group:
         return HIDDEN if before is None or before == value else HIDDEN_CHANGED
     return redact(value, inner, before)
+
+
+def _may_be_group(name: str | int, value: Json, secrets: tuple[Path, ...]) -> bool:
+    """Return whether a value in place of a group with secrets may be that group, or a part of it, in another form."""
+    if isinstance(value, list):  # It may be an item of YAML's !!pairs.
+        return isinstance(name, int) and len(value) == 2 and isinstance(value[0], str | int | float)
+    if type(value) in (int, float):  # It may be a member of a !!set, or an entry of an !!omap in place of a list.
+        return isinstance(name, int) or () in secrets_below(secrets, name)
+    return isinstance(value, str)  # It may be embedded JSON, or the result of a syntax mistake.

@@ -198,6 +198,9 @@ class Reloader(Openable, Generic[Model]):
             if old is None or name not in old.unknown_fields:
                 hint = f": did you mean {meant!r}?" if meant else ""
                 logger.warning("configuration %s: ignoring the unknown field %r%s", self.store.key, name, hint)
+        for omission in new.omissions:
+            if old is None or omission not in old.omissions:
+                logger.warning("configuration %s ignores part of a base: %s", self.store.key, omission)
         for index, layer in enumerate(self._layers):
             for note in (*new.notes[index].warnings, *new.new_ambiguities(index, old)):
                 if old is None or note not in old.notes[index].warnings:

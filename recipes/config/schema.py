@@ -196,8 +196,8 @@ def _binary_problems(document: Json, schema: Schema) -> list[str]:
     ignored = [path for path in unknown_fields(document, schema) if path[-1] not in aliases]
     errors = []
     for path, value in values.items():
-        if any(rules.get("format") == "base64" for rules in rules_at(schema, path)):
-            errors.append(f"{_place(path)}: !!binary would be decoded twice in a Base64 field: remove the tag")
+        if any(rules.get("format") == "base64" or "contentEncoding" in rules for rules in rules_at(schema, path)):
+            errors.append(f"{_place(path)}: !!binary would be decoded twice in a Base64 or hex field: remove the tag")
         elif not value.is_text and not any(path[: len(one)] == one for one in ignored):
             advice = "remove the tag, and declare pydantic.Base64Bytes"
             errors.append(f"{_place(path)}: !!binary is supported only for UTF-8 data: {advice}")

@@ -58,6 +58,11 @@ class LenientSchemaGenerator(GenerateJsonSchema):
         self.met_settings |= is_settings(schema["cls"])
         return super().model_schema(schema)
 
+    def bytes_schema(self, schema: core_schema.BytesSchema) -> JsonSchemaValue:
+        rules = super().bytes_schema(schema)
+        encoding = {"base64": "base64", "hex": "base16"}.get(self._class_config.get("val_json_bytes", ""))
+        return {**rules, "contentEncoding": encoding} if encoding else rules
+
     def decimal_schema(self, schema: core_schema.DecimalSchema) -> JsonSchemaValue:
         rules = super().decimal_schema(schema)
         for choice in rules.get("anyOf", [rules]):

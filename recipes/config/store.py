@@ -202,7 +202,7 @@ class ConfigStore(ConfigReader):
     def _layer_effects(self, head: Head, related: Related, document: str, named: Collection[Path] = ()) -> list[str]:
         """Return warnings about what the other layers make of a new document."""
         blank = blank_fields(document) if self._format == "yaml" and not named else []
-        if not (related.own.weaker or related.dependents or blank):
+        if not (related.own.weaker or related.dependents or blank or named):
             return []
         before: Json = None
         with suppress(ValueError):  # Every value is new if the stored version cannot be parsed.

@@ -46,7 +46,7 @@ def describe_layer_effects(edit: Edit, related: Related, secrets: Iterable[Path]
     hidden = (*secrets, *(path for stack in stacks for path in secret_paths(stack.schema)))
     warnings: list[str] = []
     for stack in stacks:
-        if isinstance(edit.after, dict) and (stack.weaker or stack.stronger or edit.blank):
+        if isinstance(edit.after, dict) and (stack.weaker or stack.stronger or edit.blank or edit.named):
             warnings += _Effects(edit, stack, hidden).warnings()
     return list(dict.fromkeys(warnings))
 
@@ -69,6 +69,7 @@ class _Effects:
     def warnings(self) -> Iterator[str]:
         yield from self._overridden_fields()
         yield from self._fields_of_other_variants()
+        yield from self._shadowed_names()
         yield from self._surviving_entries()
         yield from self._blank_sections()
         yield from self._replaced_groups()
@@ -89,6 +90,16 @@ class _Effects:
         ignored = undeclared_paths(self._new_result, FieldType.of(self._schema))
         if paths := [path for path in ignored if any(_is_inside(one, path) for one in changed)]:
             yield f"{self._names(paths)} has no effect, because another layer chooses a variant without that field"
+
+    def _shadowed_names(self) -> Iterator[str]:
+        for path, group, kind in FieldType.of(self._schema).groups_in(self._edit.after):
+            for name, used in kind.shadowed_names(group):
+                shadowed = (*path, name)
+                if self._is_named(shadowed) or any(_is_inside(one, shadowed) for one in self._edit.named):
+                    yield (
+                        f"{self._names([shadowed])} has no effect, because the field is stored as "
+                        f"{self._names([(*path, *used)])}: set that name instead"
+                    )
 
     def _surviving_entries(self) -> Iterator[str]:
         for base in self._stack.weaker:

@@ -200,8 +200,8 @@ class ModelEditor(Generic[Model]):
         """
         try:
             understood = self._binding.dump(self._read(replaced))
-            own = self._binding.parse(replaced).plain
-            foreign = self._binding.ignored_fields(own, self._merged(own))
+            own = self._binding.parse(replaced)
+            foreign = self._binding.ignored_fields(own.plain, self._binding.merge(self._bases, own).plain)
         except ConfigInvalidError:
             understood = None
             foreign = unknown_fields(stored, self._schema)

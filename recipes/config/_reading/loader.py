@@ -46,12 +46,14 @@ class LoadedConfig(Generic[Model]):
         raws: The stored form of each layer.
         unknown_fields: Maps each ignored field of the own document to the closest known name, or "".
         notes: The warnings and errors about each layer's ambiguous YAML scalars.
+        omissions: The warnings about the parts of the bases that are ignored.
     """
 
     model: Model
     raws: tuple[Raw, ...]
     unknown_fields: dict[str, str] = field(default_factory=dict)
     notes: tuple[ScalarNotes, ...] = ()
+    omissions: tuple[str, ...] = ()
 
     def new_ambiguities(self, layer: int, before: LoadedConfig[Model] | None) -> list[str]:
         """Return a layer's errors about ambiguous scalars that ``before`` did not have."""
@@ -110,7 +112,7 @@ class Loader(Generic[Model]):
 
         # 2. Merge them.
         own = documents.get(len(self.bases))
-        merged = binding.merge([one for one in documents.values() if one is not own], own, self.default)
+        merged, omissions = binding.merge([one for one in documents.values() if one is not own], own, self.default)
 
         # 3. Validate the result.
         try:
@@ -119,7 +121,7 @@ class Loader(Generic[Model]):
             return Invalid(error, self._at_fault(error, documents))
         notes = [binding.notes_on(documents[index], model) if raw else ScalarNotes() for index, raw in enumerate(raws)]
         unknown = {} if own is None else binding.ignored_names(own, merged)
-        return LoadedConfig(model, tuple(raws), unknown, tuple(notes))
+        return LoadedConfig(model, tuple(raws), unknown, tuple(notes), tuple(omissions))
 
     def check(self, layer: int, raw: Raw) -> list[str] | None:
         """Return a version's errors about ambiguous scalars, or None if it is invalid whatever other layers hold."""

@@ -155,3 +155,26 @@ async def test_only_an_alias_that_the_model_ignores_is_an_unknown_field(kv: Clie
         assert settings.current.level == "DEBUG"
     with pytest.raises(ConfigInvalidError, match="no such field"):
         await store.update({"retries": 2})
+
+
+async def test_reader_warns_once_if_a_stray_field_switches_the_variant(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    await kv.put("common", BASE)
+    for own, count in (("{port: 2}", 0), ("{kind: s3, bucket: b}", 0), ("{bucket: b}", 1)):
+        await kv.put("c.yaml", f"backup: {own}")
+        async with HotConfig(kv, "c.yaml", model=Shop, base="common") as settings:
+            await settings.update(level="DEBUG")
+        assert caplog.text.count("c.yaml ignores part of a base: backup: ") == count
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+async def test_set_warns_if_a_stored_alias_hides_the_name(kv: Client, config: Kvctl, by_name: bool) -> None:
+    class Pool(BaseModel, extra="allow", populate_by_name=by_name):
+        size: int = Field(1, alias="poolSize")
+
+    await kv.put("c", {"poolSize": 2})
+    await store_schemas(kv, "c", Pool(), base=None)
+    (warning,) = await warnings_of(config, "set c size=5")
+    assert "size has no effect, because the field is stored as poolSize" in warning
+    assert await warnings_of(config, "set c poolSize=5 other=1") == []

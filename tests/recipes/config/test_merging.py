@@ -29,6 +29,7 @@ def check_split(seed: int) -> None:
     loaded = load(sample.annotation, *layers, format="yaml" if seed % 4 == 0 else "json")
     assert not isinstance(loaded, Invalid), f"seed {seed}: {layers}: {loaded.error}"
     assert loaded.model == sample.annotation.model_validate(sample.whole), f"seed {seed}: {layers}"
+    assert not any("validator" in one for one in loaded.omissions), f"seed {seed}: {loaded.omissions}"
 
 
 def test_split_document_loads_like_the_unsplit_one() -> None:
@@ -185,3 +186,40 @@ def test_warning_does_not_quote_an_extra_field_of_a_base() -> None:
     assert [one.partition(": ")[0] for one in warnings] == ["pin", "mail.pin"]
     assert not any("123" in one for one in warnings)
     assert load(Broker, "pin: '0123'", {}, format="yaml").notes[0].warnings == []
+
+
+class Legacy(BaseModel):
+    host: str = Field("localhost", validation_alias="hostName")
+    port: int = 1
+
+    @model_validator(mode="before")
+    @classmethod
+    def migrate(cls, data: Any) -> Any:
+        data = {name: value.strip() for name, value in data.items()}
+        if "server" in data:
+            data["hostName"] = data.pop("server")
+        return data
+
+
+@pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
+def test_field_of_a_base_on_which_a_validator_fails_is_withheld(extra: Any) -> None:
+    class Model(Legacy, extra=extra):
+        pass
+
+    base = {"pin": 1234, "server": " a "}
+    loaded = load(Model, base, {"port": "2"})
+    assert loaded.model.model_dump() == {"host": "a", "port": 2}
+    (warning,) = loaded.omissions
+    assert warning.startswith("pin: ")
+    assert "1234" not in warning
+    assert load(Model, base, {"port": "many"}).error.reason.startswith("port: ")
+    assert isinstance(load(Model, {}, base), Invalid)
+    assert load(Model, base | {"pin": "1234"}, {}).omissions == ()
+
+
+@pytest.mark.parametrize("host", ["own", "localhost"])
+def test_legacy_name_in_a_base_does_not_override_the_own_document(host: str) -> None:
+    loaded = load(Legacy, {"server": "a", "other": "b"}, {"hostName": host})
+    assert loaded.model.host == host
+    assert [one.partition(": ")[0] for one in loaded.omissions] == ["server"]
+    assert load(Dashed, {"pool-size": 2}, {"pool_size": 3}).omissions == ()

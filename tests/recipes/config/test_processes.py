@@ -158,15 +158,20 @@ async def test_editor_of_one_layer_checks_leases_and_gets_a_note_about_the_other
             await kv.put(
                 readers_prefix("c", "model") + "web", encode_record("shop", "a", "a", 1, Progress(), lease=lease)
             )
-            for name in ("root", "editor"):
+            for name in ("root", "editor", "platform"):
                 await kv.auth.add_user(name, "pw")
                 await kv.auth.add_role(name)
                 await kv.auth.grant_role(name, name)
-            for one in permissions("config-editor", "c"):
-                await kv.auth.grant_permission("editor", one.access, one.key, range_end=one.range_end or None)
+            for role, key in (("editor", "c"), ("platform", "common")):
+                for one in permissions("config-editor", key):
+                    await kv.auth.grant_permission(role, one.access, one.key, range_end=one.range_end or None)
             await kv.auth.enable()
         async with Client(node.endpoint, user="editor", password="pw") as editor:
             listing = ProcessList(ConfigStore(editor, "c"))
             await listing.forget("web-1", 7)
             assert [one.status.host for one in await listing.read()] == ["a"]
             assert "may not read the status of common" in listing.notes[0]
+        async with Client(node.endpoint, user="platform", password="pw") as platform:
+            listing = ProcessList(ConfigStore(platform, "common"))
+            await listing.read()
+            assert listing.notes == ["this user may not read the status of c, so the states ignore that layer"]

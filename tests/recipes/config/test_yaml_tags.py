@@ -5,13 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from pydantic import Base64Bytes, BaseModel, Field, SecretBytes
+from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, SecretBytes, create_model
 
 from recipes import ConfigInvalidError
 from recipes.config._bases import Base
 from recipes.config._reading.loader import Loader
 from recipes.config.binding import Binding
 from recipes.config.document import read_document, write_document
+from recipes.config.redaction import Redactor
 from recipes.config.schema import problems
 
 
@@ -92,3 +93,29 @@ def test_model_with_aliases_ignores_binary_data_in_an_unknown_field() -> None:
     assert binding.read({b"": b"other: !!binary /w=="}) == Aliased()
     with pytest.raises(ConfigInvalidError, match="!!binary"):
         binding.read({b"": b"key: !!binary /w=="})
+
+
+@pytest.mark.parametrize("kind", [bytes, SecretBytes])
+def test_binary_value_is_rejected_if_the_model_decodes_all_bytes(kind: Any) -> None:
+    model = create_model("Encoded", __config__=ConfigDict(val_json_bytes="base64"), key=(kind, ...))
+    binding = Binding("c.yaml", model, "yaml")
+    with pytest.raises(ConfigInvalidError, match=r"!!binary.*remove the tag"):
+        binding.read({b"": b"key: !!binary YWJjZA=="})
+    assert binding.read({b"": b"key: YWJjZA=="}).key == kind(b"abcd")
+
+
+@pytest.mark.parametrize(
+    ("secret", "text"),
+    [
+        ("db.pw", "!!pairs [pw: 1234]"),
+        ("db.main.pw", "!!pairs [main: {pw: 1234}]"),
+        ("db.*.pw", "!!pairs [pw: 1234]"),
+        ("db.pw", "!!omap [pw: 1234]"),
+        ("db.*.pw", "!!omap [pw: 1234]"),
+        ("db.pw", "!!set {pw, 1234}"),
+    ],
+)
+def test_numeric_secret_in_a_tagged_collection_is_redacted(secret: str, text: str) -> None:
+    shown = Redactor().with_paths([tuple(secret.split("."))]).render(f"db: {text}\nports: [80]", "yaml")
+    assert "1234" not in shown
+    assert "80" in shown

@@ -1,0 +1,69 @@
+"""Decides which undeclared fields of the bases are withheld from a validator that sees raw input. No I/O.
+
+Such a field may be a legacy name that the validator maps, or it may belong to another service. Only running the
+validator tells them apart. Release 0.8.0 withheld them all, so the result without them is the reference: a field must
+neither make that result invalid nor change a value that the own document sets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+import pydantic
+
+from recipes.client.types import Json
+from recipes.config.document import Path
+from recipes.config.merging import with_field
+
+Values = dict[Path, Json]
+
+_REJECTED = "the model's validator fails on it; make the validator skip unknown fields, or correct the value"
+_OVERRIDES = "the model's validator lets it override the own document; make the validator prefer the declared name"
+
+
+def withheld_fields(merged: Json, foreign: Sequence[Path], own_values: Callable[[Json], Values]) -> dict[Path, str]:
+    """Map each field that must be withheld to the reason, which quotes no value.
+
+    Args:
+        merged: The merged layers.
+        foreign: The undeclared fields that only bases supply.
+        own_values: Validates some data, and returns the resulting values of the fields that the own document sets.
+    """
+
+    def outcome(withheld: Iterable[Path]) -> Values | Exception:
+        try:
+            return own_values(without_fields(merged, withheld))
+        except Exception as error:  # A validator can raise anything. The caller validates the final data again.
+            return error
+
+    reference = outcome(foreign)
+    complete = outcome(())
+    if isinstance(reference, Exception):
+        # A crash on another service's field would hide the error that the operator has to correct.
+        has_crashed = not isinstance(complete, dict | pydantic.ValidationError)
+        is_informative = isinstance(reference, pydantic.ValidationError)
+        return dict.fromkeys(foreign, _REJECTED) if has_crashed and is_informative else {}
+    if complete == reference:
+        return {}
+
+    # A value that differs between two runs, such as a salted hash, shows nothing.
+    repeated = outcome(foreign)
+    stable = {path: one for path, one in reference.items() if isinstance(repeated, dict) and repeated.get(path) == one}
+
+    def objection(result: Values | Exception) -> str:
+        if isinstance(result, Exception):
+            return _REJECTED
+        return _OVERRIDES if any(result.get(path, value) != value for path, value in stable.items()) else ""
+
+    reasons: dict[Path, str] = {}
+    for index, path in enumerate(foreign) if objection(complete) else ():
+        if reason := objection(outcome([*reasons, *foreign[index + 1 :]])):
+            reasons[path] = reason
+    return reasons
+
+
+def without_fields(plain: Json, paths: Iterable[Path]) -> Json:
+    """Return a copy without some fields."""
+    for path in paths:
+        plain = with_field(plain, path, None)
+    return plain
