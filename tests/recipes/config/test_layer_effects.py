@@ -6,7 +6,7 @@ import asyncio
 from typing import Literal
 
 import pytest
-from pydantic import AliasChoices, AliasPath, BaseModel, Field
+from pydantic import AliasChoices, AliasPath, BaseModel, Field, model_validator
 
 from recipes import Client, ConfigInvalidError, ConfigStore, Flag, HotConfig, sync
 from tests.recipes.config.commands import config, store_schemas
@@ -178,3 +178,19 @@ async def test_set_warns_if_a_stored_alias_hides_the_name(kv: Client, config: Kv
     (warning,) = await warnings_of(config, "set c size=5")
     assert "size has no effect, because the field is stored as poolSize" in warning
     assert await warnings_of(config, "set c poolSize=5 other=1") == []
+
+
+async def test_publish_keeps_unknown_fields_while_a_field_of_a_base_is_withheld(kv: Client) -> None:
+    class Stripped(BaseModel):
+        host: str = ""
+
+        @model_validator(mode="before")
+        @classmethod
+        def strip(cls, data: dict[str, str]) -> dict[str, str]:
+            return {name: value.strip() for name, value in data.items()}
+
+    await kv.put("common", {"workers": 4})
+    await kv.put("c", {"host": "a", "region": "eu"})
+    async with HotConfig(kv, "c", model=Stripped, base="common") as settings:
+        await settings.publish(Stripped(host="b"))
+    assert "region" in (await ConfigStore(kv, "c").current()).document
