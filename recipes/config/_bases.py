@@ -88,6 +88,31 @@ def sources(layers: Mapping[T, Json], schema: Schema) -> dict[Path, T]:
     return {path: suppliers[path] for path, value in leaves(merged) if path in suppliers and value != {}}
 
 
+def implicit_switches(layers: Sequence[Json], schema: Schema) -> Iterator[str]:
+    """Yield a warning for each group that a stronger layer replaces because of its field names, and not by a tag."""
+    merged: Json = None
+    root = FieldType.of(schema)
+    for layer in layers:
+        weaker = merged
+        merged, supplied = _overlaid(weaker, layer, root)
+        for path in _switched_groups(weaker, supplied, root, ()):
+            yield (
+                f"{'.'.join(path) or 'document'}: a stronger document has a field of another variant; "
+                "remove that field, or choose the variant with a Literal field"
+            )
+
+
+def _switched_groups(weak: Json, strong: Json, kind: FieldType, path: Path) -> Iterator[Path]:
+    if not (isinstance(weak, dict) and isinstance(strong, dict)):
+        return
+    if not kind.are_different_variants(weak, strong):
+        kind = kind.narrowed(strong).narrowed(weak)
+        for name, value in strong.items():
+            yield from _switched_groups(weak.get(name), value, kind.field(name), (*path, name))
+    elif kind.tags_allow(weak, strong):
+        yield path
+
+
 def _overlaid(weak: Json, strong: Json, kind: FieldType) -> tuple[Json, Json]:
     """Return the merged value, and the stronger value with the names that it has in the merged one."""
     if not (isinstance(weak, dict) and isinstance(strong, dict)) or kind.are_different_variants(weak, strong):
@@ -133,16 +158,27 @@ def declared_only(plain: Json, schema: Schema, *, keeps_raw_input: bool = False)
     return visit(plain, FieldType.of(schema))
 
 
-def undeclared_paths(plain: Json, kind: FieldType, path: Path = ()) -> Iterator[Path]:
+def undeclared_paths(plain: Json, kind: FieldType) -> Iterator[Path]:
     """Yield the paths of the fields that the schema does not declare in the variants that a document chooses."""
-    if isinstance(plain, list):
-        for index, item in enumerate(plain):
-            yield from undeclared_paths(item, kind.item(index), (*path, str(index)))
-    elif isinstance(plain, dict):
-        kind = kind.narrowed(plain)
-        for name, value in plain.items():
-            inner = (*path, name)
-            yield from undeclared_paths(value, kind.field(name), inner) if kind.reads(name) else [inner]
+    for path, group, inner in kind.groups_in(plain):
+        yield from ((*path, name) for name in group if not inner.reads(name))
+
+
+def without_extra_values(notes: Sequence[str], base: Json, schema: Schema) -> list[str]:
+    """Return notes on a base's YAML scalars without the values of extra fields, which may be other models' secrets."""
+    extras = tuple(
+        ".".join((*path, name, ""))
+        for path, group, kind in FieldType.of(schema).groups_in(base)
+        for name in group
+        if kind.is_extra(name)
+    )
+
+    def redacted(note: str) -> str:
+        place = note.partition(": ")[0]
+        is_extra = f"{place}.".startswith(extras)
+        return f"{place}: its type is unclear in YAML; quote it, or declare the field" if is_extra else note
+
+    return [redacted(note) for note in notes]
 
 
 def _renamed(group: dict[str, Json], old: Path | None, new: Path | None, synonyms: Sequence[Path]) -> dict[str, Json]:

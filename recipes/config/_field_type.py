@@ -85,13 +85,13 @@ class FieldType:
     Attributes:
         definitions: The schema's ``$defs``.
         variants: The branches of a union, or else the only type.
-        is_discriminated: Whether a tag alone chooses the variant.
+        discriminators: The names of the fields that alone choose the variant, if the union declares any.
         is_raw: Whether a function of the application sees the value, or one around it, before pydantic does.
     """
 
     definitions: dict[str, Json]
     variants: Sequence[_Variant] = ()
-    is_discriminated: bool = False
+    discriminators: Sequence[Json] = ()
     is_raw: bool = False
 
     @classmethod
@@ -120,6 +120,21 @@ class FieldType:
                 shared = {path for others in fields if others != paths for path in others}
                 yield field, [path for path in paths if path not in shared]
 
+    def is_extra(self, name: str) -> bool:
+        """Return whether this group is a model that does not declare a name."""
+        return bool(self._groups) and all(one.is_model and name not in one.declared for one in self._groups)
+
+    def groups_in(self, plain: Json, path: Path = ()) -> Iterator[tuple[Path, dict[str, Json], FieldType]]:
+        """Yield each group in a value of this type, with its path and the variants that it chooses."""
+        if isinstance(plain, list):
+            for index, item in enumerate(plain):
+                yield from self.item(index).groups_in(item, (*path, str(index)))
+        elif isinstance(plain, dict):
+            kind = self.narrowed(plain)
+            yield path, plain, kind
+            for name, value in plain.items():
+                yield from kind.field(name).groups_in(value, (*path, name))
+
     def attribute_names(self, group: dict[str, Json]) -> dict[str, str]:
         """Map each name that the model does not accept for an aliased field to its main name, if the field is unset."""
         names = {}
@@ -130,20 +145,39 @@ class FieldType:
                     names[name] = field.name
         return names
 
+    def shadowed_names(self, group: dict[str, Json]) -> Iterator[tuple[str, Path]]:
+        """Yield each name in a group whose field the model reads from another path, with that path."""
+        found = [(field, path) for one in self._groups for field in one.fields if (path := field.path_in(group))]
+        unread = group.keys() - {path[0] for _, path in found}
+        for field, path in found:
+            marks = _object(field.rules)
+            if ACCEPTED_MARK in marks:  # A schema of 0.8.0 does not say which name the model tries first.
+                spellings = ((field.name,), *decode_paths(marks.get(ALIASES_MARK)))
+                yield from ((name, path) for name, *inner in spellings if name in unread and not inner)
+
     # unions
 
     def narrowed(self, group: dict[str, Json]) -> FieldType:
         """Return the type without the variants that a group's tags rule out, unless they rule out all."""
         return replace(self, variants=self._matching_tags(group) or self.variants)
 
-    def are_different_variants(self, first: dict[str, Json], second: dict[str, Json]) -> bool:
+    def are_different_variants(self, weak: dict[str, Json], strong: dict[str, Json]) -> bool:
         """Return whether two partial groups cannot belong to the same variant of a union."""
-        return len(self._groups) > 1 and not set(self._chosen_by(first)) & set(self._chosen_by(second))
+        if len(self._groups) < 2:
+            return False
+        if not self._matching_tags(weak):
+            # This may be a typo, which the model must get to reject, unless the stronger group overrides the tag.
+            weak = {name: value for name, value in weak.items() if name in strong}
+        return not set(self._chosen_by(weak)) & set(self._chosen_by(strong))
+
+    def tags_allow(self, weak: dict[str, Json], strong: dict[str, Json]) -> bool:
+        """Return whether the tags of the stronger group, if it has any, allow the variant of the weaker one."""
+        return bool(set(self._chosen_by(weak)) & set(self._matching_tags(strong)))
 
     def _chosen_by(self, group: dict[str, Json]) -> list[_Variant]:
         """Return the variants that a group may mean. Without a discriminator, its names count as well as its tags."""
         variants = self._matching_tags(group)
-        if self.is_discriminated:
+        if self.discriminators:
             return variants
         known = {one: {name for name in group if self._fits(one, name, group[name])} for one in variants}
         return [one for one in variants if not any(known[one] < names for names in known.values())]
@@ -162,7 +196,8 @@ class FieldType:
         literals: dict[Path, dict[_Variant, frozenset[str]]] = {}
         for variant in self._groups:
             for field in variant.fields:
-                if (path := field.path_in(group)) and (allowed := self._literals(field)):
+                may_be_tag = not self.discriminators or field.name in self.discriminators
+                if may_be_tag and (path := field.path_in(group)) and (allowed := self._literals(field)):
                     literals.setdefault(path, {})[variant] = allowed
         ruled_out: set[_Variant] = set()
         for path, by_variant in literals.items():
@@ -187,7 +222,7 @@ class FieldType:
         return FieldType(
             self.definitions,
             [_Variant(rules) for rules in reached if not self._branches(rules)],
-            is_discriminated=any("discriminator" in rules for rules in reached),
+            discriminators=[name for one in reached if (name := _object(one.get("discriminator")).get("propertyName"))],
             is_raw=self.is_raw or any(RAW_INPUT_MARK in rules for rules in reached),
         )
 

@@ -12,7 +12,7 @@ import dataclasses
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, partial
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import PurePath
 from typing import Any, Generic, NamedTuple, TypeVar, cast, get_origin
@@ -21,8 +21,17 @@ import pydantic
 
 from kvserver.system.textfile import decode_text
 from recipes.client.types import Json
-from recipes.config._bases import Base, declared_only, merge, sources, undeclared_paths
+from recipes.config._bases import (
+    Base,
+    declared_only,
+    implicit_switches,
+    merge,
+    sources,
+    undeclared_paths,
+    without_extra_values,
+)
 from recipes.config._field_type import FieldType
+from recipes.config._foreign_fields import Values, withheld_fields, without_fields
 from recipes.config.document import (
     DocumentFormat,
     Path,
@@ -78,6 +87,13 @@ class ParsedDocument(NamedTuple):
     notes: ScalarNotes
 
 
+class _Merged(NamedTuple):
+    """The data to validate, and warnings about the parts of the bases that it omits."""
+
+    plain: Json
+    warnings: Sequence[str] = ()
+
+
 class Binding(Generic[Model]):
     """Parses, validates and dumps configurations for one model.
 
@@ -101,24 +117,60 @@ class Binding(Generic[Model]):
             ConfigInvalidError: Parsing or validation failed.
         """
         own = self.parse(raw)
-        return self.validate(self.merge(bases, own), [*bases, own])
+        return self.validate(self.merge(bases, own).plain, [*bases, own])
 
-    def merge(self, bases: Sequence[ParsedDocument], own: ParsedDocument | None, default: Model | None = None) -> Json:
+    def merge(
+        self, bases: Sequence[ParsedDocument], own: ParsedDocument | None, default: Model | None = None
+    ) -> _Merged:
         """Return the data to validate. While there is no own document, ``default`` supplies what no base does."""
         plains = [one.plain for one in (*bases, own) if one is not None]
         merged = merge(plains, self.own_schema)
         if own is None and default is not None and isinstance(merged, dict):
             merged = self.preset_fields(default) | merged
+        if not bases:
+            return _Merged(merged)
 
         # Whether a field of a base is meant for another model may depend on a validator, or on the variant that another
         # layer chooses. Such a field is still here, and is removed if the model forbids it.
-        forbidden = self._forbidden_paths(merged) if bases else []
-        suppliers = sources(dict(enumerate(plains)), self.own_schema) if forbidden else {}
+        merged = without_fields(merged, self._only_in_bases(self._forbidden_paths(merged), bases, own))
+        foreign = self._only_in_bases(self._raw_input_paths(merged), bases, own)
+        withheld = withheld_fields(merged, foreign, partial(self._own_values, own)) if foreign else {}
+
+        warnings = [f"{'.'.join(path)}: {reason}" for path, reason in withheld.items()]
+        warnings += implicit_switches(plains, self.own_schema)
+        for base in bases:
+            warnings = self._scrubbed(warnings, base)
+        return _Merged(without_fields(merged, withheld), warnings)
+
+    def _only_in_bases(
+        self, paths: list[Path], bases: Sequence[ParsedDocument], own: ParsedDocument | None
+    ) -> list[Path]:
+        """Omit the fields of the merged layers to which the own document contributes."""
+        if own is None or not paths:
+            return paths
+        suppliers = sources({index: one.plain for index, one in enumerate((*bases, own))}, self.own_schema)
         own_paths = [path for path, layer in suppliers.items() if layer == len(bases)]
-        for path in forbidden:
-            if not any(path[: len(one)] == one[: len(path)] for one in own_paths):
-                merged = with_field(merged, path, None)
-        return merged
+        return [
+            path
+            for path in paths
+            if not has_field(own.plain, path)  # An empty group has no supplier.
+            and not any(path[: len(one)] == one[: len(path)] for one in own_paths)
+        ]
+
+    def _raw_input_paths(self, plain: Json) -> list[Path]:
+        """Return the undeclared fields that a validator sees before pydantic does."""
+        groups = FieldType.of(self._raw_input_schema).groups_in(plain) if self.traits.met_parser else ()
+        return [(*path, name) for path, group, kind in groups if kind.is_raw for name in group if kind.is_extra(name)]
+
+    def _own_values(self, own: ParsedDocument | None, plain: Json) -> Values:
+        """Validate merged data, and return what the model makes of each value that the own document sets."""
+        model = self._validate(plain)
+        if own is None:
+            return {}
+        dump = self._adapter.dump_python(model, by_alias=False, warnings=False)
+        values = dict(walk(declared_only(dump, self.own_schema)))
+        named = (path for path, _ in walk(declared_only(own.plain, self.own_schema)))
+        return {path: values[path] for path in named if path in values and not isinstance(values[path], dict)}
 
     def _forbidden_paths(self, plain: Json) -> list[Path]:
         """Return the undeclared fields that the model rejects as extra ones."""
@@ -145,22 +197,25 @@ class Binding(Generic[Model]):
             text = json.dumps(nest(raw)) if format is None else decode_text(raw[b""])
             plain = read_document(text, format or "json")
             if base is not None:
-                plain = self._part_of_base(plain, notes if format == "yaml" else None)
+                plain = self._part_of_base(plain, base.format, notes)
             elif format == "yaml":
                 plain = coerce_scalars(plain, self.own_schema, notes)
         except (ValueError, TypeError, RecursionError) as error:
             raise self._invalid(str(error), self.key if base is None else base.key) from None
         return ParsedDocument(plain, text, format or "json", notes)
 
-    def _part_of_base(self, plain: Json, yaml_notes: ScalarNotes | None) -> Json:
+    def _part_of_base(self, plain: Json, format: DocumentFormat, notes: ScalarNotes) -> Json:
         if not isinstance(plain, dict):
             raise ValueError("a base must be a group of fields")
         part = declared_only(plain, self._raw_input_schema, keeps_raw_input=True)
-        if yaml_notes is None:
-            return part
-        # Notes quote values, and an undeclared field may be the secret of another model.
-        coerce_scalars(declared_only(plain, self.own_schema), self.own_schema, yaml_notes)
-        return coerce_scalars(part, self.own_schema)
+        if format == "yaml":
+            # Notes quote values, and an undeclared field may be the secret of another model.
+            declared = declared_only(plain, self.own_schema)
+            coerce_scalars(declared, self.own_schema, notes)
+            notes.warnings = without_extra_values(notes.warnings, declared, self.own_schema)
+            notes.errors = without_extra_values(notes.errors, declared, self.own_schema)
+            part = coerce_scalars(part, self.own_schema)
+        return part
 
     @cached_property
     def _raw_input_schema(self) -> dict[str, Json]:
@@ -320,15 +375,20 @@ class Binding(Generic[Model]):
 def _located(location: Path, paths: Sequence[Path]) -> Path:
     """Return the path that the location of an error means, or (). A location also names the variants of unions.
 
+    A validator may have changed the case or the punctuation of the names.
+
     >>> _located(("storage", "ftp", "bucket"), [("bucket",), ("storage", "bucket")])
     ('storage', 'bucket')
     """
 
-    def is_subsequence(path: Path) -> bool:
-        remaining = iter(location)
-        return path[-1] == location[-1] and all(name in remaining for name in path)
+    def normalized(name: str) -> str:
+        return "".join(filter(str.isalnum, name.casefold()))
 
-    return max(filter(is_subsequence, paths), key=len, default=())
+    def is_subsequence(path: Path) -> bool:
+        remaining = map(normalized, location)
+        return normalized(path[-1]) == normalized(location[-1]) and all(normalized(one) in remaining for one in path)
+
+    return max(filter(is_subsequence, paths), key=lambda path: (len(path), path[-1] == location[-1]), default=())
 
 
 def _adapter_of(model: type[Model]) -> pydantic.TypeAdapter[Model]:

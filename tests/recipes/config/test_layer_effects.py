@@ -6,7 +6,7 @@ import asyncio
 from typing import Literal
 
 import pytest
-from pydantic import AliasChoices, AliasPath, BaseModel, Field
+from pydantic import AliasChoices, AliasPath, BaseModel, Field, model_validator
 
 from recipes import Client, ConfigInvalidError, ConfigStore, Flag, HotConfig, sync
 from tests.recipes.config.commands import config, store_schemas
@@ -155,3 +155,42 @@ async def test_only_an_alias_that_the_model_ignores_is_an_unknown_field(kv: Clie
         assert settings.current.level == "DEBUG"
     with pytest.raises(ConfigInvalidError, match="no such field"):
         await store.update({"retries": 2})
+
+
+async def test_reader_warns_once_if_a_stray_field_switches_the_variant(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    await kv.put("common", BASE)
+    for own, count in (("{port: 2}", 0), ("{kind: s3, bucket: b}", 0), ("{bucket: b}", 1)):
+        await kv.put("c.yaml", f"backup: {own}")
+        async with HotConfig(kv, "c.yaml", model=Shop, base="common") as settings:
+            await settings.update(level="DEBUG")
+        assert caplog.text.count("c.yaml ignores part of a base: backup: ") == count
+
+
+@pytest.mark.parametrize("by_name", [False, True])
+async def test_set_warns_if_a_stored_alias_hides_the_name(kv: Client, config: Kvctl, by_name: bool) -> None:
+    class Pool(BaseModel, extra="allow", populate_by_name=by_name):
+        size: int = Field(1, alias="poolSize")
+
+    await kv.put("c", {"poolSize": 2})
+    await store_schemas(kv, "c", Pool(), base=None)
+    (warning,) = await warnings_of(config, "set c size=5")
+    assert "size has no effect, because the field is stored as poolSize" in warning
+    assert await warnings_of(config, "set c poolSize=5 other=1") == []
+
+
+async def test_publish_keeps_unknown_fields_while_a_field_of_a_base_is_withheld(kv: Client) -> None:
+    class Stripped(BaseModel):
+        host: str = ""
+
+        @model_validator(mode="before")
+        @classmethod
+        def strip(cls, data: dict[str, str]) -> dict[str, str]:
+            return {name: value.strip() for name, value in data.items()}
+
+    await kv.put("common", {"workers": 4})
+    await kv.put("c", {"host": "a", "region": "eu"})
+    async with HotConfig(kv, "c", model=Stripped, base="common") as settings:
+        await settings.publish(Stripped(host="b"))
+    assert "region" in (await ConfigStore(kv, "c").current()).document

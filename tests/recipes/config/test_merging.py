@@ -29,6 +29,7 @@ def check_split(seed: int) -> None:
     loaded = load(sample.annotation, *layers, format="yaml" if seed % 4 == 0 else "json")
     assert not isinstance(loaded, Invalid), f"seed {seed}: {layers}: {loaded.error}"
     assert loaded.model == sample.annotation.model_validate(sample.whole), f"seed {seed}: {layers}"
+    assert not any("validator" in one for one in loaded.omissions), f"seed {seed}: {loaded.omissions}"
 
 
 def test_split_document_loads_like_the_unsplit_one() -> None:
@@ -130,3 +131,95 @@ def test_no_warning_quotes_a_field_for_another_model() -> None:
             return data
 
     assert load(Parsed, "pin: 0123", {}, format="yaml").notes[0].warnings == []
+
+
+class Postgres(BaseModel):
+    kind: Literal["postgres"] = "postgres"
+    tls: Literal["off", "verify"] = "off"
+    host: str = "localhost"
+
+
+class MySql(BaseModel):
+    kind: Literal["mysql"] = "mysql"
+    tls: Literal["off", "required"] = "off"
+    host: str = "localhost"
+
+
+TAGGED_DATABASE = Annotated[Postgres | MySql, Field(discriminator="kind")]
+
+
+@pytest.mark.parametrize("union", [TAGGED_DATABASE, Postgres | MySql], ids=["discriminated", "plain"])
+@pytest.mark.parametrize(
+    ("base", "own"),
+    [({"kind": "postgres", "tls": "typo"}, {"kind": "postgres"}), ({"kind": "typo"}, {"host": "a"})],
+    ids=["option", "tag"],
+)
+def test_misspelled_literal_in_a_base_is_rejected_and_not_replaced_by_defaults(union: Any, base: Any, own: Any) -> None:
+    assert isinstance(load(dict[str, union], {"db": base}, {"db": own}), Invalid)
+
+
+def test_only_the_discriminator_chooses_the_variant() -> None:
+    base = {"db": {"tls": "required", "host": "main"}}
+    own = {"db": {"kind": "postgres", "tls": "verify"}}
+    assert load(dict[str, TAGGED_DATABASE], base, own).model == {"db": Postgres(tls="verify", host="main")}
+
+
+class Dashed(BaseModel, extra="forbid"):
+    pool_size: int = 1
+
+    @model_validator(mode="before")
+    @classmethod
+    def normalize(cls, data: Any) -> Any:
+        return {name.lower().replace("-", "_"): value for name, value in data.items()}
+
+
+def test_field_for_another_model_is_ignored_after_a_validator_has_normalized_its_name() -> None:
+    assert load(Dashed, {"pool-size": 2, "SMTP-host": "a"}, {}).model.pool_size == 2
+
+
+def test_forbidden_empty_group_of_the_own_document_is_rejected() -> None:
+    assert isinstance(load(Dashed, {}, {"typo": {}}), Invalid)
+
+
+def test_warning_does_not_quote_an_extra_field_of_a_base() -> None:
+    warnings = load(Broker, "pin: 0123\nmail: {pin: 0123}", {}, format="yaml").notes[0].warnings
+    assert [one.partition(": ")[0] for one in warnings] == ["pin", "mail.pin"]
+    assert not any("123" in one for one in warnings)
+    assert load(Broker, "pin: '0123'", {}, format="yaml").notes[0].warnings == []
+
+
+class Legacy(BaseModel):
+    host: str = Field("localhost", validation_alias="hostName")
+    port: int = 1
+
+    @model_validator(mode="before")
+    @classmethod
+    def migrate(cls, data: Any) -> Any:
+        data = {name: value.strip() for name, value in data.items()}
+        if "server" in data:
+            data["hostName"] = data.pop("server")
+        return data
+
+
+@pytest.mark.parametrize("extra", ["ignore", "allow", "forbid"])
+def test_field_of_a_base_on_which_a_validator_fails_is_withheld(extra: Any) -> None:
+    class Model(Legacy, extra=extra):
+        pass
+
+    base = {"pin": 1234, "server": " a "}
+    loaded = load(Model, base, {"port": "2"})
+    assert loaded.model.model_dump() == {"host": "a", "port": 2}
+    (warning,) = loaded.omissions
+    assert warning.startswith("pin: ")
+    assert "1234" not in warning
+    assert load(Model, base, {"port": "many"}).error.reason.startswith("port: ")
+    assert isinstance(load(Model, {}, base), Invalid)
+    assert load(Model, base | {"pin": "1234"}, {}).omissions == ()
+
+
+@pytest.mark.parametrize("host", ["own", "localhost"])
+def test_legacy_name_in_a_base_does_not_override_the_own_document(host: str) -> None:
+    loaded = load(Legacy, {"server": "a", "other": "b"}, {"hostName": host})
+    assert loaded.model.host == host
+    assert [one.partition(": ")[0] for one in loaded.omissions] == ["server"]
+    assert load(Dashed, {"pool-size": 2}, {"pool_size": 3}).omissions == ()
