@@ -86,6 +86,7 @@ LEFT_OUT = {
     "locked": {
         "name": "Every row passes it.",
         "skip": "It drops calls on purpose, so the oracle could not tell whether work was lost.",
+        "shield": "The oracle assumes that a cancellation ends an async handler. The tests of locking cover it.",
     },
 }
 """The parameters that no axis varies, and why."""

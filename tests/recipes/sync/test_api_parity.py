@@ -13,6 +13,7 @@ import pytest
 import recipes
 import recipes.sync
 from recipes._base.wrapper import Wrapper
+from recipes._core._return_signal import Returnable
 from recipes.client.types import Payload
 from recipes.pubsub.consumer_group._group_admin import _GroupAdmin
 from recipes.sync.bridge import BlockingProxy, Event
@@ -101,4 +102,4 @@ def test_blocking_proxies_mirror_the_inheritance_of_their_async_classes(name: st
     original, proxy = getattr(recipes, name), getattr(recipes.sync, name)
     inherited = [kind.__name__ for kind in proxy.__mro__ if kind not in (BlockingProxy, Wrapper)]
     # A mixin has no proxy of its own: its members are generated into each class.
-    assert inherited == [kind.__name__ for kind in original.__mro__ if kind not in (Payload, _GroupAdmin)]
+    assert inherited == [kind.__name__ for kind in original.__mro__ if kind not in (Payload, Returnable, _GroupAdmin)]
