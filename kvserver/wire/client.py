@@ -598,7 +598,8 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
             if self.fault is not None and self.greeted:  # otherwise the caller gets it as a connection error
                 _log.warning("closing the connection to %s: %s", self._common[1][1].decode(), self.fault)
             self.fault = None
-            transport.close()
+            if not transport.is_closing():  # A TLS transport that was closed twice can no longer be aborted.
+                transport.close()
 
     def _arm(self, deadline: float) -> None:
         if self._deadline_timer is not None:
