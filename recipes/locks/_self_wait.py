@@ -23,7 +23,7 @@ from recipes._core.pooled_caller import pooled_caller_of
 from recipes.locks._blocked_loop import task_of
 from recipes.locks.contender import Contender
 
-logger = get_logger("recipes.service.nested_locks")  # the name under which 0.8.0 warns of such a wait
+logger = get_logger("recipes.locks")
 
 
 class _Hold(NamedTuple):
