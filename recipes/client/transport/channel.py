@@ -170,7 +170,7 @@ class Channel:
         self._direct = DirectCalls()
         self._write_order = WriteOrder()
         self._health_check = ServerHealthCheck(
-            self._elsewhere, lambda: self._metadata, self._leave, self._on_unresponsive
+            self._elsewhere if self._several else None, lambda: self._metadata, self._leave, self._on_ping_overdue
         )
         self._set_token(self.config.token)
 
@@ -262,7 +262,7 @@ class Channel:
         connection = self._connection
         if timeout is None:
             timeout = self._timeout
-        resends = self._several and type(timeout) is AttemptTimeout
+        resends = type(timeout) is AttemptTimeout
         metadata = self._local_metadata if local else self._metadata
         call = None
         if running_loop() is None:  # a blocking caller
@@ -353,8 +353,7 @@ class Channel:
             self._write_order.add_interrupted(outcome)
 
     def _note_read(self, call: UnaryFuture, path: bytes, message: bytes) -> None:
-        if self._several:
-            call.request = (path, message)
+        call.request = (path, message)
         call.runs_to_end = path == _TXN  # early etcd 3.5 releases crash when a read-only txn is cancelled (etcd #14110)
 
     def _note_write(self, call: UnaryFuture, path: bytes, message: bytes, resends: bool) -> None:
@@ -573,9 +572,10 @@ class Channel:
             self._rounds_failed = 0
             self._last_failure = ""
             self._connection = connection
-            if self.config.keepalive is None:  # otherwise the caller's ping timeout applies
+            has_default_pings = self.config.keepalive is None  # Otherwise the caller's ping timeout applies.
+            if has_default_pings:
                 connection.on_silence(SILENCE_SECONDS, self._on_ping_overdue)
-            if self._several:
+            if self._several or (has_default_pings and self._pool.embedded is None):
                 self._health_check.follow(connection)
             if self._in_background:
                 embedded = self._pool.embedded
@@ -604,14 +604,17 @@ class Channel:
 
     def _leave(self, connection: GrpcConnection, reason: str, *, silent: bool = False) -> None:
         """Stop using a connection; the next call goes to the next endpoint."""
-        endpoint = None
-        if self._connection is connection:
-            endpoint = self.connected_to
-            self._outage_log.info("failing over from %s: %s", endpoint, reason)
-            self._connection = None
-            self._health_check.on_failover()
+        endpoint = self.connected_to
         is_discarded = self._pool.leave(connection, silent=silent, has_no_leader=reason.endswith(NO_LEADER_TEXT))
-        if endpoint is not None and (self._several or is_discarded) and self._on_failover is not None:
+        if self._connection is not connection:
+            return
+        self._outage_log.info("failing over from %s: %s", endpoint, reason)
+        self._connection = None
+        if not (self._several or is_discarded):  # The next call uses the same connection, so nothing has to move.
+            self._health_check.stop()
+            return
+        self._health_check.on_failover()
+        if endpoint is not None and self._on_failover is not None:
             self._on_failover(connection, endpoint)
 
     def on_failover(self, listener: Callable[[GrpcConnection, Endpoint], None]) -> None:

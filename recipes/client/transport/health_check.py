@@ -1,7 +1,7 @@
 """Detects an unresponsive server long before calls reach their deadlines, and moves the calls that can be moved.
 
-Used only with several endpoints. Once per second the check scans the calls pending on the active connection. It keeps
-no state for calls that finish in time, so it adds no cost to them.
+Once per second the check scans the calls pending on the active connection. It keeps no state for calls that finish in
+time, so it adds no cost to them.
 
 - A read that has been pending since the last check is hedged: it is also sent to a second server, and the first
   response wins. This covers a hung server, and one that is partitioned from its cluster but has not noticed yet.
@@ -14,6 +14,9 @@ no state for calls that finish in time, so it adds no cost to them.
 - The server is suspected when lease renewals have left it, and once when it falls silent after a call while a watch is
   open. A lock's waiter has just joined the queue then, and would hold up all others if it missed its turn. Otherwise a
   client that only waits for events relies on the connection's periodic pings.
+
+A single endpoint may be a load balancer, so it is checked too. It may also be one overloaded server, which must not get
+more work. So nothing is hedged, and a server that is only suspected gets a ping but no test read.
 """
 
 from __future__ import annotations
@@ -57,7 +60,8 @@ class ServerHealthCheck:
     """Checks the active connection once per second.
 
     Args:
-        connect_elsewhere: Returns a connection to a server other than the given connection's.
+        connect_elsewhere: Returns a connection to a server other than the given connection's. None if there is only
+            one endpoint.
         metadata: Returns the call metadata.
         leave: Called with a connection to fail over from, and the reason.
         leave_silent: Called with a connection to fail over from because it stopped responding.
@@ -65,7 +69,7 @@ class ServerHealthCheck:
 
     def __init__(
         self,
-        connect_elsewhere: Callable[[GrpcConnection], Awaitable[GrpcConnection]],
+        connect_elsewhere: Callable[[GrpcConnection], Awaitable[GrpcConnection]] | None,
         metadata: Callable[[], Sequence[tuple[bytes, bytes]]],
         leave: Callable[[GrpcConnection, str], None],
         leave_silent: Callable[[GrpcConnection], None],
@@ -115,7 +119,12 @@ class ServerHealthCheck:
         for call in calls:
             if call.resend_at is not None and not call.done():
                 call.get_loop().call_at(call.resend_at, self._give_up, call)
-        if not is_arriving:
+        if is_arriving:
+            return
+        if self._connect_elsewhere is None:
+            for read in filter(self._can_hedge, calls):
+                read.give_up(_FAILED_OVER)  # The channel retries it on its next connection.
+        else:
             self._start_hedging(connection, calls)
 
     def _give_up(self, write: UnaryFuture) -> None:
@@ -179,9 +188,11 @@ class ServerHealthCheck:
         awaits_event = is_silent and self._is_suspected
         if is_silent and (overdue or awaits_event):
             self._pinged = connection.probe()
-        if awaits_event or any(call.resend_at is not None for call in overdue):
+        can_hedge = self._connect_elsewhere is not None
+        if (awaits_event and can_hedge) or any(call.resend_at is not None for call in overdue):
             self._start_test_read(connection)
-        self._start_hedging(connection, overdue)
+        if can_hedge:
+            self._start_hedging(connection, overdue)
 
     def _start_test_read(self, connection: GrpcConnection) -> None:
         """Send a read that needs the quorum. If it hangs, it is hedged like any other."""
@@ -217,6 +228,7 @@ class ServerHealthCheck:
         return call.request is not None and not call.done() and call not in self._hedges
 
     async def _hedge(self, slow: GrpcConnection, reads: Sequence[UnaryFuture]) -> None:
+        assert self._connect_elsewhere is not None
         try:
             other = await self._connect_elsewhere(slow)
         except (ClientError, GrpcError) as error:

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from recipes import Cache, Client, Registry, Session, sync
-from recipes.client.transport import _repeat_log, _silence, channel, connection_pool
+from recipes import Cache, Client, Registry, Session, Topic, sync
+from recipes.client.transport import _repeat_log, _silence, channel, connection_pool, health_check
 from recipes.discovery import removal_grace
 from recipes.testing import FaultProxy
 from tests.recipes.client.members import FakeMember
@@ -158,3 +158,35 @@ async def test_repeated_failover_is_logged_at_info_once_per_interval(
         await write
     levels = [record.levelname for record in caplog.records if record.getMessage() == line]
     assert levels[:3] == ["INFO", later_level, later_level]
+
+
+async def test_publish_on_a_dead_connection_is_resent_once_without_waiting_for_a_periodic_ping(
+    client: Client, link: FaultProxy, kv: Client, monkeypatch
+) -> None:
+    monkeypatch.setattr(channel, "SILENCE_SECONDS", NEVER)
+    monkeypatch.setattr(health_check, "CHECK_SECONDS", 0.1)
+    topic = Topic(client, "orders")
+    await topic.publish("first")
+    dead = client._core.channel.open_connection
+    dead.transport.pause_reading()
+    await topic.publish("second")
+    assert client._core.channel.open_connection is not dead
+    assert len(await kv.range("topics/orders/", prefix=True)) == 2
+    dead.abort()
+
+
+async def test_publish_to_a_stalled_server_stays_on_its_connection(
+    client: Client, link: FaultProxy, monkeypatch
+) -> None:
+    monkeypatch.setattr(channel, "SILENCE_SECONDS", NEVER)
+    monkeypatch.setattr(_silence, "LAST_CHANCE_SECONDS", NEVER)
+    monkeypatch.setattr(health_check, "CHECK_SECONDS", 0.1)
+    topic = Topic(client, "orders")
+    await topic.publish("first")
+    stalled = client._core.channel.open_connection
+    link.freeze()
+    publish = asyncio.ensure_future(topic.publish("second"))
+    await eventually(lambda: client._core.channel._replacing)
+    link.restore()
+    await publish
+    assert client._core.channel.open_connection is stalled
