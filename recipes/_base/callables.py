@@ -22,7 +22,7 @@ from itertools import pairwise
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, TracebackType
 from typing import Any, TypeVar, cast, overload
 
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 
 logger = get_logger("recipes._base.functions")
 
@@ -201,22 +201,31 @@ def call_inline(function: Callable[..., T], *args: object) -> T:
     raise TypeError(f"{function_name(function)} is async, but its result is needed immediately: use a plain def")
 
 
-def call_listener(what: str, listener: Callable[..., object], *args: object) -> None:
+notifying_recipe: ContextVar[str] = ContextVar("recipes_notifying_recipe", default="")
+"""The recipe that is calling a listener. A blocking listener fails later, on its thread, and logs that itself."""
+
+
+def call_listener(what: str, listener: Callable[..., object], *args: object, recipe: str = "") -> None:
     """Call a listener on the loop; an ``async`` listener runs as a task. Errors are logged after ``what``."""
 
     def report(error: BaseException) -> None:
-        logger.error("%s %s failed", what, function_name(listener), exc_info=from_application(error))
+        for_recipe(logger, recipe).error(
+            "%s %s failed", what, function_name(listener), exc_info=from_application(error)
+        )
 
     def ended(task: asyncio.Task[object]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             report(error)
 
+    token = notifying_recipe.set(recipe)
     try:
         result = call_checked(listener, args)
         if inspect.iscoroutine(result):
             run_in_background(asyncio.create_task(result)).add_done_callback(ended)
     except (Exception, asyncio.CancelledError) as error:  # nothing is awaited, so it is not the caller's cancellation
         report(error)
+    finally:
+        notifying_recipe.reset(token)
 
 
 def run_in_background(task: asyncio.Task[T]) -> asyncio.Task[T]:

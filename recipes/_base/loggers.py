@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import logging
 import traceback
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from functools import cache
 from numbers import Number
 from typing import Any
 
@@ -63,6 +64,59 @@ def get_logger(name: str) -> logging.Logger:
 
     vars(logger)["makeRecord"] = make_record
     return logger
+
+
+@cache
+def for_recipe(logger: logging.Logger, recipe: str) -> logging.Logger:
+    """Return a view of a logger whose records also belong to a recipe's logger.
+
+    This is for code that several recipes share, and for the parts of ``Service`` that serve one recipe.
+
+    Args:
+        logger: The records keep its name, and its own level, filters and handlers come first.
+        recipe: The recipe's package, such as ``"jobs"``, or ``""`` for none.
+    """
+    return _RecipeView(logger, logging.getLogger(f"recipes.{recipe}")) if recipe else logger
+
+
+class _RecipeView(logging.Logger):
+    """Acts as if the recipe's logger stood right below ``recipes`` among a logger's ancestors.
+
+    A logger has one parent, but ``recipes._parts.handling`` logs for both jobs and messages. It cannot be replaced by a
+    logger for each, because applications have configured that name, and filters do not apply to a logger's children.
+    """
+
+    __slots__ = ("_recipe",)
+
+    def __init__(self, logger: logging.Logger, recipe: logging.Logger) -> None:
+        self.__dict__ = vars(logger)  # shared, so that later changes to the logger apply to the view
+        self._recipe = recipe
+
+    def _lineage(self) -> Iterator[logging.Logger]:
+        """Yield the loggers that a record passes before it reaches ``recipes``."""
+        logger: logging.Logger | None = self
+        while logger is not None and logger is not self._recipe.parent:
+            yield logger
+            logger = logger.parent
+        yield self._recipe
+
+    def getEffectiveLevel(self) -> int:  # noqa: N802
+        return next((one.level for one in self._lineage() if one.level), self._recipe.getEffectiveLevel())
+
+    def isEnabledFor(self, level: int) -> bool:  # noqa: N802
+        """Bypass the logger's cache, since the result differs between its views."""
+        return not self.disabled and level > self.manager.disable and level >= self.getEffectiveLevel()
+
+    def callHandlers(self, record: logging.LogRecord) -> None:  # noqa: N802
+        """Call each handler once, in one call of the standard method, which error trackers patch."""
+        merged = logging.Logger(self.name)
+        merged.parent = self._recipe.parent
+        for logger in self._lineage():
+            merged.handlers += [handler for handler in logger.handlers if handler not in merged.handlers]
+            if not logger.propagate:
+                merged.propagate = False
+                break
+        merged.callHandlers(record)
 
 
 def _escape_message(record: logging.LogRecord) -> None:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass
 from datetime import timedelta
@@ -34,7 +35,7 @@ from recipes._base.callables import (
     self_cancellation_error,
 )
 from recipes._base.instruments import has_provider
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.crash_isolation import Suspicion
 from recipes._core.handler_runner import Runner
 from recipes._core.stop_signal import AttemptStoppedError, StopReason, StopSignal, current_stop
@@ -133,6 +134,10 @@ class Attempt(Generic[T]):
         if held is not None:
             held.lost.add_callback(self._claim_lost)
 
+    @property
+    def _logger(self) -> logging.Logger:
+        return for_recipe(logger, self._runner.recipe)
+
     # from the slot to the function
 
     def start(self) -> None:
@@ -220,7 +225,7 @@ class Attempt(Generic[T]):
     # a plain function
 
     def _call_on_thread(self) -> None:
-        self._thread = ThreadCall(self._call_blocking, self._signal)
+        self._thread = ThreadCall(self._call_blocking, self._signal, self._runner.recipe)
         self._thread.start(self._leave_thread)
 
     def _watch_thread(self) -> None:
@@ -288,9 +293,9 @@ class Attempt(Generic[T]):
             deadline.add_done_callback(self.abandon)
             self._clean_ups.append(partial(deadline.remove_done_callback, self.abandon))
         if reason is not StopReason.DRAIN:
-            self._after(REMIND_SECONDS, partial(function.remind, self._signal.label))
+            self._after(REMIND_SECONDS, partial(function.remind, self._signal.label, self._runner.recipe))
         elif deadline is None:
-            logger.warning("%r runs on a thread, which cannot be cancelled: waiting for its outcome", function)
+            self._logger.warning("%r runs on a thread, which cannot be cancelled: waiting for its outcome", function)
 
     def _claim_lost(self) -> None:
         if self._held is not None and not self._held._given_up:  # settling a job sets ``lost`` too
@@ -310,11 +315,11 @@ class Attempt(Generic[T]):
         function = self._handler.function
         if self._thread is not None and isinstance(function, OnThread):
             self._leave_thread_call().discard()
-            function.report_abandoned(self._signal.label)
+            function.report_abandoned(self._signal.label, self._runner.recipe)
         elif self._task is not None:
             run_in_background(self._task)
             self._task.add_done_callback(lambda _: self._returned_late())
-            logger.warning("%s is still running after cancellation; abandoning it", function_name(function))
+            self._logger.warning("%s is still running after cancellation; abandoning it", function_name(function))
         self._end(asyncio.CancelledError())
 
     def _after(self, seconds: float, callback: Callable[[], None]) -> None:
@@ -392,7 +397,7 @@ class Attempt(Generic[T]):
             return
         self.trace.failed(error)
         fields = self.trace.fields
-        logger.error(
+        self._logger.error(
             "%s: %s failed on attempt %d",
             str(self),
             function_name(self._handler.function),
@@ -407,9 +412,9 @@ class Attempt(Generic[T]):
         fields = self.trace.fields
         if not isinstance(error, SessionLostError):
             attempt = fields["attempt"]
-            logger.error("%s: attempt %d could not be recorded", str(self), attempt, exc_info=error, extra=fields)
+            self._logger.error("%s: attempt %d could not be recorded", str(self), attempt, exc_info=error, extra=fields)
         elif self._signal.has_begun:
-            logger.warning("%s", error, extra=fields)
+            self._logger.warning("%s", error, extra=fields)
 
     def _finish(self) -> None:
         if self._is_traced:

@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import TypeVar
 
 from recipes._base.arguments import duration
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.client import Client
 from recipes.client.shared_lease import KEEP_SECONDS_MAX, SharedLease
 from recipes.client.txn import Put
@@ -24,9 +24,11 @@ class Expiry:
 
     Args:
         seconds: The retention, or None to keep keys forever.
+        recipe: The recipe whose logger gets the records.
     """
 
-    def __init__(self, client: Client, seconds: float | timedelta | None) -> None:
+    def __init__(self, client: Client, seconds: float | timedelta | None, *, recipe: str = "") -> None:
+        self._logger = for_recipe(logger, recipe)
         self._client = client
         self._lease = None if seconds is None else SharedLease(client, duration("keep", seconds, most=KEEP_SECONDS_MAX))
 
@@ -54,6 +56,6 @@ class Expiry:
         try:
             lease_id = await self._lease.get()
         except ClientError as error:
-            logger.warning("%s will not expire: could not get a lease: %s", puts[0].key, error)
+            self._logger.warning("%s will not expire: could not get a lease: %s", puts[0].key, error)
             return puts
         return [replace(put, lease=lease_id) for put in puts]

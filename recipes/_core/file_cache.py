@@ -18,7 +18,7 @@ from pathlib import Path
 
 from kvserver.proto import kv_pb2
 from recipes._base.lifecycle import start_detached
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.threads import OnThread
 from recipes.client.event_loops.background import on_background_thread
 from recipes.client.event_loops.concurrency import is_gevent_patched
@@ -52,9 +52,11 @@ class FileCache:
     Args:
         path: The file. Its directory is created if missing.
         name: The mirrored absolute key or prefix. A file written for another name is ignored.
+        recipe: The recipe whose logger gets the records.
     """
 
-    def __init__(self, path: str | Path, name: bytes) -> None:
+    def __init__(self, path: str | Path, name: bytes, *, recipe: str = "") -> None:
+        self._logger = for_recipe(logger, recipe)
         self._path = Path(path)
         self._name = to_text(name)
         self._waiting: State | None = None
@@ -82,7 +84,7 @@ class FileCache:
         except FileNotFoundError:
             return None
         except (OSError, ValueError, KeyError, TypeError) as error:
-            logger.warning("ignoring cache file %s: %s", self._path, repr(error))
+            self._logger.warning("ignoring cache file %s: %s", self._path, repr(error))
             return None
 
     def _accepts(self, name: str) -> bool:
@@ -107,7 +109,7 @@ class FileCache:
             try:
                 await self._write_on_thread(state)
             except OSError as error:
-                logger.warning("could not write cache file %s: %s", self._path, error)
+                self._logger.warning("could not write cache file %s: %s", self._path, error)
 
     async def _write_on_thread(self, state: State) -> None:
         # The background loop's executor keeps no threads. Under gevent, fsync on the pool would block all greenlets.

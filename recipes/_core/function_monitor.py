@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from recipes._base.callables import Adapter, call_checked, function_name
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
 from recipes.client.event_loops.background import background_loop
@@ -46,12 +46,13 @@ class FunctionMonitor:
         role: What the function is, such as ``"broadcast handler"``.
         function: The function, for its name.
         owner: What calls it, such as ``"topic 'prices'"``.
+        recipe: The recipe whose logger gets the records.
     """
 
-    def __init__(self, client: Client, role: str, function: object, owner: str) -> None:
+    def __init__(self, client: Client, role: str, function: object, owner: str, *, recipe: str = "") -> None:
         subject = f"{role} {function_name(function)} of {owner}"
-        self._failing = ProblemReporter(client, logger, "function_failing", subject)
-        self._hung = ProblemReporter(client, logger, "function_hung", subject)
+        self._failing = ProblemReporter(client, for_recipe(logger, recipe), "function_failing", subject)
+        self._hung = ProblemReporter(client, for_recipe(logger, recipe), "function_hung", subject)
         self._failures = 0
         self._running: dict[MonitoredCall, float] = {}  # with the time at which each began, oldest first
         self._timer_loop: asyncio.AbstractEventLoop | None = None
@@ -153,18 +154,20 @@ class Listeners:
     Args:
         role: What one of them is, such as ``"listener"``.
         owner: What calls them.
+        recipe: The recipe whose logger gets the records.
     """
 
-    def __init__(self, client: Client, role: str, owner: str) -> None:
+    def __init__(self, client: Client, role: str, owner: str, *, recipe: str = "") -> None:
         self._client = client
         self._role = role
         self._owner = owner
+        self._recipe = recipe
         self._monitors: list[FunctionMonitor] = []
         self._listeners: list[Callable[..., object]] = []
 
     def add(self, listener: Callable[..., object]) -> None:
         """Add a listener. That of a blocking program is monitored on the thread that runs it."""
-        monitor = FunctionMonitor(self._client, self._role, listener, self._owner)
+        monitor = FunctionMonitor(self._client, self._role, listener, self._owner, recipe=self._recipe)
         self._monitors.append(monitor)
         monitored = partial(_monitored, monitor)
         self._listeners.append(listener.decorated(monitored) if isinstance(listener, Adapter) else monitored(listener))

@@ -13,7 +13,7 @@ from contextvars import Context, copy_context
 from typing import Any, Generic, Protocol, TypeVar
 
 from recipes._base.instruments import tracer
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.crash_isolation import Suspicion, process_isolation
 from recipes._core.dispatcher import Dispatched, Dispatcher, Lane
 from recipes._core.prefetch_policy import PrefetchPolicy
@@ -44,11 +44,14 @@ class Runner(Generic[A]):
     Attributes:
         changed: Set when the lane may want something else.
         context: What each attempt's context is a copy of.
+        recipe: The recipe whose logger gets the records.
         allows_followers: Whether a thread may call the next prefetched job itself. A span has to begin on the loop, and
             a greenlet that is interrupted between two jobs would lose the second.
     """
 
-    def __init__(self, dispatcher: Dispatcher, concurrency: int, policy: PrefetchPolicy | None = None) -> None:
+    def __init__(
+        self, dispatcher: Dispatcher, concurrency: int, policy: PrefetchPolicy | None = None, *, recipe: str = ""
+    ) -> None:
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
         policy = policy or PrefetchPolicy(0, concurrency, max_tries=1)
@@ -58,6 +61,8 @@ class Runner(Generic[A]):
         self.changed = asyncio.Event()
         self.context = copy_context()
         self.activity = current_activity.get()
+        self.recipe = recipe
+        self._logger = for_recipe(logger, recipe)
         self._task = task
         self._cancelling = task.cancelling()
         self._is_draining = False
@@ -144,7 +149,7 @@ class Runner(Generic[A]):
         self.lane.unreserve()
         if not self.lane.running:
             return
-        logger.info("waiting up to %g s for %d running jobs", seconds, len(self.lane.running))
+        self._logger.info("waiting up to %g s for %d running jobs", seconds, len(self.lane.running))
         try:
             async with asyncio.timeout(seconds):
                 await self.until_idle()
@@ -152,7 +157,7 @@ class Runner(Generic[A]):
             return
         finally:
             for attempt in self.lane.running.copy():
-                logger.warning("cancelling %s: the drain timeout expired", attempt, extra=attempt.trace.fields)
+                self._logger.warning("cancelling %s: the drain timeout expired", attempt, extra=attempt.trace.fields)
                 attempt.stop(StopReason.DRAIN)
             await self.until_idle()
 
@@ -160,7 +165,8 @@ class Runner(Generic[A]):
 class Stoppable:
     """Runs loops that :meth:`stop` ends gracefully, without raising CancelledError."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, recipe: str = "") -> None:
+        self._logger = for_recipe(logger, recipe)
         self._stopped: dict[asyncio.Task[Any], bool] = {}
         self._stop_next = False
 
@@ -172,7 +178,7 @@ class Stoppable:
                 await asyncio.sleep(0)  # the stop also applies to loops started together with this one
             finally:
                 self._stop_next = False
-            logger.info("run() returns immediately: stop() was already called")
+            self._logger.info("run() returns immediately: stop() was already called")
             return
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"

@@ -26,7 +26,7 @@ from kvserver.proto import kv_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._base.instruments import forget_view, report_staleness
 from recipes._base.lifecycle import start_detached
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core._mirror_proof import MirrorProof
 from recipes._core.file_cache import Snapshot, State
 from recipes._core.problems import ProblemReporter
@@ -92,6 +92,7 @@ class Mirror(WatchSink):
         resumes: Whether to resume watching in a forked child.
         reported_as: The view's kind and name in the staleness metric. With a subject, lasting staleness is then also a
             problem. Defaults to reporting neither.
+        recipe: The recipe whose logger gets the records.
     """
 
     def __init__(
@@ -106,8 +107,10 @@ class Mirror(WatchSink):
         single: bool = False,
         resumes: bool = True,
         reported_as: tuple[str, str] | None = None,
+        recipe: str = "",
     ) -> None:
         self._client = client
+        self._logger = for_recipe(logger, recipe)
         self._key = client.namespace + key
         self._end = b"" if single else prefix_end(self._key)
         self._subject = subject or f"the view of {to_text(key)!r}"
@@ -116,10 +119,10 @@ class Mirror(WatchSink):
         self._on_watching = on_watching
         self._denied: ProblemReporter | None = None
         if subject is not None:
-            self._denied = ProblemReporter(client, logger, "watch_denied", subject, inherited=resumes)
+            self._denied = ProblemReporter(client, self._logger, "watch_denied", subject, inherited=resumes)
         self._stale: ProblemReporter | None = None
         if subject is not None and reported_as is not None:
-            self._stale = ProblemReporter(client, logger, "view_stale", subject, inherited=resumes)
+            self._stale = ProblemReporter(client, self._logger, "view_stale", subject, inherited=resumes)
         self._resumes = resumes
         self._reported_as = reported_as
         self.reset()
@@ -241,7 +244,7 @@ class Mirror(WatchSink):
             if wait:
                 what = f"from its cache file ({cached.age_seconds:.0f} s old)" if cached.state else "empty"
                 cause = str(error) or "no response"
-                logger.log(log_level, "%s starts %s: the cluster is unreachable (%s)", self._subject, what, cause)
+                self._logger.log(log_level, "%s starts %s: the cluster is unreachable (%s)", self._subject, what, cause)
             self._started = True
             self._stale_since = now() - cached.age_seconds
             # The revision stays 0: the cluster may come back at an older revision than the cache.
@@ -296,7 +299,7 @@ class Mirror(WatchSink):
         if self._closed or known <= revision < self.revision:
             return False
         if revision < known:
-            logger.warning(
+            self._logger.warning(
                 "%s: the store was replaced or restored: its revision decreased to %d from %d",
                 self._subject,
                 revision,
@@ -403,7 +406,7 @@ class Mirror(WatchSink):
         A restored store may have changed keys at revisions that the watch has already passed. On etcd before 3.4.34 and
         3.5.16, a watch that resumes exactly at the compact revision misses that revision's deletions (etcd #18089).
         """
-        retry = Retry(logger, self._subject)
+        retry = Retry(self._logger, self._subject)
         while self._needs_proof():
             try:
                 if await self._verify():
@@ -412,7 +415,7 @@ class Mirror(WatchSink):
                     await self._list_without_events()
             except ClientError as error:
                 if not is_transient(error):
-                    logger.info("%s: %s", self._subject, error)  # The next resumption tries again.
+                    self._logger.info("%s: %s", self._subject, error)  # The next resumption tries again.
                     return
                 await retry.backoff(error)
 
@@ -430,7 +433,7 @@ class Mirror(WatchSink):
             if isinstance(error, CompactedError) and self._proof.uses_old_revisions:
                 self._proof.uses_old_revisions = False
                 return await self._verify()
-            logger.info("%s could not be verified: %s; relisting", self._subject, error)
+            self._logger.info("%s could not be verified: %s; relisting", self._subject, error)
             return False
 
     def _plan_proof(self) -> list[ExpectedRead] | None:
@@ -479,7 +482,7 @@ class Mirror(WatchSink):
             return
         self.on_interrupted()
         if isinstance(error, CompactedError):
-            logger.info("%s: %s; relisting", self._subject, error)
+            self._logger.info("%s: %s; relisting", self._subject, error)
             delay = random.random() * RELIST_SECONDS_MAX if isinstance(error, StoreReplacedError) else 0.0
             self.relist(delay)
             return
@@ -496,7 +499,7 @@ class Mirror(WatchSink):
         if self._on_failed is not None:
             self._on_failed(error)
         else:
-            logger.log(self.end_level, "%s stopped updating: %s", self._subject, error)
+            self._logger.log(self.end_level, "%s stopped updating: %s", self._subject, error)
 
     @property
     def end_level(self) -> int:
@@ -506,7 +509,7 @@ class Mirror(WatchSink):
 
     async def _relist(self, delay: float) -> None:
         await asyncio.sleep(delay)
-        retry = Retry(logger, self._subject)
+        retry = Retry(self._logger, self._subject)
         while not self._closed:
             try:
                 if await self._list_and_take():

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Generic, TypeVar, cast
 
 from recipes._base.callables import ABANDONED, Adapter, called_by, function_name
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.owner import with_own_locks
 from recipes._core.stop_signal import StopSignal, current_stop
 from recipes._core.telemetry import in_current_trace
@@ -59,9 +59,20 @@ current_activity: ContextVar[Activity] = ContextVar("recipes_activity", default=
 class ThreadCall(Generic[T]):
     """One call of a blocking function on a pooled thread. Create it in the caller's context."""
 
-    __slots__ = ("_called_by", "_error", "_function", "_has_failed", "_is_done", "_is_unwanted", "_result", "_stop")
+    __slots__ = (
+        "_called_by",
+        "_error",
+        "_function",
+        "_has_failed",
+        "_is_done",
+        "_is_unwanted",
+        "_recipe",
+        "_result",
+        "_stop",
+    )
 
-    def __init__(self, function: Callable[[], T], stop: StopSignal | None) -> None:
+    def __init__(self, function: Callable[[], T], stop: StopSignal | None, recipe: str = "") -> None:
+        self._recipe = recipe
         self._function = function
         self._stop = stop
         self._called_by = called_by.get()
@@ -100,7 +111,7 @@ class ThreadCall(Generic[T]):
         self._is_unwanted = True  # before the check: the function may fail concurrently
         if (error := self._error) is not None:
             self._error = None
-            logger.info("a function failed after it was stopped", exc_info=error)
+            for_recipe(logger, self._recipe).info("a function failed after it was stopped", exc_info=error)
 
     def outcome(self) -> T:
         """Return the result or raise the failure, once. An exception that stayed here would keep its frames alive."""
@@ -179,16 +190,18 @@ class OnThread(Adapter, Generic[T]):
         if not done.done():
             self.report_abandoned()
 
-    def remind(self, label: str | None = None) -> None:
+    def remind(self, label: str | None = None, recipe: str = "") -> None:
         """Warn that a call keeps running although it was stopped."""
-        logger.warning(
+        for_recipe(logger, recipe).warning(
             "waiting for %s to return: it should check 'revoked' or 'lost'; a second interrupt stops waiting",
             label or self,
         )
 
-    def report_abandoned(self, label: str | None = None) -> None:
+    def report_abandoned(self, label: str | None = None, recipe: str = "") -> None:
         """Warn that nothing waits for a call any longer."""
-        logger.warning("abandoning %s; its thread keeps running until the function returns", label or self)
+        for_recipe(logger, recipe).warning(
+            "abandoning %s; its thread keeps running until the function returns", label or self
+        )
 
     def __repr__(self) -> str:
         return function_name(self)

@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import TypeVar
 
 from recipes._base.arguments import TimeLimit
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.client import Client
 from recipes.client.retry import Retry, is_outage
 from recipes.client.transport.watch import WatchSpec
@@ -34,6 +34,7 @@ async def wait_until(
     skip_while: Callable[[], bool] = lambda: False,
     timeout: float | timedelta | None,
     what: str,
+    recipe: str = "",
 ) -> T:
     """Wait until ``poll()`` returns a result, retrying through outages.
 
@@ -47,13 +48,14 @@ async def wait_until(
         skip_while: While this returns True, nothing triggers a poll.
         timeout: Seconds to wait, or None to wait forever.
         what: Describes the unmet condition, for the error message.
+        recipe: The recipe whose logger gets the records.
 
     Raises:
         TimeoutError: the timeout expired.
         ClientError: the server rejected a request.
     """
     async with TimeLimit(timeout, lambda time: f"{what} after {time}"):
-        retry = Retry(logger, f"waiting, {what}", on=is_outage)
+        retry = Retry(for_recipe(logger, recipe), f"waiting, {what}", on=is_outage)
         while True:
             found, key, revision = await retry.call(poll)
             retry.reset()

@@ -355,7 +355,7 @@ class Session(Openable):
             if self._clock is not None and self._clock.reason != CLOSED and (metrics := instruments()) is not None:
                 metrics.lost_sessions.add(1)
         for listener in list(self._listeners):
-            call_listener(f"session {self._lease_id:x}: the listener", listener, state)
+            call_listener(f"session {self._lease_id:x}: the listener", listener, state, recipe="client")
 
     def __repr__(self) -> str:
         if self._clock is None:

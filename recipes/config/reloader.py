@@ -121,7 +121,9 @@ class Reloader(Openable, Generic[Model]):
         self._mirror = own.watched.document
         self._cache = None if cache is None else LayerCache(cache, [layer.watched.prefix for layer in self._layers])
         self._callbacks: Callbacks[Model] = Callbacks(client, store.key, self._report_progress)
-        self._invalid_callbacks = Listeners(client, "on_invalid callback", f"configuration {store.key}")
+        self._invalid_callbacks = Listeners(
+            client, "on_invalid callback", f"configuration {store.key}", recipe="config"
+        )
         self._reset()
         register_after_fork(self)
 
@@ -221,7 +223,9 @@ class Reloader(Openable, Generic[Model]):
         for error in new_errors:
             self.refused += 1
             for callback in self._invalid_callbacks.current():
-                call_listener(f"configuration {self.store.key}: the on_invalid callback", callback, error)
+                call_listener(
+                    f"configuration {self.store.key}: the on_invalid callback", callback, error, recipe="config"
+                )
 
     def _report_progress(self) -> None:
         """Confirm a canary version once the callbacks have applied it, and let the reader records follow."""

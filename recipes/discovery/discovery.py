@@ -104,12 +104,12 @@ class Discovery(Openable):
         self._strategy = strategy if strategy is not None else default_strategy()
         self._tags = frozenset(as_tuple(tags))
         self._ejection = ejection
-        self._cache = FileCache(cache, client.namespace + prefix) if cache is not None else None
+        self._cache = FileCache(cache, client.namespace + prefix, recipe="discovery") if cache is not None else None
         self._wait = wait
         self._cut = len(client.namespace) + len(prefix)
         self._outstanding: dict[str, int] = {}
         self._lock = _thread.RLock()  # for _outstanding. Native: an interrupt can leave gevent's held
-        self._listeners = Listeners(client, "listener", f"the view of service {service!r}")
+        self._listeners = Listeners(client, "listener", f"the view of service {service!r}", recipe="discovery")
         self._opening: Opening | None = None
         self._loop: asyncio.AbstractEventLoop | None = None  # set if the view was opened for a caller on any thread
         self._mirror = Mirror(
@@ -120,6 +120,7 @@ class Discovery(Openable):
             on_watching=self._watching,
             subject=f"the view of service {service!r}",
             reported_as=("discovery", service),
+            recipe="discovery",
         )
         self._grace = RemovalGrace(self._mirror, self._changed, lambda: len(self._known.available()))
         self._reset()
@@ -350,7 +351,7 @@ class Discovery(Openable):
             self._cache.save(self._grace.records | self._mirror.state)
         for happened in events:
             for listener in self._listeners.current():
-                call_listener(f"service {self.service}: the listener", listener, happened)
+                call_listener(f"service {self.service}: the listener", listener, happened, recipe="discovery")
         self._condition.notify_all()
 
     def _apply(self, changes: list[Change], instances: dict[str, Instance]) -> list[InstanceChange]:

@@ -200,7 +200,7 @@ class Election:
         self._ttl = ttl
         self._session = session
         self._on_lost = on_lost
-        self._runs = Stoppable()
+        self._runs = Stoppable(recipe="locks")
         self._candidacy()  # validates the arguments early
 
     def _candidacy(
@@ -263,7 +263,7 @@ class Election:
     async def _run_on(self, host: Host, handler: Callable[[Leadership], object], value: Storable | None = None) -> None:
         """Like :meth:`run`, with the session of ``host``. The entry point for a service."""
         sessions = host.session(self._client, self._ttl, to_text(self._prefix))
-        monitor = FunctionMonitor(self._client, "leader function", handler, f"election {self.name!r}")
+        monitor = FunctionMonitor(self._client, "leader function", handler, f"election {self.name!r}", recipe="locks")
         try:
             await self._runs.run(self._lead_repeatedly(sessions, check_function("handler", handler), value, monitor))
         finally:
@@ -456,7 +456,7 @@ class _Observer:
         self._last: Leader | None = None
         self._reported = False
         self._condition = Condition()
-        self.mirror = Mirror(client, prefix, on_change=self._changed, on_failed=self._condition.end)
+        self.mirror = Mirror(client, prefix, on_change=self._changed, on_failed=self._condition.end, recipe="locks")
 
     def _changed(self, changes: list[Change]) -> None:
         revision = 0

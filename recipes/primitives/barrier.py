@@ -83,7 +83,9 @@ class Barrier:
             found = await self._client.range(self._key)
             return None if found else True, self._key, found.revision
 
-        await wait_until(self._client, look, deletes=True, timeout=timeout, what=f"{self} is still held")
+        await wait_until(
+            self._client, look, deletes=True, timeout=timeout, what=f"{self} is still held", recipe="primitives"
+        )
 
     def __repr__(self) -> str:
         return f"Barrier({self.name!r})"

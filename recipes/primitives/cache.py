@@ -135,6 +135,7 @@ class Cache(Openable):
             on_watching=self._watching,
             subject=f"the view of {self.prefix!r}",
             reported_as=("cache", ""),
+            recipe="primitives",
         )
 
     # reading

@@ -147,7 +147,12 @@ class DoubleBarrier:
 
         try:
             await wait_until(
-                self._client, look, deletes=True, timeout=in_seconds(timeout), what=f"{self} still has members inside"
+                self._client,
+                look,
+                deletes=True,
+                timeout=in_seconds(timeout),
+                what=f"{self} still has members inside",
+                recipe="primitives",
             )
         finally:
             if self._place.held is not None:

@@ -79,7 +79,9 @@ class CountDownLatch:
             found = await self._client.range(self._open_key)
             return True if found else None, self._open_key, found.revision
 
-        await wait_until(self._client, look, puts=True, timeout=timeout, what=f"{self} is still closed")
+        await wait_until(
+            self._client, look, puts=True, timeout=timeout, what=f"{self} is still closed", recipe="primitives"
+        )
 
     async def reset(self, *, timeout: float | timedelta | None = None) -> None:
         """Close the latch and restore its full count. Afterwards it can also be used with a different count."""

@@ -126,7 +126,7 @@ def report_states(
         state = destination.pool.state()
         if state is not reported:
             reported = state
-            call_listener(f"service {destination.host}: the listener", callback, state)
+            call_listener(f"service {destination.host}: the listener", callback, state, recipe="discovery")
         try_to_connect = try_to_connect and state is not State.READY
         if try_to_connect and not stop.is_set():
             upstream = destination.resolver.resolve_blocking(destination.host)

@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar, cast
 
 from recipes._base.lifecycle import start_detached
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._base.wrapper import Blocking, Wrapper
 from recipes.client.client import Client
 from recipes.client.event_loops.background import background_loop, is_process_exiting, on_background_thread
@@ -30,7 +30,7 @@ from recipes.routing.retry_policy import Upstream
 if TYPE_CHECKING:
     from recipes.client.core import Core
 
-logger = get_logger("recipes.integrations.resolver")
+logger = for_recipe(get_logger("recipes.integrations.resolver"), "discovery")
 
 T = TypeVar("T")
 

@@ -16,8 +16,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import cache, partial
 
-from recipes._base.callables import from_application, function_name, perform_blocking
-from recipes._base.loggers import get_logger
+from recipes._base.callables import from_application, function_name, notifying_recipe, perform_blocking
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.event_loops.concurrency import (
     forward_exit,
 )
@@ -37,11 +37,13 @@ class SerialExecutor:
 
     def __init__(self, function: Callable[..., object]) -> None:
         self.function = function
+        self._logger = logger
         self._calls: deque[tuple[object, ...]] = deque()
         self._queue: ListenerQueue | None = None  # set while this executor is waiting or running
 
     def submit(self, args: tuple[object, ...]) -> None:
         """Queue a call with these arguments after the pending ones."""
+        self._logger = for_recipe(logger, notifying_recipe.get())
         _shared_queue().submit(self, args)
 
     def call_next(self) -> None:
@@ -49,7 +51,7 @@ class SerialExecutor:
         try:
             perform_blocking(self.function, *self._calls.popleft())
         except BaseException as error:  # sys.exit() would end only this thread, and with it the listener's calls
-            logger.error("the listener %s failed", function_name(self.function), exc_info=from_application(error))
+            self._logger.error("the listener %s failed", function_name(self.function), exc_info=from_application(error))
             forward_exit(error)
 
 

@@ -20,7 +20,7 @@ class LayerCache(FileCache):
     """
 
     def __init__(self, path: str | Path, prefixes: Sequence[bytes]) -> None:
-        super().__init__(path, _SEPARATOR.join(prefixes))
+        super().__init__(path, _SEPARATOR.join(prefixes), recipe="config")
         self._prefixes = prefixes
 
     def load_layers(self) -> dict[bytes, Snapshot]:

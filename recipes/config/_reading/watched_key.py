@@ -89,6 +89,7 @@ class WatchedKey:
             subject=f"configuration {key}",
             single=not is_tree,
             reported_as=("config", key),
+            recipe="config",
         )
         self.rollout = Mirror(
             client,
@@ -97,6 +98,7 @@ class WatchedKey:
             on_failed=self._on_failed,
             subject=f"the canary rollouts of configuration {key}",
             single=True,
+            recipe="config",
         )
         self._is_started = False
         self._catching_up: asyncio.Task[None] | None = None

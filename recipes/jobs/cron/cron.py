@@ -194,7 +194,7 @@ class Cron(Reader):
         self._runs = ActiveRuns(client, name, self._name, self._ttl, retry=retry)
         self._missed = MissedRuns(client, name, self._schedule, HISTORY_FIRES)
         self._premature = PrematureClaims(client, name, self._clock)
-        self._loops = Stoppable()
+        self._loops = Stoppable(recipe="jobs")
         self._is_iterated = False
         self._taking = asyncio.Lock()
         self._closed = asyncio.Event()

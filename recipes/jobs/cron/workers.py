@@ -103,7 +103,7 @@ class HandlerWorker(Worker):
     ) -> None:
         super().__init__(overlap, host, list_name)
         self.changed = workers.changed
-        self.runner: Runner[Any] = Runner(host.dispatcher, RUNS_MAX)
+        self.runner: Runner[Any] = Runner(host.dispatcher, RUNS_MAX, recipe="jobs")
         self._start_run = start
         self._list = workers
         self._suspicion = Suspicion.NONE

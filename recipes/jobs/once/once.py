@@ -127,7 +127,7 @@ class Once:
         self._key = f"{ONCE}{name}{RECORD}"
         self._lock = Lock(client, f"{ONCE}{name}{LOCK}", ttl=ttl, timeout=timeout)
         self._retry = retry
-        self._done = Expiry(client, keep)
+        self._done = Expiry(client, keep, recipe="jobs")
         self._record = Record()
         self._before: KeyValue | None = None
 

@@ -63,7 +63,7 @@ class DeadLetterHook(Generic[L]):
         self._function = check_function("on_dead_letter", function)
         handle = update_wrapper(partial(self._handle), function, updated=())  # the log names the application's function
         self._handler = Handler.checked(handle, timeout)
-        self._monitor = FunctionMonitor(client, "on_dead_letter function", function, repr(name))
+        self._monitor = FunctionMonitor(client, "on_dead_letter function", function, repr(name), recipe="jobs")
         self._read = read
         self._store = QueueStore(
             client, HOOK_QUEUE + name, max_tries=HOOK_TRIES, retry_delay=HOOK_RETRY_SECONDS, keep=in_seconds(keep)

@@ -115,7 +115,7 @@ class Queue:
         retry_delay = duration("retry_delay", retry_delay, zero=True, most=DELAY_SECONDS_MAX)
         self._client = client
         self._keep = keep
-        self._runs = Stoppable()
+        self._runs = Stoppable(recipe="jobs")
         self._store = QueueStore(
             client, name, max_tries=max_tries, retry_delay=retry_delay, keep=in_seconds(keep), max_items=max_items
         )

@@ -172,7 +172,12 @@ class Source:
         if self._notices is None:
             prefix = to_bytes(store.base + CANCELLED)
             self._notices = Mirror(
-                store.client, prefix, on_change=self.stop_cancelled, on_failed=self._watch_failed, resumes=False
+                store.client,
+                prefix,
+                on_change=self.stop_cancelled,
+                on_failed=self._watch_failed,
+                resumes=False,
+                recipe="jobs",
             )
             self._notices.relist()
         if not self._notices.state:

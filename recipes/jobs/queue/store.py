@@ -221,7 +221,7 @@ class QueueStore:
         self.max_tries = max_tries
         self.retry_delay = retry_delay
         self.base = queue_base(name)
-        self.kept = Expiry(client, keep)
+        self.kept = Expiry(client, keep, recipe="jobs")
         self.fence_key = f"{self.base}{VOIDED}puts"
         self.pause_key = self.base + PAUSED
         self.in_use = (self.base + CLAIMS, self.base + IDLE_CONSUMERS)

@@ -72,7 +72,7 @@ class WorkerLoop:
     ) -> None:
         policy = PrefetchPolicy(prefetch, concurrency, consumers[0]._store.max_tries)
         self._client = consumers[0]._client
-        self._runner: Runner[JobAttempt] = Runner(dispatcher, concurrency, policy)
+        self._runner: Runner[JobAttempt] = Runner(dispatcher, concurrency, policy, recipe="jobs")
         self._lane = self._runner.lane
         self._sources = [Source(consumer, self._runner, self._withdraw) for consumer in consumers]
         self._acks = AckBatcher(self._client, self._runner.wake, self._withdraw)

@@ -177,7 +177,7 @@ class Work:
         self._retry_delay = retry_delay
         self._keep = keep
         self._max_items = max_items
-        self._runs = Stoppable()
+        self._runs = Stoppable(recipe="jobs")
         self._submissions = self._job_queue(name)
 
     async def submit(
@@ -226,7 +226,7 @@ class Work:
         )
         what = f"job {job_id} is not done"
         item = await wait_until(
-            self._client, awaited.look, puts=True, deletes=True, timeout=in_seconds(timeout), what=what
+            self._client, awaited.look, puts=True, deletes=True, timeout=in_seconds(timeout), what=what, recipe="jobs"
         )
         return item.value
 

@@ -17,7 +17,7 @@ from functools import partial
 
 from kvserver.proto.conventions import prefix_end
 from recipes._base.lifecycle import first_of
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.client import Client
 from recipes.client.retry import Retry
 from recipes.client.session import Session
@@ -50,11 +50,12 @@ class Candidate(Contender):
         entered_at: When the key was written, on the event loop's clock.
     """
 
-    def __init__(self, client: Client, election: str, session: Session, member: str) -> None:
+    def __init__(self, client: Client, election: str, session: Session, member: str, *, recipe: str = "") -> None:
         prefix = queue_prefix(election)
         super().__init__(client, election, session, member, _EnterOnly(prefix))
         self.key = prefix + b"%016x-" % time.time_ns() + self.key.removeprefix(prefix)
         self.entered_at = 0.0
+        self._retry_logger = for_recipe(logger, recipe)
         self._older: list[bytes] = []
         self._knows_all_older = False
         self._read_revision = 0
@@ -86,11 +87,11 @@ class Candidate(Contender):
         while True:
             if len(self._older) > place:
                 await first_of(*(self._wait_for_deletion(key, self._read_revision) for key in self._older[: place + 1]))
-                await Retry(logger, self.key).call(self.read_neighbours)
+                await Retry(self._retry_logger, self.key).call(self.read_neighbours)
             elif self._knows_all_older:
                 return
             else:
-                await Retry(logger, self.key).call(partial(self._read_sorted, place + 1))
+                await Retry(self._retry_logger, self.key).call(partial(self._read_sorted, place + 1))
 
     async def _read_sorted(self, limit: int) -> None:
         found = await self._client.txn(then=[newest(self._prefix, self.token - 1, limit)])

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from recipes._base.lifecycle import concurrently, first_of
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.leased_key import LeasedKey
 from recipes._core.session_share import lease_of
 from recipes.client.client import Client
@@ -64,7 +64,7 @@ class _MemberKey(LeasedKey):
                 await self._client.txn(then=[Delete(self.key), Delete(self._metadata_key)], timeout=attempts.timeout)
             except ClientError as error:
                 if not is_transient(error):
-                    logger.warning("could not remove %s, closing its session: %s", self.key, error)
+                    self._logger.warning("could not remove %s, closing its session: %s", self.key, error)
                     await self._session.close()
                     return
                 await attempts.backoff(error)
@@ -84,6 +84,8 @@ class Membership:
     def __init__(self, client: Client, member: str, count: PartitionCount) -> None:
         self._client = client
         self._subject = count.subject
+        self._recipe = count.recipe
+        self._logger = for_recipe(logger, count.recipe)
         self._base = partitioner_base(count.name)
         self._member = member
         self._count = count
@@ -107,7 +109,7 @@ class Membership:
         was_deleted = self._deleted.is_set() and session is self._session
         await self._resign()
         self._deleted.clear()
-        self._candidate = Candidate(self._client, self._base + LEADER, session, self._member)
+        self._candidate = Candidate(self._client, self._base + LEADER, session, self._member, recipe=self._recipe)
         self._candidate.on_deleted(self._deleted.set)
         entering = self._candidate.enter(self._client._core.config.timeout_seconds)
         same_count = await concurrently(self._count.agree(), entering, *(step() for step in prerequisites))
@@ -117,7 +119,7 @@ class Membership:
         await concurrently(writing, self._candidate.read_neighbours())
         self._session = session
         if was_deleted:  # only now is it certain that the keys did not end with the lease
-            logger.warning("%s: another client deleted this member's key", self._subject)
+            self._logger.warning("%s: another client deleted this member's key", self._subject)
 
     async def serve(self, assignor: Assignor) -> None:
         """Take this member's turn as an assignor. Return when the session is lost or one of the keys is deleted."""

@@ -42,10 +42,12 @@ class PartitionCount:
         metadata: The value of this member's metadata key, or None if it has none.
         subject: What messages call the group.
         unit: What messages call a partition.
+        recipe: The recipe whose logger gets the records.
         logger: Logs each new assignment.
     """
 
     unit = "partition"
+    recipe = "primitives"
     logger = get_logger("recipes.partitioner.dealer")
 
     def __init__(self, client: Client, name: str, partitions: int) -> None:

@@ -33,7 +33,7 @@ from typing import Self
 from recipes._base.arguments import TimeLimit, duration, plain_name, unique_owner, whole_number
 from recipes._base.callables import check_function
 from recipes._base.lifecycle import Condition, Openable, concurrently, start_detached, undone_by
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.host import Host
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes._core.session_source import PrivateSession, SessionSource
@@ -167,6 +167,7 @@ class Partitioner(Openable):
         count = self._new_count()
         self._subject = count.subject
         self._unit = count.unit
+        self._logger = for_recipe(logger, count.recipe)
         self._assignor = Assignor(client, count, settle, self._fail)
         self._membership = Membership(client, self.member, count)
         self._ttl = ttl
@@ -179,6 +180,7 @@ class Partitioner(Openable):
             on_failed=self._fail,
             single=True,
             resumes=False,
+            recipe=count.recipe,
         )
         self._assignment = Assignment()
         self._claiming: dict[int, asyncio.Task[None]] = {}
@@ -292,7 +294,7 @@ class Partitioner(Openable):
             try:
                 self._assignment = Assignment.decode(change.new.value)
             except ValueError as error:
-                logger.error("%s: %s; delete %sassignment", self._subject, error, self._base)
+                self._logger.error("%s: %s; delete %sassignment", self._subject, error, self._base)
                 return
         self._reconcile()
 
@@ -337,7 +339,7 @@ class Partitioner(Openable):
         except BaseException as error:
             await contender.abandon(end_session=False)
             if isinstance(error, RecipeError):
-                logger.info("%s: %s %d was not claimed: %s", self._subject, self._unit, number, error)
+                self._logger.info("%s: %s %d was not claimed: %s", self._subject, self._unit, number, error)
                 await asyncio.sleep(BACKOFF_SECONDS_MAX)
                 return
             raise
@@ -361,7 +363,7 @@ class Partitioner(Openable):
     def _fail(self, error: BaseException) -> None:
         if not self._closing:
             defect = None if isinstance(error, RecipeError) or self._client._core.channel.closed else error
-            logger.error("%s: this member stopped after an error: %s", self._subject, error, exc_info=defect)
+            self._logger.error("%s: this member stopped after an error: %s", self._subject, error, exc_info=defect)
         self._condition.end(error if isinstance(error, Exception) else RuntimeError(repr(error)))
 
     # membership
@@ -376,7 +378,7 @@ class Partitioner(Openable):
 
     async def _keep(self) -> None:
         """Stay in the group, rejoining whenever the session is lost or another client deletes this member's keys."""
-        retry = Retry(logger, self._subject)
+        retry = Retry(self._logger, self._subject)
         is_registered = True
         try:
             while True:
@@ -389,7 +391,7 @@ class Partitioner(Openable):
                 except SizeConflictError:
                     raise
                 except (RecipeError, OSError) as error:
-                    logger.info("%s: %s; joining again", self._subject, error)
+                    self._logger.info("%s: %s; joining again", self._subject, error)
                 is_registered = False
                 await retry.backoff()
         except Exception as error:
@@ -437,7 +439,7 @@ class Partitioner(Openable):
 
     async def _open(self, *, patient: bool) -> None:
         """Join the group. With ``patient``, retry while the cluster is unreachable."""
-        retry = Retry(logger, self._subject)
+        retry = Retry(self._logger, self._subject)
         try:
             while True:
                 try:

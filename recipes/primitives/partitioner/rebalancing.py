@@ -26,7 +26,7 @@ from functools import partial
 from types import MappingProxyType
 
 from recipes._base.lifecycle import concurrently, first_of, result_of
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.first_write import create_key
 from recipes._core.prefix_mirror import Mirror
 from recipes.client.client import Client
@@ -148,6 +148,7 @@ class Assignor:
         self._client = client
         self._base = partitioner_base(count.name)
         self._count = count
+        self._logger = for_recipe(logger, count.recipe)
         self._settle = settle
         self._on_failed = on_failed
         self._changed = asyncio.Event()
@@ -167,6 +168,7 @@ class Assignor:
             on_change=lambda _: self._changed.set(),
             on_failed=self._on_failed,
             resumes=False,
+            recipe=self._count.recipe,
         )
         listing = asyncio.ensure_future(self._retry().call(members.start))
         rebalance_on_changes = partial(self._rebalance_on_changes, candidate, members, listing)
@@ -179,7 +181,7 @@ class Assignor:
             await asyncio.gather(listing, return_exceptions=True)
 
     def _retry(self) -> Retry:
-        return Retry(logger, self._count.subject)
+        return Retry(self._logger, self._count.subject)
 
     async def _rebalance_on_changes(
         self, candidate: Candidate, members: Mirror, listing: asyncio.Task[None], *, is_leader: bool, waited: float = 0
@@ -236,7 +238,7 @@ class Assignor:
             try:
                 before = Assignment.decode(item.value)
             except ValueError as error:
-                logger.error("%s: %s; rebalancing from scratch", self._count.subject, error)
+                self._logger.error("%s: %s; rebalancing from scratch", self._count.subject, error)
         after = rebalance(before, members, partitions)
         if after is before:
             return True

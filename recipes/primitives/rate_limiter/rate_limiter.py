@@ -331,6 +331,7 @@ class RateLimiter(Openable):
                     on_failed=self._keys_failed,
                     subject=f"rate limiter {self.name!r}",
                     resumes=False,
+                    recipe="primitives",
                 )
                 try:
                     await self._mirror.start()

@@ -39,7 +39,12 @@ class Controls:
         self._skips_prefix = client.namespace + to_bytes(keys.skips(group))
         self._on_change = on_change
         self._mirror = Mirror(
-            client, to_bytes(keys.controls(group)), on_change=self._changed, subject=self._subject, resumes=False
+            client,
+            to_bytes(keys.controls(group)),
+            on_change=self._changed,
+            subject=self._subject,
+            resumes=False,
+            recipe="pubsub",
         )
 
     async def run(self) -> None:

@@ -83,7 +83,7 @@ class DeadLetters:
         self._client = client
         self._keys = keys
         self._letters, self._values, self._revived = keys.dead_letters(group)
-        self._expiry = Expiry(client, keep)
+        self._expiry = Expiry(client, keep, recipe="pubsub")
         self.hook_call: Callable[[str, int], Put] | None = None
 
     # writing letters

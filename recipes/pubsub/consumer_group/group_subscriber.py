@@ -125,7 +125,7 @@ class GroupSubscriber(_GroupAdmin, Openable):
         self._retry_delay = RETRY_SECONDS_MIN
         if retry_delay is not None:
             self._retry_delay = duration("retry_delay", retry_delay, zero=True)
-        self._runs = Stoppable()
+        self._runs = Stoppable(recipe="pubsub")
         self._drains: list[float] = []
         """The drain period of each ``run`` in progress."""
         self._consumers = 0
@@ -279,7 +279,7 @@ class GroupSubscriber(_GroupAdmin, Openable):
 
     async def _consume(self, host: Host, next_attempt: NextAttempt, concurrency: int, drain: float) -> None:
         """Join the group if necessary, and start an attempt in each free slot. An idle member holds no slot."""
-        runner: Runner[Attempt[Any]] = Runner(host.dispatcher, concurrency)
+        runner: Runner[Attempt[Any]] = Runner(host.dispatcher, concurrency, recipe="pubsub")
 
         def take() -> Attempt[Any] | None:
             return None if self._closed else next_attempt(self._ready, runner)

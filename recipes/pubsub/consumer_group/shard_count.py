@@ -52,6 +52,7 @@ class FixedShardCount(PartitionCount):
     """The number of shards that a member requires. If an operator has deleted the stored one, the group converts."""
 
     unit = "shard"
+    recipe = "pubsub"
     logger = logger
 
     def __init__(self, client: Client, keys: TopicKeys, group: str, shards: int) -> None:

@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Any
 
 from recipes._base.callables import check_function, function_name, perform
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.pubsub.arguments import DEFAULT_REPLAY
 from recipes.pubsub.subscriber import Resync
 from recipes.service.declarations.handler_invocation import Invoker
@@ -18,7 +18,7 @@ from recipes.service.runtime import Runtime
 from recipes.service.topics.broadcast import Broadcast
 from recipes.service.topics.subscription import MessageParser
 
-logger = get_logger("recipes.service.broadcast")
+logger = for_recipe(get_logger("recipes.service.broadcast"), "pubsub")
 
 
 def broadcast_decorator(

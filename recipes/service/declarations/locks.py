@@ -12,7 +12,7 @@ from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Protocol, TypeVar, overload
 
 from recipes._base.callables import deferred_kind, function_name
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.errors import AcquireTimeoutError, is_outage
 from recipes.service.declarations._lock_cancellation import run_shielded
@@ -27,7 +27,7 @@ from recipes.service.recipe_use import RecipeUse
 if TYPE_CHECKING:
     from recipes.service.tasks.task import Task
 
-logger = get_logger(__name__)
+logger = for_recipe(get_logger(__name__), "locks")
 
 T = TypeVar("T", bound="Task[Any, Any, Any]")
 

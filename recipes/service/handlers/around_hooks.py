@@ -119,7 +119,7 @@ class AroundHooks:
         if is_async and self._plain_handler:
             raise _mismatch(label, self._plain_handler)
         opener = asynccontextmanager(function) if is_async else contextmanager(function)
-        monitor = FunctionMonitor(self._client, "hook", function, f"service {self._service!r}")
+        monitor = FunctionMonitor(self._client, "hook", function, f"service {self._service!r}", recipe="service")
         hook = _Hook(opener, is_async, label, DeclarationSite.current(), monitor)
         for position, earlier in enumerate(self._hooks):
             if hook.site.repeats(earlier.site):

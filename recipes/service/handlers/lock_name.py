@@ -11,10 +11,10 @@ from numbers import Number, Rational
 from string import Formatter
 from typing import Any, cast
 
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.service.handlers.handler_signature import F, HandlerSignature
 
-logger = get_logger(__name__)
+logger = for_recipe(get_logger(__name__), "locks")
 
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{6,16}>")
 

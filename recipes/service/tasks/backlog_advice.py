@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from typing import Any
 
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.dispatcher import Lane
 from recipes.client.lease_clock import now
 
-logger = get_logger(__name__)
+logger = for_recipe(get_logger(__name__), "jobs")
 
 WINDOW_SECONDS = 5.0
 """How long the backlog has to last."""

@@ -10,13 +10,13 @@ from __future__ import annotations
 import math
 from datetime import UTC, datetime
 
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.lease_clock import now
 from recipes.jobs.queue.due_time import deferral_seconds
 from recipes.jobs.queue.internals import defer_job
 from recipes.jobs.queue.job import Job
 
-logger = get_logger("recipes.service.deferral")
+logger = for_recipe(get_logger("recipes.service.deferral"), "jobs")
 
 DEFERRAL_SECONDS = 15 * 60.0
 """How long after its enqueueing a call may wait for a newer worker."""

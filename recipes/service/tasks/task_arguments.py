@@ -14,7 +14,7 @@ from inspect import Parameter
 from types import GenericAlias
 from typing import TYPE_CHECKING, Annotated, Any, NewType, NoReturn, NotRequired, TypeAlias
 
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._base.serialization import round_trip, validation_summary
 from recipes.service.handlers.handler_signature import (
     HandlerSignature,
@@ -33,7 +33,7 @@ from recipes.service.tasks.argument_changes import (
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
-logger = get_logger("recipes.service.task_arguments")
+logger = for_recipe(get_logger("recipes.service.task_arguments"), "jobs")
 
 ARGS = "*args"
 KWARGS = "**kwargs"

@@ -10,7 +10,7 @@ import asyncio
 import math
 from collections.abc import Collection
 
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError
@@ -20,7 +20,7 @@ from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.schedules.keys import NAMED, STORED_SCHEDULES, schedules_base
 from recipes.service.worker_info import read_workers
 
-logger = get_logger(__name__)
+logger = for_recipe(get_logger(__name__), "jobs")
 
 FIRST_CHECK_SECONDS = 10.0
 """How long after a task's first enqueue its workers may still be starting."""

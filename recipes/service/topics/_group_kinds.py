@@ -11,7 +11,7 @@ import json
 import math
 from dataclasses import dataclass
 
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.client.txn import Get
@@ -19,7 +19,7 @@ from recipes.primitives.keys import MEMBER_METADATA, MEMBERS
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import Message
 
-logger = get_logger("recipes.service.topics.subscription")
+logger = for_recipe(get_logger("recipes.service.topics.subscription"), "pubsub")
 
 CACHE_SECONDS = 1.0
 """How long one read applies to the messages that were published before it."""

@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.errors import ClientError
 from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
 from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.topics._kinds import KindHandler
 
-logger = get_logger("recipes.service.topics.subscription")
+logger = for_recipe(get_logger("recipes.service.topics.subscription"), "pubsub")
 
 START_SECONDS = 2.0
 """How long a start waits for the groups with ``replay=False``, and for new kinds. An outage postpones both."""

@@ -11,14 +11,14 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from recipes._base.instruments import instruments
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.attempt import Handler
 from recipes.client.retry import Retry
 from recipes.errors import ClientError
 from recipes.pubsub.consumer_group._delivery import Delivery
 from recipes.service.topics._group_kinds import GroupKinds, Kinds
 
-logger = get_logger("recipes.service.topics.subscription")
+logger = for_recipe(get_logger("recipes.service.topics.subscription"), "pubsub")
 
 LOGGED_KINDS_MAX = 100
 """How many kinds without a handler a member names in its log, each once."""

@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from recipes._base.callables import UNWIND_SECONDS, from_application, function_name
 from recipes._base.lifecycle import first_of
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.attempt import Attempt, Handler
 from recipes._core.dispatcher import Dispatcher
 from recipes._core.function_monitor import FunctionMonitor
@@ -29,7 +29,7 @@ from recipes.pubsub.prefix_subscriber import PrefixSubscriber
 from recipes.pubsub.subscriber import Message, Resync, Subscriber
 from recipes.service.supervisor import Supervisor
 
-logger = get_logger("recipes.service.broadcast")
+logger = for_recipe(get_logger("recipes.service.broadcast"), "pubsub")
 
 T = TypeVar("T")
 
@@ -41,7 +41,7 @@ class _Call(Attempt[T]):
     """An attempt that has nothing to settle, and a slot of its own."""
 
     def __init__(self, handler: Handler[T], item: T, trace: AttemptTrace, subject: str) -> None:
-        super().__init__(Runner(Dispatcher(), 1), handler, item)
+        super().__init__(Runner(Dispatcher(), 1, recipe="pubsub"), handler, item)
         self.trace = trace
         self._subject = subject
         self._error: BaseException | None = None
@@ -121,8 +121,8 @@ class Broadcast:
         self._handle = Handler.checked(handle, timeout)
         self._on_gap = Handler.checked(on_gap, timeout)
         owner = f"topic {'prefix ' if is_prefix else ''}{topic!r}"
-        self._handler_monitor = FunctionMonitor(client, "broadcast handler", handle, owner)
-        self._gap_monitor = FunctionMonitor(client, "on_gap function", on_gap, owner)
+        self._handler_monitor = FunctionMonitor(client, "broadcast handler", handle, owner, recipe="pubsub")
+        self._gap_monitor = FunctionMonitor(client, "on_gap function", on_gap, owner, recipe="pubsub")
         self._has_missed_start = False
         self._began = asyncio.Event()
         self._stop = asyncio.Event()

@@ -7,7 +7,7 @@ from contextlib import suppress
 from inspect import Parameter
 from typing import TYPE_CHECKING, Any, get_args, get_origin
 
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._base.serialization import validation_summary
 from recipes.jobs.queue.retry_filter import RetryFilter
 from recipes.pubsub.consumer_group._batch import Batch
@@ -20,7 +20,7 @@ from recipes.service.topics.ambiguous_unions import ambiguous_members
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
-logger = get_logger(__name__)
+logger = for_recipe(get_logger(__name__), "pubsub")
 
 
 class MessageParser:
