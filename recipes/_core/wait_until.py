@@ -10,6 +10,7 @@ from typing import TypeVar
 from recipes._base.arguments import TimeLimit
 from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry, is_outage
 from recipes.client.transport.watch import WatchSpec
 from recipes.client.watcher import Watcher
@@ -64,6 +65,22 @@ async def wait_until(
             spec = WatchSpec(key if is_absolute else client.namespace + key, puts=puts, deletes=deletes)
             async with Watcher(client._core.watches, spec, revision + 1, 0) as events:
                 await _until_poll_is_due(events, skip_while, has_fallback)
+
+
+async def wait_for_rewrite(client: Client, key: str, revision: int, seconds: float, *, recipe: str) -> bool:
+    """Wait until a key that was written at ``revision`` is deleted or written again. Return False after ``seconds``."""
+
+    async def poll() -> tuple[bool | None, bytes, int]:
+        found = await client.range(key, keys_only=True)
+        is_unchanged = found.first is not None and found.first.mod_revision == revision
+        return None if is_unchanged else True, to_bytes(key), found.revision
+
+    try:
+        return await wait_until(
+            client, poll, puts=True, deletes=True, timeout=seconds, what=f"{key} is unchanged", recipe=recipe
+        )
+    except TimeoutError:
+        return False
 
 
 async def _until_poll_is_due(events: Watcher, skip_while: Callable[[], bool], has_fallback: bool) -> None:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from recipes._base.instance import Status
+from recipes._core.wait_until import wait_for_rewrite
 from recipes.client.client import Client
 from recipes.client.txn import ModRevision, Put
 from recipes.discovery.keys import requested_status_key
-from recipes.errors import WaitTimeoutError
 from recipes.formats import Native
 from recipes.inventory.access import if_permitted
 
@@ -45,12 +45,8 @@ async def set_status(client: Client, service: str, instance_id: str, status: Sta
         asked = await client.txn(
             when=[ModRevision(key) == item.mod_revision], then=[Put(key, record, lease=item.lease_id)]
         )
-        if asked:
-            async with client.watch(key, start_revision=asked.revision + 1) as changes:
-                try:
-                    await changes.next(RESPONSE_SECONDS_MAX)
-                except WaitTimeoutError:
-                    return False  # no process is watching the record
+        if asked and not await wait_for_rewrite(client, key, asked.revision, RESPONSE_SECONDS_MAX, recipe="discovery"):
+            return False  # no process is watching the record
     item = await client.get(key)
     return item is not None and Native().decode(service, instance_id, item.value).wish is wanted
 

@@ -14,13 +14,12 @@ from recipes.console.formatting import many
 from recipes.console.group_causes import oldest_age
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
+from recipes.ctl.core._past_time import is_calendar_time, parse_past_time
 from recipes.ctl.core.application import connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
-from recipes.ctl.core.gotext import parse_duration
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.topics import Group, read_groups, topics
-from recipes.operations.undelete.revision_times import parse_moment
 from recipes.pubsub.consumer_group._steering import Skipped, outdated_members, pause_group, resume_group, skip_message
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.layout import existing_layout
@@ -194,14 +193,14 @@ def _position(text: str) -> Position:
         return "newest"
     if text.isdecimal():
         return int(text)
-    now = time.time()
     try:
-        moment = parse_moment(text, now) if ":" in text else now - parse_duration(text) / 1e9
+        moment = parse_past_time(text, time.time())
     except ValueError as error:
-        if ":" in text:
+        if is_calendar_time(text):
             raise bad_args(f"the time {text!r}: {error}") from None
         raise bad_args(
-            f"the position must be oldest, newest or an offset, a time like 14:05 or an age like 2h, got {text!r}"
+            "the position must be oldest, newest or an offset, a time like 14:05, a date like 2026-03-01, "
+            f"or an age like 2h or 1d, got {text!r}"
         ) from None
     return datetime.fromtimestamp(moment, UTC)
 

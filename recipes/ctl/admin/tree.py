@@ -97,7 +97,8 @@ Without a message, the command lists the failing ones and the oldest waiting one
 _SEEK_LONG = """Every message from the position on is delivered, even if the group has handled it, and every
 earlier one is skipped. To skip one stuck message without repeating others, use 'topics skip'.
 
-A time is read from the messages, so it is by the publishers' clocks.
+A time is read from the messages, so it is by the publishers' clocks. A date stands for its
+start in the local time zone. An age, such as 2h or 1d, counts back from now.
 
 $ kvctl topics seek orders billing 2h --dry-run
 $ kvctl topics seek orders billing '2026-03-01 14:05'"""

@@ -17,9 +17,9 @@ from recipes.client.client import Client
 from recipes.client.key_ranges import resolve
 from recipes.client.pagination import list_range
 from recipes.client.types import Json
+from recipes.ctl.core._past_time import parse_past_time
 from recipes.ctl.core.application import connected, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
-from recipes.ctl.core.gotext import parse_duration
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.progress import ProgressLine
 from recipes.ctl.core.settings import credentials_of
@@ -28,7 +28,7 @@ from recipes.errors import ClientError, CompactedError
 from recipes.inventory.secret_mask import SecretMask
 from recipes.operations.undelete.lost_keys import Loss, losses_backwards, newest_revision, read_losses
 from recipes.operations.undelete.plan import RestoreAction, RestoreStep, make_plan, plan_for_loss
-from recipes.operations.undelete.revision_times import local, locate, parse_moment, sighting_of_any, times_of
+from recipes.operations.undelete.revision_times import local, locate, sighting_of_any, times_of
 from recipes.operations.undelete.writer import UndoWriter
 
 SHOWN = 20
@@ -157,8 +157,7 @@ async def _revision_before(invocation: Invocation, client: Client) -> tuple[int,
     if abs(now - time.time()) > EXACT_SECONDS:
         invocation.eprint(f"times use the server's clock, which reads {local(now)}; local time is {local(time.time())}")
     try:
-        is_duration = ":" not in text and text.endswith(("h", "m", "s"))
-        moment = now - parse_duration(text) / 1e9 if is_duration else parse_moment(text, now)
+        moment = parse_past_time(text, now)
     except ValueError as error:
         raise bad_args(f"--before {text}: {error}") from None
     try:

@@ -5,17 +5,17 @@ The request has a lease that is never renewed, so it cannot outlive a caller tha
 
 from __future__ import annotations
 
-import asyncio
 import math
 from contextlib import suppress
 
 from recipes._base.loggers import get_logger
+from recipes._core.wait_until import wait_for_rewrite
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import commit_once
 from recipes.client.retry import Retry
 from recipes.client.server_clock import servers_now
 from recipes.client.txn import CreateRevision, Get, Put
-from recipes.errors import CompactedError, LeaseNotFoundError
+from recipes.errors import LeaseNotFoundError
 from recipes.jobs.cron.keys import RUN_CLAIMS, RUNS, triggers_prefix
 from recipes.jobs.cron.schedule import from_timestamp, manual_time_text
 
@@ -55,9 +55,7 @@ async def request_run(client: Client, job: str, seconds: float, patience: float)
     if await waits_for_earlier_run():
         return time, True
     if revision is not None:
-        with suppress(TimeoutError, CompactedError):
-            async with asyncio.timeout(seconds), client.watch(request, start_revision=revision + 1) as events:
-                await events.next()
+        await wait_for_rewrite(client, request, revision, seconds, recipe="jobs")
     if await waits_for_earlier_run():
         return time, True
     with suppress(LeaseNotFoundError):  # by an attempt whose response was lost

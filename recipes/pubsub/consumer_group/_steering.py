@@ -5,14 +5,13 @@ These only store a request. :mod:`recipes.pubsub.consumer_group._controls` is th
 
 from __future__ import annotations
 
-import asyncio
 import json
 import time
-from contextlib import suppress
 from enum import Enum
 from typing import NamedTuple
 
 from recipes._base.arguments import author, plain_name
+from recipes._core.wait_until import wait_for_rewrite
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import CreateRevision, Get, Put
@@ -89,10 +88,7 @@ async def skip_message(client: Client, keys: TopicKeys, group: str, which: str) 
     written = await client.txn(then=[Put(request, str(offset))])
     shard = layout.shards[shard_finder(keys, len(layout.shards))(to_bytes(keys.messages + message_id))]
     if layout.is_claimed and shard.obeys_controls:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(SKIP_SECONDS), client.watch(request, start_revision=written.revision) as events:
-                while await client.get(request) is not None:
-                    await events.next()
+        await wait_for_rewrite(client, request, written.revision, SKIP_SECONDS, recipe="pubsub")
     letter = keys.dead_letters(group)[0] + message_id
     reads = [
         Get(request, count_only=True),
