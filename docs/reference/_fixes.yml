@@ -940,7 +940,7 @@
     - messages:
         - UnfinishedError
         - "… was not marked as done: …"
-        - … was started but not finished ("kvctl once …" shows where)
+        - … was started but not finished ("…" shows where)
         - … was not started
         - … was started by … and not finished (…)
         - … was taken over by …

@@ -38,6 +38,7 @@ from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import now
 from recipes.client.pagination import list_range
 from recipes.client.retry import Retry, is_transient
+from recipes.client.transport.permission_advice import Need, grant_command
 from recipes.client.transport.watch import Subscription, WatchSink, WatchSpec
 from recipes.errors import NO_SPACE_TEXT, ClientError, CompactedError, StoreReplacedError, UnavailableError
 
@@ -491,9 +492,10 @@ class Mirror(WatchSink):
     def _end_with(self, error: ClientError) -> None:
         self._cancel_stale_timer()  # the cluster has responded, and its error is reported instead
         if self._denied is not None and error.code == Code.PERMISSION_DENIED:
+            grant = grant_command([Need("read", self._key, self._end)])
             self._denied.report(
                 f"not updating, and keeping its last state ({error})",
-                "grant read access with `kvctl role grant-recipe`, and it resumes by itself",
+                f"grant read access with `{grant}`, and it resumes by itself",
             )
             self.relist(DENIED_RETRY_SECONDS * (0.5 + random.random()))
         if self._on_failed is not None:

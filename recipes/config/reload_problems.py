@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import logging
-import shlex
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.problem import Problem
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
-from recipes.client.key_ranges import to_text
 from recipes.errors import ConfigInvalidError
 
 
@@ -28,12 +27,13 @@ class ReloadProblems:
         self.offline = ProblemReporter(client, logger, "config_fallback", subject, inherited=True)
         self._rejected_version = 0
         self._rejected_rollout = 0
-        self._arguments = ["--namespace", to_text(client.namespace)] if client.namespace else []
-        self._arguments += ["--tree", key] if is_tree else [key]
+        self._key = key
+        self._flags = ["--tree"] if is_tree else []
+        self._namespace = client.namespace
 
-    def command(self, name: str) -> str:
+    def command(self, name: str, *arguments: str) -> str:
         """Return a ``kvctl config`` command for this configuration."""
-        return shlex.join(["kvctl", "config", name, *self._arguments])
+        return kvctl_command(f"config {name}", self._key, *arguments, flags=self._flags, namespace=self._namespace)
 
     def reject_document(self, error: ConfigInvalidError, using: int) -> None:
         """Report the active version. Each rejected version is logged once."""

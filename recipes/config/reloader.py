@@ -243,7 +243,7 @@ class Reloader(Openable, Generic[Model]):
         if error.mod_revision:
             error.add_note(
                 f"Store a valid one first: `{layer.problems.command('history')}` lists the versions, "
-                f"`{layer.problems.command('rollback')} VERSION` goes back to one."
+                f"`{layer.problems.command('rollback', 'VERSION')}` goes back to one."
             )
         return error
 

@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 import orjson
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes.client.types import KeyValue
 from recipes.config.editing import is_about
 from recipes.config.reports import ConfigRefusal
@@ -16,11 +17,11 @@ ReaderState: TypeAlias = Literal["current", "canary", "rejected", "failed", "pen
 
 UNLISTED_NOTE = (
     "a process is not listed if it uses HotConfig outside a Service, runs a release before 0.7.0, or has a role that "
-    "needs `kvctl role grant-recipe ROLE config KEY`"
+    "needs `{}`"
 )
 PENDING_NOTE = (
     "a pending process has not confirmed the latest change: it is busy, unreachable, or was killed; "
-    "`kvctl config forget KEY HOST PID` removes a killed one"
+    "`{}` removes a killed one"
 )
 KILLED_NOTE = "a killed process without handlers or a registration stays listed, and turns pending at the next change"
 
@@ -162,13 +163,23 @@ def _state_of(
     return progress.using, "canary" if progress.is_staged else "current", ""
 
 
-def notes_on(readers: Sequence[ReaderStatus], *, brief: bool = False) -> list[str]:
+def notes_on(
+    readers: Sequence[ReaderStatus],
+    *,
+    brief: bool = False,
+    key: str = "KEY",
+    is_tree: bool = False,
+    namespace: str = "",
+) -> list[str]:
     """Return what an operator must know to read the list correctly. ``brief`` omits what is true of every list."""
+    unlisted = UNLISTED_NOTE.format(kvctl_command("role grant-recipe", "ROLE", "config", key, namespace=namespace))
     if not readers:
-        return [UNLISTED_NOTE]
+        return [unlisted]
     if any(one.state == "pending" for one in readers):
-        return [PENDING_NOTE]
-    return [] if brief else [KILLED_NOTE, UNLISTED_NOTE]
+        flags = ["--tree"] if is_tree else []
+        forget = kvctl_command("config forget", key, "HOST", "PID", flags=flags, namespace=namespace)
+        return [PENDING_NOTE.format(forget)]
+    return [] if brief else [KILLED_NOTE, unlisted]
 
 
 def commonly_kept(readers: Sequence[ReaderStatus], names: Sequence[str]) -> int | None:

@@ -17,6 +17,7 @@ from pathlib import Path
 from tornado.escape import xhtml_escape
 from tornado.template import Loader
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes.client.key_ranges import to_bytes
 from recipes.console import formatting
 from recipes.console.request_context import Page, RequestContext
@@ -98,6 +99,7 @@ def render(page: Page, ctx: RequestContext, *, notice: str = "") -> Rendered:
         "session": ctx.session,
         "link": ctx.link,
         "hidden": partial(hidden, **{"in": ctx.namespace}),
+        "kvctl": partial(kvctl_command, namespace=ctx.namespace),
         "region": region,
         "static": lambda name: ctx.base + static_address(name),
         "notice": notice,

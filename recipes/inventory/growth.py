@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes._core.store_quota import store_quota
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
@@ -38,10 +38,10 @@ class Growth(NamedTuple):
 def of_results(namespace: str, pool: str, results: Retained) -> Iterator[Growth]:
     """Yield a finding if a pool keeps many results forever."""
     if results.is_unbounded:
-        prefix = shlex.quote(namespace + results_prefix(pool))
         yield Growth(
             f"Pool {_named(namespace, pool)} keeps {results.size:,} results forever",
-            f"Set Work(keep=...) in its workers. To delete the existing results: kvctl del --prefix {prefix}",
+            "Set Work(keep=...) in its workers. To delete the existing results: "
+            + _delete_command(namespace + results_prefix(pool)),
         )
 
 
@@ -51,7 +51,7 @@ def of_dead_items(namespace: str, queue: str, dead: Retained) -> Iterator[Growth
         yield Growth(
             f"Queue {_named(namespace, queue)} keeps {dead.size:,} dead letters forever",
             "Set Queue(keep=...) or --keep in its workers. To delete the existing ones: "
-            + _command(namespace, "queue", "delete", queue, "--dead"),
+            + kvctl_command("queue delete", queue, flags=["--dead"], namespace=namespace),
         )
 
 
@@ -61,7 +61,7 @@ def of_dead_messages(namespace: str, topic: str, group: str, dead: Retained) -> 
         yield Growth(
             f"Group {group} of topic {_named(namespace, topic)} keeps {dead.size:,} dead letters forever",
             "Set consume(keep=...) or --keep in its members. To retry the existing ones: "
-            + _command(namespace, "topics", "retry", topic, group),
+            + kvctl_command("topics retry", topic, group, namespace=namespace),
         )
 
 
@@ -76,7 +76,7 @@ def of_memberless_group(namespace: str, topic: str, group: str, lag: Lag, second
 
 def memberless_advice(namespace: str, topic: str, group: str) -> str:
     """Say what to do about a consumer group without members."""
-    delete = _command(namespace, "topics", "delete", topic, "--group", group)
+    delete = kvctl_command("topics delete", topic, flags=["--group", group], namespace=namespace)
     return f"Start a member. If the group is no longer needed: {delete}"
 
 
@@ -84,8 +84,8 @@ def _named(namespace: str, name: str) -> str:
     return f"{name} of {namespace}" if namespace else name
 
 
-def _command(namespace: str, *words: str) -> str:
-    return shlex.join(["kvctl", *words, *(["--namespace", namespace] if namespace else [])])
+def _delete_command(prefix: str) -> str:
+    return kvctl_command("del --prefix", prefix, namespace="")
 
 
 async def read_growth(client: Client, kind: RecipeKind, name: str | None = None) -> list[Growth]:
@@ -117,7 +117,7 @@ async def _of_task_results(client: Client, namespace: str, queues: list[str]) ->
         Growth(
             f"The results of queue {_named(namespace, queue)} take about {results.size_bytes / quota:.0%} of the quota",
             "They include the arguments. Lower keep_results in Django's TASKS setting. To delete the existing results: "
-            f"kvctl del --prefix {shlex.quote(namespace + task_results_prefix(queue))}",
+            + _delete_command(namespace + task_results_prefix(queue)),
         )
         for queue, results in kept.items()
         if results.size_bytes >= TASK_RESULTS_SHARE_MIN * quota

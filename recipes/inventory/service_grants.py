@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from string import Formatter
 from typing import NamedTuple
 
 from kvserver.proto.conventions import prefix_end
@@ -14,6 +13,7 @@ from recipes.jobs.queue.keys import ADMITTED, DELAYED, READY, RECEIPTS, TRIES, V
 from recipes.jobs.schedules.keys import schedules_base
 from recipes.primitives.keys import PARTITIONS
 from recipes.pubsub.keys import PUBLISHER_ROOTS, TOPICS, TopicKeys
+from recipes.service._lock_grant import lock_prefix
 from recipes.service.keys import problems_prefix
 from recipes.service.recipe_use import RecipeUse
 
@@ -39,7 +39,7 @@ def grants_for(uses: Iterable[RecipeUse], namespace: bytes) -> list[Grant]:
 
 def is_unbounded(use: RecipeUse) -> bool:
     """Return whether a lock's name starts with a placeholder, so that only access to all keys would cover it."""
-    return use.kind == "lock" and not _lock_prefix(use.name)
+    return use.kind == "lock" and not lock_prefix(use.name)
 
 
 def _permissions_of(use: RecipeUse, namespace: bytes) -> Iterable[Permission]:
@@ -52,7 +52,7 @@ def _permissions_of(use: RecipeUse, namespace: bytes) -> Iterable[Permission]:
     read = [*prefixes(READ, topic.messages, topic.buckets), Permission(READ, floor)]
     match use.kind:
         case "lock":
-            return [] if is_unbounded(use) else prefixes(ALL, _lock_prefix(use.name))
+            return [] if is_unbounded(use) else prefixes(ALL, lock_prefix(use.name))
         case "read":
             return prefixes(READ, use.name)
         case "write":
@@ -78,17 +78,3 @@ def _permissions_of(use: RecipeUse, namespace: bytes) -> Iterable[Permission]:
             return [*read, *prefixes(ALL, *own, *topic.dead_letters(use.group))]
         case _:
             return permissions(use.kind, use.name, namespace=namespace)
-
-
-def _lock_prefix(template: str) -> str:
-    """Return the prefix of the keys of all locks that a name with placeholders can stand for.
-
-    >>> _lock_prefix("reindex"), _lock_prefix("orders/{order_id}/items"), _lock_prefix("{{a}}-{b}")
-    ('reindex/', 'orders/', '{a}-')
-    """
-    prefix = ""
-    for literal, placeholder, _, _ in Formatter().parse(template):
-        prefix += literal
-        if placeholder is not None:
-            return prefix
-    return f"{prefix}/"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes.client.client import Client
 from recipes.errors import RecipeError
 from recipes.inventory.cron_jobs import read_cron_jobs, read_job_state, runs
@@ -68,12 +69,16 @@ async def trigger(client: Client, job: str, seconds: float) -> Triggered:
     return Triggered(time, "started", f"job {job!r} started on {run.process}", process=run.process)
 
 
+def _list_command(client: Client) -> str:
+    return kvctl_command("cron", namespace=client.namespace)
+
+
 async def _check_has_worker(client: Client, job: str) -> None:
     if await names_below(client, f"{CRON_WORKERS}{job}/"):
         return
     (listed,) = await read_cron_jobs(client, [job])
     if listed.state == UNKNOWN and listed.last is None:
-        raise NotTriggeredError(f"there is no job {job!r}: 'kvctl cron' lists the jobs")
+        raise NotTriggeredError(f"there is no job {job!r}: `{_list_command(client)}` lists the jobs")
     if listed.state == ACTIVE:
         raise NotTriggeredError(f"job {job!r} runs in a loop over a Cron, which cannot be triggered: use Cron.run")
     raise NotTriggeredError(f"job {job!r} has no worker: start a process that declares it")
@@ -84,7 +89,7 @@ async def _enqueue(client: Client, task: str, name: str) -> Triggered:
     try:
         record = await store.read(name)
     except LookupError as error:
-        raise NotTriggeredError(f"{error.args[0]}: 'kvctl cron' lists the schedules") from None
+        raise NotTriggeredError(f"{error.args[0]}: `{_list_command(client)}` lists the schedules") from None
     except ValueError as error:
         raise NotTriggeredError(f"schedule {name!r} of task {task!r}: {error}") from None
     if await tasks_without_worker(client, {task}):

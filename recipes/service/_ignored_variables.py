@@ -64,7 +64,7 @@ def report_ignored_variables(service: str, endpoints: str | None, *, is_run_by_k
             logger.info("service %s ignores %s, which only kvctl reads", service, variable)
         elif name in _KVCTL_CONNECTION:
             if not is_run_by_kvctl:
-                _warn(service, variable, "only kvctl reads it; unset it, or run the service with 'kvctl serve'")
+                _warn(service, variable, "only kvctl reads it; unset it, or use 'kvctl serve MODULE:NAME'")
         elif name not in _READ:
             similar = get_close_matches(name, [*_READ, *_KVCTL_CONNECTION, "NAMESPACE"], 1)
             _warn(service, variable, f"did you mean {PREFIX}{similar[0]}?" if similar else "it is unknown; unset it")

@@ -8,6 +8,7 @@ import math
 import sys
 from collections.abc import Sequence
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.loggers import get_logger
 from recipes.service.handlers.declaration_record import Declaration, Declarations
 from recipes.service.handlers.workload import Workload
@@ -39,7 +40,7 @@ def report_start(service: str, declarations: Declarations, workload: Workload | 
         logger.info("service %s follows its %s", service, declaration.description)
     if workload is None:
         logger.info("service %s runs no handlers in this process (workers=False)", service)
-        _report_left_out(service, [one for one in declarations if one.kind != "broadcast"], "'kvctl serve'")
+        _report_left_out(service, [one for one in declarations if one.kind != "broadcast"], [])
     elif declarations:
         _report_workload(service, declarations, workload)
     elif serving or _django_views_are_pending():
@@ -59,7 +60,7 @@ def _report_workload(service: str, declarations: Declarations, workload: Workloa
     if others := sorted({one.pool for one in declarations if one.kind != "broadcast" and not workload.includes(one)}):
         logger.info("service %s leaves these pools to other processes: %s", service, ", ".join(others))
         left_out = [one for one in declarations if one.pool in others and one.kind != "broadcast"]
-        _report_left_out(service, left_out, f"'kvctl serve --pools {','.join(others)}'")
+        _report_left_out(service, left_out, ["--pools", ",".join(others)])
     # Elsewhere this option is the number of threads. Here it only limits what the handlers' own options allow.
     limits = [one.concurrency or math.inf for one in selected if one.kind not in ("leader", "relay")]
     if workload.concurrency is not None and 0 < sum(limits) < workload.concurrency:
@@ -71,10 +72,11 @@ def _report_workload(service: str, declarations: Declarations, workload: Workloa
         )
 
 
-def _report_left_out(service: str, declarations: Sequence[Declaration], command: str) -> None:
+def _report_left_out(service: str, declarations: Sequence[Declaration], flags: Sequence[str]) -> None:
     if declarations:
         names = ", ".join(one.description for one in declarations)
-        logger.info("service %s needs another process, such as %s, for: %s", service, command, names)
+        command = kvctl_command("serve", "MODULE:NAME", flags=flags, namespace="")
+        logger.info("service %s needs another process, such as `%s`, for: %s", service, command, names)
 
 
 def report_unregistered(service: str, *, is_intended: bool) -> None:
@@ -143,7 +145,7 @@ def report_shutdown_limits(service: str, *, has_handlers: bool, drain_delay: flo
     if has_handlers and (option := request_limit_option()) is not None:
         logger.warning(
             "service %s: with %s, a worker that reaches the limit serves no requests until its running handlers have "
-            "finished: pass workers=False, and run the handlers with 'kvctl serve'",
+            "finished: pass workers=False, and run the handlers with 'kvctl serve MODULE:NAME'",
             service,
             option,
         )

@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
-import shlex
 import socket
 import time
 from collections.abc import Callable, Iterable, Sequence
@@ -19,12 +18,12 @@ from collections.abc import Callable, Iterable, Sequence
 import orjson
 
 from kvserver import __version__
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.arguments import unique_owner
 from recipes._base.loggers import get_logger
 from recipes._core.record_writer import RecordWriter
 from recipes._core.session_source import SessionSource
 from recipes.client.client import Client
-from recipes.client.key_ranges import to_text
 from recipes.client.session import Session
 from recipes.client.txn import Delete, Operation, Put, Txn, Version
 from recipes.errors import ClientError
@@ -49,10 +48,7 @@ def describe_handlers(declarations: Iterable[Declaration]) -> list[dict[str, obj
 
 def grant_command(client: Client, service: str) -> str:
     """Return the command that lets a role write the records of a service's processes."""
-    words = ["kvctl", "role", "grant-recipe", "ROLE", "service", service]
-    if client.namespace:
-        words += ["--namespace", to_text(client.namespace)]
-    return shlex.join(words)
+    return kvctl_command("role grant-recipe", "ROLE", "service", service, namespace=client.namespace)
 
 
 class WorkerRecord:

@@ -33,7 +33,7 @@ THREADS_MAX = 32
 class SerialExecutor:
     """The pending calls of one listener, run one at a time and in order."""
 
-    __slots__ = ("_calls", "_queue", "function")
+    __slots__ = ("_calls", "_logger", "_queue", "function")
 
     def __init__(self, function: Callable[..., object]) -> None:
         self.function = function

@@ -7,11 +7,11 @@ recipes and cannot import their key layouts. It knows only their roots; a test c
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 from kvserver.proto.conventions import EVERY_KEY, prefix_end
+from recipes._base._kvctl_command import kvctl_command
 
 
 class Need(NamedTuple):
@@ -64,12 +64,12 @@ def grant_command(needs: Sequence[Need]) -> str:
     """Return the command for the first need that is a recipe's, or else for the first one.
 
     >>> grant_command([Need("write", b"shop/topics/orders/5f1c", b"")])
-    'kvctl role grant-recipe <role> topic orders --namespace shop/'
+    'kvctl role grant-recipe ROLE topic orders --namespace shop/'
     """
     for need in needs:
-        if words := _recipe_words(need):
-            return f"kvctl role grant-recipe <role> {shlex.join(words)}"
-    return f"kvctl role grant-permission <role> {shlex.join(_permission_words(needs[0]))}"
+        if command := _recipe_command(need):
+            return command
+    return _permission_command(needs[0])
 
 
 def shown(key: bytes) -> str:
@@ -77,30 +77,40 @@ def shown(key: bytes) -> str:
     return key.decode("utf-8", "backslashreplace")
 
 
-def _recipe_words(need: Need) -> list[str]:
-    """Return the ``grant-recipe`` arguments that cover a need, if there are any."""
+def _recipe_command(need: Need) -> str | None:
+    """Return the ``grant-recipe`` command that covers a need, if there is one."""
     for for_write, for_read, pattern in _LAYOUTS:
         recipe = for_write if need.access == "write" else for_read
-        if not recipe or (found := re.match(pattern, shown(need.key))) is None:
+        if not recipe or (found := re.match(pattern, _argument(need.key))) is None:
             continue
         is_single_key = not found[0].endswith(("/", "@"))
-        covers_range = not is_single_key and need.key < need.end <= prefix_end(found[0].encode())
+        covers_range = not is_single_key and need.key < need.end <= prefix_end(
+            found[0].encode("utf-8", "surrogateescape")
+        )
         if need.end and not covers_range:
             continue
-        return [recipe, found["name"], *(["--namespace", found["namespace"]] if found["namespace"] else [])]
-    return []
+        return kvctl_command("role grant-recipe", "ROLE", recipe, found["name"], namespace=found["namespace"])
+    return None
 
 
-def _permission_words(need: Need) -> list[str]:
-    """Return the ``grant-permission`` arguments for a need."""
+def _permission_command(need: Need) -> str:
+    """Return the ``grant-permission`` command for a need."""
     key = need.key
     end = need.end
     # A grant replaces the role's access to the same range, so "write" alone could take away the right to read.
     access = "readwrite" if need.access == "write" else "read"
+
+    def grant(*keys: bytes, flags: Sequence[str] = ()) -> str:
+        return kvctl_command("role grant-permission", "ROLE", access, *map(_argument, keys), flags=flags, namespace="")
+
     if not end and (generated := re.fullmatch(_GENERATED_NAME, key)):
-        return [access, shown(generated[1]), "--prefix"]
+        return grant(generated[1], flags=["--prefix"])
     if end == EVERY_KEY:
-        return [access, "", "--prefix"] if key == b"\0" else [access, shown(key), "--from-key"]
+        return grant(b"", flags=["--prefix"]) if key == b"\0" else grant(key, flags=["--from-key"])
     if end and end == prefix_end(key):
-        return [access, shown(key), "--prefix"]
-    return [access, shown(key), shown(end)] if end else [access, shown(key)]
+        return grant(key, flags=["--prefix"])
+    return grant(key, end) if end else grant(key)
+
+
+def _argument(key: bytes) -> str:
+    return key.decode("utf-8", "surrogateescape")

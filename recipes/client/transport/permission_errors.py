@@ -22,7 +22,7 @@ def missing_permission(
 
     >>> put = pb.PutRequest(key=b"colour")
     >>> missing_permission(b"/etcdserverpb.KV/Put", put.SerializeToString(), "deploy")
-    'user deploy may not write colour: kvctl role grant-permission <role> readwrite colour'
+    'user deploy may not write colour: kvctl role grant-permission ROLE readwrite colour'
 
     Args:
         path: The RPC that was denied.

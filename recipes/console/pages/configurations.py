@@ -69,7 +69,10 @@ async def show(ctx: RequestContext) -> Page:
         "readers": listed_readers,
         "pager": pager,
         "states": Counter(one.report.status.state for one in processes),
-        "reader_notes": [*notes_on(readers), *listing.notes],
+        "reader_notes": [
+            *notes_on(readers, key=key, is_tree=bool(ctx.query.text("tree")), namespace=ctx.namespace),
+            *listing.notes,
+        ],
         "lines": None,
         "flags": read_flags(merged),
         "merged": merged,

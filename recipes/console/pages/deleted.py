@@ -76,7 +76,7 @@ async def _plan(ctx: RequestContext, as_of: int) -> Sequence[RestoreStep]:
         if revision <= await newest_revision(ctx.kv, below):
             losses = await read_losses(ctx.kv, below, revision, revision, overwrites=False)
     except CompactedError:
-        text = "This part of the history is compacted. A backup may have the keys: kvctl undelete --from FILE."
+        text = "This part of the history is compacted. A backup may have the keys: kvctl undelete PREFIX --from FILE"
         raise RequestError(text, 410) from None
     if not losses:
         raise RequestError(f"Revision {revision} deleted nothing here.", 404)

@@ -224,7 +224,10 @@ def status(invocation: Invocation) -> None:
     if invocation.printer().name != "json":
         records = [{**one, "version": "default"} if one["version"] == 0 else one for one in records]
     show(invocation, records, ("service", "host", "pid", "version", "state", "rejection"))
-    for note in (*notes_on(readers, brief=True), *notes):
+    advice = notes_on(
+        readers, brief=True, key=invocation.words[0], is_tree=flags.on("tree"), namespace=flags.text("namespace")
+    )
+    for note in (*advice, *notes):
         invocation.eprint(f"note: {readable(note)}")
     if error:
         may_succeed_later = not any(one.state in ("rejected", "failed") for one in readers)

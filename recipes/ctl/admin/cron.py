@@ -7,7 +7,7 @@ from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
-from recipes.ctl.core.application import connected, one_name, print_json, show
+from recipes.ctl.core.application import connected, is_table_on_terminal, one_name, print_json, show
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.cron_jobs import read_cron_jobs, runs
@@ -32,7 +32,17 @@ def run(invocation: Invocation) -> None:
         return
     jobs = listed(invocation, RecipeKind.CRON, _jobs)
     counts = [column for column in ("running", "waiting", "missed", "pool") if any(one[column] for one in jobs)]
-    show(invocation, jobs, ["job", "state", "schedule", "zone", "next", "last", "outcome", *counts])
+    rows = [one | {"outcome": _state_word(invocation, one["outcome"])} for one in jobs]
+    show(
+        invocation,
+        rows,
+        ["job", "state", "schedule", "zone", "next", "last", "outcome", *counts],
+        {"waiting": "retrying"},
+    )
+
+
+def _state_word(invocation: Invocation, state: Json) -> Json:
+    return "retrying" if state == "waiting" and is_table_on_terminal(invocation) else state
 
 
 def _print_runs(invocation: Invocation, job: str) -> None:
@@ -44,6 +54,7 @@ def _print_runs(invocation: Invocation, job: str) -> None:
         {
             "exit_code": None,
             **one,
+            "state": _state_word(invocation, one["state"]),
             "manual": "yes" if one["manual"] else None,
             "error": _shortened(str(one["error"] or "").partition("\n")[0]),
             "output": _shortened(str(one.get("output", "")).rstrip().rpartition("\n")[2]),

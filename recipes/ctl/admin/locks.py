@@ -7,6 +7,7 @@ lists semaphores and read-write locks.
 from __future__ import annotations
 
 from kvserver.system.textfile import readable
+from recipes._base._kvctl_command import kvctl_command
 from recipes.client.client import Client
 from recipes.client.txn import CreateRevision, Delete
 from recipes.client.types import Json
@@ -35,7 +36,8 @@ def release(invocation: Invocation) -> None:
     """Print a lock's holder and delete its key. The lease is not revoked: other keys may be attached to it."""
     name = one_name(invocation, "lock")
     if name is None:  # treat "release" as an ordinary prefix
-        invocation.eprint("to release a lock, specify its name: kvctl locks release NAME")
+        command = kvctl_command("locks release", "NAME", namespace=invocation.flags.text("namespace"))
+        invocation.eprint(f"to release a lock, specify its name: {command}")
         invocation.words.append("release")
         locks(invocation)
         return
@@ -47,7 +49,8 @@ def release(invocation: Invocation) -> None:
         holders = [one for queue in own for one in queue.contenders if one.key in holding]
         if not holders:
             below = ", ".join(queue.name for queue in found if queue not in own)
-            hint = f"locks under it: {below}" if below else "check kvctl locks and --namespace"
+            listing = kvctl_command("locks", namespace=client.namespace)
+            hint = f"locks under it: {below}" if below else f"check the namespace, and the list: {listing}"
             raise CommandError(EXIT_ERROR, f"lock {name} is not held; {hint}")
         holder = next((one for one in holders if one.token == token), holders[0])
         invocation.line(readable(f"{name} is held by {holder.value or holder.key} (token {holder.token})"))

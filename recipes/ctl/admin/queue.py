@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import shlex
-
 from kvserver.system.textfile import readable
+from recipes._base._kvctl_command import kvctl_command
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.console.formatting import length, many, size
@@ -26,6 +25,7 @@ from recipes.operations.jobs import discard_dead, run_retries_now
 Record = dict[str, Json]
 
 COLUMNS = ("queue", "ready", "delayed", "claimed", "dead", "waiting", "retrying", "oldest", "state")
+HEADINGS = {"ready": "queued", "claimed": "running", "waiting": "idle"}
 
 
 def run(invocation: Invocation) -> None:
@@ -45,14 +45,16 @@ def _print_queues(invocation: Invocation) -> None:
         results = await read_task_results(client, list(states))
         return [record(name, state, results[name]) for name, state in states.items()]
 
-    show(invocation, listed(invocation, RecipeKind.QUEUE, read), COLUMNS)
+    show(invocation, listed(invocation, RecipeKind.QUEUE, read), COLUMNS, HEADINGS)
 
 
 def _print_dead_letters(invocation: Invocation, name: str) -> None:
     records = listed(invocation, RecipeKind.QUEUE, lambda client: _dead(client, name), name)
     show(invocation, records, ("id", "priority", "tries", "error", "value", "headers"))
     if len(records) == DEAD_ITEMS_MAX:
-        command = f"kvctl queue jobs {shlex.quote(name)} --state dead"
+        command = kvctl_command(
+            "queue jobs", name, flags=["--state", "dead"], namespace=invocation.flags.text("namespace")
+        )
         invocation.eprint(
             readable(f"These are the first {DEAD_ITEMS_MAX} dead letters. To page through all: {command}")
         )

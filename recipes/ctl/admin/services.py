@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvserver.system.textfile import readable
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.instance import Status
 from recipes.client.client import Client
 from recipes.client.types import Json
@@ -52,9 +53,9 @@ def undrain(invocation: Invocation) -> None:
 
 def _request(invocation: Invocation, status: Status) -> None:
     if len(invocation.words) != 2:
-        raise bad_args(
-            f"{invocation.command.name} takes a service and the ID of an instance; see 'kvctl services NAME'"
-        )
+        service = invocation.words[0] if invocation.words else "NAME"
+        listing = kvctl_command("services", service, namespace=invocation.flags.text("namespace"))
+        raise bad_args(f"{invocation.command.name} takes a service and the ID of an instance; see `{listing}`")
     if invocation.flags.text("format") != "native":
         raise bad_args("only an instance with a record in the native format can be drained")
     service, instance_id = invocation.words
@@ -83,7 +84,9 @@ def _request(invocation: Invocation, status: Status) -> None:
         invocation.line(f"{name} is no longer drained")
     else:
         end = ", also across restarts" if is_stored else " or its process exits"
-        invocation.line(f"{name} is draining until you run 'kvctl services undrain'{end}")
+        undrain = kvctl_command("services undrain", service, instance_id, namespace=invocation.flags.text("namespace"))
+        advice = f"`{undrain}`" if invocation.stdout.isatty() else "'kvctl services undrain'"  # scripts may match it
+        invocation.line(f"{name} is draining until you run {advice}{end}")
 
 
 async def _services(client: Client) -> list[Record]:

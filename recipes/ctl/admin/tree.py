@@ -77,12 +77,13 @@ unhandled message has waited."""
 _LOCKS_LONG = """Shows holders and waiters of locks and of anything with the same key layout, including
 'etcdctl lock' and Go's concurrency package. Fencing tokens increase with each holder."""
 
-_QUEUE_LONG = """Lists work queues, or a queue's dead letters. WAITING counts idle consumers, RETRYING the jobs
-that wait for their next attempt, and OLDEST is the wait of the oldest ready job. STATE says why
+_QUEUE_LONG = """Lists work queues, or a queue's dead letters. IDLE counts idle consumers, RETRYING the jobs
+that wait for their next attempt, and OLDEST is the wait of the oldest queued job. STATE says why
 a queue is not moving: paused, no worker, failing, or all slots busy.
 
-The table counts each item once. In JSON, "due" is READY and "not_due" is DELAYED plus RETRYING;
-"ready" and "delayed" count items by how they were enqueued, and include the claimed ones."""
+The table counts each item once. In a pipe, QUEUED, RUNNING and IDLE are headed READY, CLAIMED
+and WAITING. In JSON, "due" is QUEUED and "not_due" is DELAYED plus RETRYING; "ready" and
+"delayed" count items by how they were enqueued, and include the running ones."""
 
 _GROUP_PAUSE_LONG = """Running handlers finish, and publishers can still add messages. The pause is stored in the
 cluster, so it outlasts restarts. Retention does not wait for a paused group. The command names any
@@ -111,9 +112,9 @@ schedule of a task is named TASK/NAME. The state is 'no worker' if no process ru
 'removed' if its service has workers and none of them declares it.
 
 With a name, lists the job's runs, newest first, with the process that claimed each and its
-state: running, ended, failed, skipped, waiting (for a retry), given up, or missed if no process
-started it. The traceback of the latest failure follows; -w json has all of them. Jobs started
-by 'cron run' show the exit code and last line of output instead."""
+state: running, ended, failed, skipped, retrying ("waiting" in a pipe and in JSON), given up, or
+missed if no process started it. The traceback of the latest failure follows; -w json has all of
+them. Jobs started by 'cron run' show the exit code and last line of output instead."""
 
 _TRIGGER_LONG = """One worker runs the job, under its overlap policy, and the run is marked as manual. The schedule
 is unchanged. The command returns once the run has started. It fails, and nothing runs, if the

@@ -6,11 +6,13 @@ from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
-from recipes.ctl.core.application import one_name, show
+from recipes.ctl.core.application import is_table_on_terminal, one_name, show
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.queues import inboxes
 from recipes.inventory.worker_pools import pools, read_pool
+from recipes.jobs.queue.status import read_counts
+from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.work.work import Work
 
 Record = dict[str, Json]
@@ -19,9 +21,12 @@ Record = dict[str, Json]
 def run(invocation: Invocation) -> None:
     """Print all pools, or one pool's workers and their jobs."""
     name = one_name(invocation, "name")
-    if name is None:
+    if name is None and is_table_on_terminal(invocation):
+        columns = ("name", "workers", "running", "queued", "delayed", "dead", "results")
+        show(invocation, listed(invocation, RecipeKind.POOL, _pools_by_state), columns)
+    elif name is None:
         counts = ("workers", "under_way", "ready", "delayed", "dead", "results")
-        show(invocation, listed(invocation, RecipeKind.POOL, _pools), ("pool", *counts), {"pool": "name"})
+        show(invocation, listed(invocation, RecipeKind.POOL, _pools), ("pool", *counts))
     else:
         records = listed(invocation, RecipeKind.POOL, lambda client: _workers(client, name), name)
         inbox = ["inbox"] if any(record["inbox"] for record in records) else []
@@ -46,6 +51,15 @@ async def _pools(client: Client) -> list[Record]:
         }
         for pool in await pools(client)
     ]
+
+
+async def _pools_by_state(client: Client) -> list[Record]:
+    """Count each job once. The counts of :func:`_pools`, on which scripts rely, overlap."""
+    records = await _pools(client)
+    for record in records:
+        counts = await read_counts(QueueStore(client, str(record["pool"])))
+        record.update(name=record["pool"], running=record["under_way"], queued=counts.queued, delayed=counts.delayed)
+    return records
 
 
 async def _workers(client: Client, name: str) -> list[Record]:

@@ -86,6 +86,11 @@ def show(
         invocation.line("  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
 
 
+def is_table_on_terminal(invocation: Invocation) -> bool:
+    """Return whether a person reads the output, so that it need not keep the words on which scripts rely."""
+    return invocation.stdout.isatty() and invocation.printer().name != "json"
+
+
 def print_json(invocation: Invocation, value: object) -> None:
     r"""Print a line of JSON. JSON strings must be Unicode, so invalid UTF-8 bytes are escaped, as in ``\xff``."""
     invocation.line(orjson.dumps(_unicode(value)))

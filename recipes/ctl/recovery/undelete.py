@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 import time
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
@@ -13,6 +12,7 @@ from typing import NamedTuple
 from kvserver.limits import LOCATED_REVISIONS_MAX
 from kvserver.proto.times_pb2 import Bracket
 from kvserver.system.bounded_input import read_line
+from recipes._base._kvctl_command import kvctl_command
 from recipes.client.client import Client
 from recipes.client.key_ranges import resolve
 from recipes.client.pagination import list_range
@@ -43,7 +43,7 @@ class UndoProposal(NamedTuple):
 
     plan: list[RestoreStep]
     origin: str
-    flags: str
+    flags: list[str]
     mask: SecretMask
 
 
@@ -97,7 +97,7 @@ def _connection_flags(invocation: Invocation) -> list[str]:
         "user": flags.text("user").partition(":")[0],
         **{name: flags.text(name) for name in ("cacert", "cert", "key")},
     }
-    return [f"--{name}={shlex.quote(value)}" for name, value in values.items() if name in flags.given]
+    return [f"--{name}={value}" for name, value in values.items() if name in flags.given]
 
 
 # restore sources
@@ -134,7 +134,7 @@ def _from_file(invocation: Invocation) -> UndoProposal:
         plan = await make_plan(client, old, overwrite=flags.on("overwrite"))
         await mask.read(client, _previewed_keys(invocation, plan))
         origin = f"As in {path}, at revision {revision}"
-        return UndoProposal(plan, origin, f"--from {shlex.quote(path)} --rev {revision}", mask)
+        return UndoProposal(plan, origin, ["--from", path, "--rev", str(revision)], mask)
 
     return connected(invocation, propose)
 
@@ -146,7 +146,7 @@ async def _from_revision(invocation: Invocation, client: Client, revision: int, 
     plan = await make_plan(client, old, overwrite=invocation.flags.on("overwrite"))
     mask = SecretMask()
     await mask.read(client, _previewed_keys(invocation, plan), [revision])
-    return UndoProposal(plan, f"As at revision {revision}{remark}", f"--rev {revision}", mask)
+    return UndoProposal(plan, f"As at revision {revision}{remark}", ["--rev", str(revision)], mask)
 
 
 async def _revision_before(invocation: Invocation, client: Client) -> tuple[int, str]:
@@ -187,7 +187,7 @@ async def _from_loss(invocation: Invocation, client: Client, newest: int) -> Und
     origin = f"As before revision {loss.revision}" + (f" ({_when(times[loss.revision])})" if times else "")
     mask = SecretMask()
     await mask.read(client, _previewed_keys(invocation, plan), [loss.revision - 1])
-    return UndoProposal(plan, origin, f"--change {loss.revision}", mask)
+    return UndoProposal(plan, origin, ["--change", str(loss.revision)], mask)
 
 
 async def _losses(
@@ -287,8 +287,8 @@ def _ask(invocation: Invocation, count: int) -> None:
 async def _write(invocation: Invocation, offer: UndoProposal, connection: Sequence[str], client: Client) -> None:
     writer = UndoWriter(client, offer.plan)
     progress = ProgressLine(invocation, "brought back")
-    again = " ".join(["undelete", shlex.quote(invocation.words[0]), offer.flags, *connection])
-    again += " --overwrite" if invocation.flags.on("overwrite") else ""
+    overwrite = ["--overwrite"] if invocation.flags.on("overwrite") else []
+    again = kvctl_command("undelete", invocation.words[0], flags=[*offer.flags, *connection, *overwrite], namespace="")
 
     def done() -> str:
         return f"{writer.written:,} of {_keys(writer.total)}"
@@ -297,7 +297,7 @@ async def _write(invocation: Invocation, offer: UndoProposal, connection: Sequen
         await writer.run(lambda: progress.report(done()) if progress.is_due() else None)
     except (ClientError, asyncio.CancelledError):
         progress.end()
-        invocation.eprint(f"stopped after {done()}; resume with: kvctl {again}")
+        invocation.eprint(f"stopped after {done()}; resume with: {again}")
         raise
     progress.end()
     invocation.line(f"Brought back {_keys(writer.written)}.")

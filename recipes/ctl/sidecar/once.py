@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 from contextlib import suppress
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.lifecycle import first_of
 from recipes.client.client import Client
 from recipes.ctl.core.arguments import seconds_of, split_program
@@ -91,9 +91,10 @@ def run(invocation: Invocation) -> None:
         except AcquireTimeoutError as error:
             raise CommandError(EXIT_NOT_FREE, str(error)) from None
         except UnfinishedError:
+            command = kvctl_command("once", name, namespace=client.namespace)
             raise CommandError(
                 EXIT_KVCTL_FAILED,
-                f'{name!r} was started but not finished ("kvctl once {shlex.quote(name)}" shows where):\n'
+                f'{name!r} was started but not finished ("{command}" shows where):\n'
                 "check for partial results, then rerun with --retry",
             ) from None
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvserver.errors import Code
+from recipes._base._kvctl_command import kvctl_command
 from recipes._core.redelivery import is_too_large
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError, QueueFullError
@@ -112,7 +113,8 @@ def _remedy(row: Row, error: Exception, is_denied: bool) -> str:
     if is_denied:
         envelope = Envelope.decode(row.envelope)
         flag = "--publish" if envelope.kind == "topic" else "--enqueue"
-        return f"run kvctl role grant-service for the relay's service with {flag} {envelope.name}"
+        grant = kvctl_command("role grant-service", "ROLE", "MODULE:NAME", flags=[flag, envelope.name], namespace="")
+        return f"grant it to the relay's service: {grant}"
     if isinstance(error, QueueFullError):
         return "add workers for the task"
     if isinstance(error, ForeignRowError):

@@ -15,6 +15,7 @@ import asyncio
 import math
 from collections.abc import Callable
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.instruments import forget_outbox, report_outbox
 from recipes._base.loggers import get_logger
 from recipes._core.metadata import now_ms
@@ -174,9 +175,10 @@ class Monitor:
                 "run the service's handlers in some process, with start(), its lifespan or 'kvctl serve MODULE:NAME' "
                 "(for django.tasks, 'manage.py kvworker')",
             )
+        command = kvctl_command("problems", namespace=self._runtime.client.namespace)
         return (
             f"its relay on {relay} does not store the oldest row",
-            "see that process in 'kvctl problems'. If it has no problem, it serves a copy of this database: run "
+            f"see that process in `{command}`. If it has no problem, it serves a copy of this database: run "
             f"DELETE FROM {self._name}_id here, and restart this database's processes",
         )
 

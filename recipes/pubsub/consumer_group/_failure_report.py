@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import shlex
-
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.loggers import get_logger
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
@@ -24,6 +23,7 @@ class FailureReport:
         self._overdue_problem = ProblemReporter(client, logger, "handler_overdue", subject)
         self._overdue: list[str] = []
         self._names = (topic, group)
+        self._namespace = client.namespace
         self._failing: dict[Backlog, str] = {}
         self._reported: str | None = None
 
@@ -76,4 +76,4 @@ class FailureReport:
         )
 
     def _skip_command(self, message_id: str) -> str:
-        return shlex.join(["kvctl", "topics", "skip", *self._names, message_id])
+        return kvctl_command("topics skip", *self._names, message_id, namespace=self._namespace)

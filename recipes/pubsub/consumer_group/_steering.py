@@ -10,6 +10,7 @@ import time
 from enum import Enum
 from typing import NamedTuple
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.arguments import author, plain_name
 from recipes._core.wait_until import wait_for_rewrite
 from recipes.client.client import Client
@@ -120,9 +121,10 @@ async def _waiting_message(client: Client, layout: Layout, which: str) -> tuple[
     if not matches and any(which in shard.tries for shard in layout.shards):
         return which, 0  # retention has deleted it, but its shard's owner still retries it from memory
     if not matches:
+        command = kvctl_command("topics", keys.name, flags=["--tracebacks"], namespace=client.namespace)
         raise RecipeError(
             f"group {layout.group!r} of topic {keys.name!r} is not waiting for a message {which}: it is handled, "
-            "dead-lettered or unknown; 'kvctl topics TOPIC --tracebacks' names the failing ones"
+            f"dead-lettered or unknown; `{command}` names the failing ones"
         )
     if len(matches) > 1:
         raise RecipeError(f"several waiting messages have offset {which}; pass one of their ids: {' '.join(matches)}")

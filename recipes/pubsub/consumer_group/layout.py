@@ -10,6 +10,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.arguments import plain_name
 from recipes.client.client import Client
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Txn
@@ -100,7 +101,8 @@ async def existing_layout(client: Client, keys: TopicKeys, group: str) -> Layout
     """Like :func:`read_layout`, but raise ``RecipeError`` if the group has never run, as when it is misspelled."""
     layout = await read_layout(client, TopicKeys(plain_name("topic", keys.name)), plain_name("group", group))
     if layout is None:
-        raise RecipeError(f"topic {keys.name!r} has no consumer group {group!r}: 'kvctl topics' lists the groups")
+        command = kvctl_command("topics", namespace=client.namespace)
+        raise RecipeError(f"topic {keys.name!r} has no consumer group {group!r}: `{command}` lists the groups")
     return layout
 
 

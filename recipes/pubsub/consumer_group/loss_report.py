@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.loggers import get_logger
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
@@ -115,8 +116,9 @@ class LossReport:
 
     def _report(self, gap: Resync) -> None:
         self._on_loss(gap)
+        command = kvctl_command("topics", self._keys.name, namespace=self._client.namespace)
         self._problem.report(
             f"messages after offset {gap.after}, up to {gap.trimmed}, were trimmed before they were handled",
-            "raise the topic's retention limits, or add consumers; 'kvctl topics' shows how many were lost",
+            f"raise the topic's retention limits, or add consumers; `{command}` shows how many were lost",
             seconds=PROBLEM_SECONDS,
         )

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Literal, NamedTuple, TypeAlias
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.arguments import whole_number
 from recipes._core.live_scan import live_scan
 from recipes.client.client import Client
@@ -52,9 +53,10 @@ async def seek(
         layout = await existing_layout(client, keys, group)
         first = await _first_offset(client, layout, position)
         if layout.is_claimed or (await client.range(members, prefix=True, count_only=True)).count:
+            skip = kvctl_command("topics skip", keys.name, group, "ID", namespace=client.namespace)
             raise InUseError(
                 f"group {group!r} of topic {keys.name!r} has running members: stop them, then seek again; "
-                "'kvctl topics skip' skips one message while they run"
+                f"`{skip}` skips one message while they run"
             )
         await count_expired(client, keys, group)
         progress, result = await _effect(client, layout, first)

@@ -137,7 +137,7 @@ class _LockedFunction:
         self._context_adapter = ContextAdapter(signature)
         # This object cannot identify the declaration, because Django's method_decorator creates one for each call.
         declaration = f"{getattr(function, '__module__', '')} {function_name(function)} {spec.name}"
-        self._spec = replace(spec, label=signature.label, is_function=True, declaration=declaration)
+        self._spec = replace(spec, label=signature.label, is_function=True, declaration=declaration, template=spec.name)
         self._lock_type = lock_type
         self._has_warned = False
 

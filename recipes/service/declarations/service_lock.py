@@ -9,6 +9,7 @@ from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
+from kvserver.errors import Code
 from recipes._base.arguments import whole_number
 from recipes._core.blocking_block import entering, leave
 from recipes._core.owner import current_caller, is_running
@@ -16,10 +17,12 @@ from recipes._core.stop_signal import unless_stopped
 from recipes._core.with_statement import watched
 from recipes.client.event_loops.background import background_loop
 from recipes.client.event_loops.loop_bypass import running_loop
+from recipes.errors import ClientError
 from recipes.locks.acquirable import Acquirable
 from recipes.locks.declared_semaphore import DeclaredSemaphore
 from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
+from recipes.service._lock_grant import advise_for_template
 from recipes.service.declarations._lock_cancellation import warn_of_release
 from recipes.service.handlers._dual_view import DualView
 from recipes.service.handlers.lock_name import fill_template, has_memory_address, warn_if_unfilled
@@ -46,6 +49,7 @@ class LockSpec:
     shields: bool = False
     is_function: bool = False
     declaration: str | None = None  # Identifies the locked function, or the block's template if it has one.
+    template: str | None = None  # The name before its placeholders were filled.
 
     def create(self) -> Acquirable[Any]:
         """Return the recipe, which validates the arguments."""
@@ -67,7 +71,8 @@ def block_spec(
     else:
         template = name.replace("{", "{{").replace("}", "}}")
         warn_if_unfilled(name)
-    spec = LockSpec(runtime, f"svc.lock({name!r})", name, timeout, limit, declaration=template if values else None)
+    declaration = template if values else None
+    spec = LockSpec(runtime, f"svc.lock({name!r})", name, timeout, limit, declaration=declaration, template=declaration)
     if has_memory_address(name):
         raise TypeError(f"{spec.label}: a memory address differs between processes; use an id in the name")
     if len(runtime.uses) < RECORDED_USES_MAX:
@@ -98,6 +103,7 @@ class LockEntry:
         )
         self.outer_held: Any = self.call.reenter()
         self._lock = lock
+        self._spec = spec
         self._entered = entered
         self._loop: asyncio.AbstractEventLoop | None = None
 
@@ -108,7 +114,12 @@ class LockEntry:
         held = self.outer_held
         if held is None:
             enter = self._lock.__aenter__
-            held = await (unless_stopped(enter) if self.call.is_blocking else enter())
+            try:
+                held = await (unless_stopped(enter) if self.call.is_blocking else enter())
+            except ClientError as error:
+                if error.code == Code.PERMISSION_DENIED and self._spec.template is not None:
+                    advise_for_template(error, self._spec.template, self._spec.runtime.client.namespace)
+                raise
         self._entered.append(self)
         self.call.sharers.append(self)
         return held

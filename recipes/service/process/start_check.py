@@ -58,6 +58,6 @@ class StartCheck:
             logger.warning(
                 "service %s was not started, so its handlers and cron jobs do not run here: pass lifespan=svc.lifespan "
                 "to the outermost ASGI application, or call start(); where no lifespan runs, as under daphne, pass "
-                "workers=False and run the handlers with 'kvctl serve'",
+                "workers=False and run the handlers with 'kvctl serve MODULE:NAME'",
                 self._name,
             )

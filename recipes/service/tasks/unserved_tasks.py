@@ -10,6 +10,7 @@ import asyncio
 import math
 from collections.abc import Collection
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
@@ -89,13 +90,15 @@ async def _report(client: Client, service: str, name: str) -> None:
     if schedules.count or (counts.unclaimed and not has_consumer):
         logger.warning(
             "service %s does not declare the task %r, which still has waiting jobs (%d) or stored schedules (%d): if "
-            "its function was renamed, write @svc.task(name=%r); otherwise delete them with 'kvctl queue delete' and "
-            "'kvctl cron delete'",
+            "its function was renamed, write @svc.task(name=%r); otherwise delete the jobs with `%s`, and each "
+            "schedule with `%s`",
             service,
             name,
             counts.unclaimed,
             schedules.count,
             name,
+            kvctl_command("queue delete", name, namespace=client.namespace),
+            kvctl_command("cron delete", f"{name}/SCHEDULE", namespace=client.namespace),
             extra={"queue": name},
         )
 

@@ -6,6 +6,7 @@ import math
 from dataclasses import replace
 
 from kvserver.errors import Code
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.loggers import get_logger
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
@@ -28,6 +29,10 @@ SURPLUS_RATIO = 1.25
 """A publisher that declares the same limits keeps a topic below this multiple of them."""
 
 
+def _grant_command(*flags: str) -> str:
+    return kvctl_command("role grant-service", "ROLE", "MODULE:NAME", flags=flags, namespace="")
+
+
 class LimitProblems:
     """The problems of one declaration."""
 
@@ -45,7 +50,7 @@ class LimitProblems:
         if error.code == Code.PERMISSION_DENIED:
             self._unrecorded.report(
                 "its limits cannot be recorded, so other publishers may delete what they keep",
-                "run kvctl role grant-service again",
+                f"grant the service's permissions again: {_grant_command()}",
             )
         else:
             logger.debug("%s: its limits are not applied: %s", self._subject, error)
@@ -78,7 +83,7 @@ class LimitProblems:
         if is_denied:
             self._untrimmed.report(
                 "it exceeds its limits, because a publisher does not declare them and this role may not trim it",
-                f"declare the limits in every publisher, or run kvctl role grant-service with --publish {topic}",
+                f"declare the limits in every publisher, or run: {_grant_command('--publish', topic)}",
             )
         else:
             self._untrimmed.clear()

@@ -111,7 +111,7 @@ def test_every_module_logs_through_the_librarys_logger_factory():
     assert found == {root / "_base" / "loggers.py"}, "use recipes._base.loggers.get_logger"
 
 
-@pytest.mark.parametrize("package", ["client", "config", "discovery", "locks", "primitives", "pubsub"])
+@pytest.mark.parametrize("package", ["client", "config", "discovery", "jobs", "locks", "primitives", "pubsub"])
 def test_package_level_applies_to_all_loggers_of_the_package(package, caplog):
     caplog.set_level(7, f"recipes.{package}")
     found = pkgutil.walk_packages(import_module(f"recipes.{package}").__path__, f"recipes.{package}.")

@@ -25,6 +25,7 @@ from recipes import (
     Queue,
     Registry,
     Semaphore,
+    Service,
     Topic,
 )
 from recipes.client.auth import Permission
@@ -51,8 +52,8 @@ def test_permission_error_on_a_recipe_key_suggests_a_recipe_grant_that_covers_th
 
 
 def test_permission_error_on_a_range_wider_than_one_recipe_suggests_granting_that_range() -> None:
-    assert grant_command([Need("read", b"queues/", b"queues0")]).endswith("<role> read queues/ --prefix")
-    assert grant_command([Need("read", b"queues/a/", b"queues0")]).endswith("<role> read queues/a/ queues0")
+    assert grant_command([Need("read", b"queues/", b"queues0")]).endswith("ROLE read queues/ --prefix")
+    assert grant_command([Need("read", b"queues/a/", b"queues0")]).endswith("ROLE read queues/a/ queues0")
 
 
 def test_permission_error_names_only_the_missing_access() -> None:
@@ -62,7 +63,7 @@ def test_permission_error_names_only_the_missing_access() -> None:
     granted = [auth_pb2.Permission(permType="READWRITE", key=key, range_end=end) for key, end in halves]
     granted.append(auth_pb2.Permission(permType="READ", key=b"\0", range_end=b"\0"))
     text = missing_permission(b"Txn", txn, "ada", granted)
-    assert text == "user ada may not write other: kvctl role grant-permission <role> readwrite other"
+    assert text == "user ada may not write other: kvctl role grant-permission ROLE readwrite other"
     granted.append(auth_pb2.Permission(permType="WRITE", key=b"other"))
     assert missing_permission(b"Txn", txn, "ada", granted).endswith("access to all keys of a lease")
 
@@ -78,9 +79,9 @@ async def follow_advice(node: NodeProcess, kv: Client, use: Callable[[], Awaitab
                 raise
         else:
             return commands
-        commands.append(found[1].replace("<role> ", ""))
+        commands.append(found[1].replace("ROLE ", ""))
         assert len(commands) <= 4, commands
-        words = shlex.split(found[1].replace("<role>", kv._core.config.user))
+        words = shlex.split(found[1].replace("ROLE", kv._core.config.user))
         words += ["--user=root:root", "--endpoints", node.endpoint, "--command-timeout=60s", "--dial-timeout=60s"]
         assert await asyncio.to_thread(kvctl, words, io.BytesIO(), io.BytesIO(), io.BytesIO(), {}) == 0
 
@@ -137,3 +138,30 @@ async def test_permission_error_suggests_one_grant_command_that_is_sufficient(gu
             (watch, "role grant-permission read colours/ --prefix"),
         ):
             assert await follow_advice(guarded, kv, use) == [command]
+
+
+@pytest.mark.asyncio
+@pytest.mark.processes
+@pytest.mark.parametrize("template", ["seats/{show}/{seat}", "seat-{show}-{seat}"])
+@pytest.mark.parametrize("form", ["block", "function", "plain function"])
+async def test_grant_in_a_locks_permission_error_covers_its_template(guarded, monkeypatch, template, form) -> None:  # noqa: F811
+    async with as_user(guarded, []) as kv:
+        monkeypatch.setenv("KVCTL_USER", f"{kv._core.config.user}:pw")
+        svc = Service("office", endpoints=guarded.endpoint, namespace="our shop/", ttl=600)
+
+        @svc.locked(template, limit=2)
+        async def book(show: int, seat: int) -> None: ...
+
+        @svc.locked(template)
+        def book_on_thread(show: int, seat: int) -> None: ...
+
+        use = {
+            "block": lambda show, seat: enter(svc.lock(template, show=show, seat=seat)),
+            "function": book,
+            "plain function": lambda show, seat: asyncio.to_thread(book_on_thread, show, seat),
+        }[form]
+        async with svc:
+            assert len(await follow_advice(guarded, kv, lambda: use(1, 1))) == 1
+            await use(2, 2)
+            with pytest.raises(ClientError, match=r"start the name '\{seat\}' with fixed text"):
+                await enter(svc.lock("{seat}", seat=1))

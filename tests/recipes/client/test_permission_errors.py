@@ -19,12 +19,12 @@ KV = b"/etcdserverpb.KV/"
 @pytest.mark.parametrize(
     ("key", "end", "text"),
     [
-        (b"a", b"", "may not read a: kvctl role grant-permission <role> read a"),
-        (b"a b", b"", "may not read a b: kvctl role grant-permission <role> read 'a b'"),
-        (b"a/", b"a0", "all keys that begin with a/: kvctl role grant-permission <role> read a/ --prefix"),
-        (b"a", b"c", "may not read a to c: kvctl role grant-permission <role> read a c"),
-        (b"a", b"\0", "all keys from a on: kvctl role grant-permission <role> read a --from-key"),
-        (b"\0", b"\0", "may not read all keys: kvctl role grant-permission <role> read '' --prefix"),
+        (b"a", b"", "may not read a: kvctl role grant-permission ROLE read a"),
+        (b"a b", b"", "may not read a b: kvctl role grant-permission ROLE read 'a b'"),
+        (b"a/", b"a0", "all keys that begin with a/: kvctl role grant-permission ROLE read a/ --prefix"),
+        (b"a", b"c", "may not read a to c: kvctl role grant-permission ROLE read a c"),
+        (b"a", b"\0", "all keys from a on: kvctl role grant-permission ROLE read a --from-key"),
+        (b"\0", b"\0", "may not read all keys: kvctl role grant-permission ROLE read '' --prefix"),
     ],
 )
 def test_denied_range_request_error_names_the_missing_permission(key: bytes, end: bytes, text: str) -> None:
@@ -38,7 +38,7 @@ def test_txn_error_lists_a_bounded_number_of_missing_permissions() -> None:
     text = missing_permission(KV + b"Txn", txn.SerializeToString(), "ada")
     assert text == (
         "user ada may not do all of this: write k0, write k1, write k2 and 3 more: "
-        "kvctl role grant-permission <role> readwrite k0"
+        "kvctl role grant-permission ROLE readwrite k0"
     )
     assert "requires the root role" in missing_permission(b"/etcdserverpb.Auth/UserAdd", b"", "")
 
@@ -66,14 +66,14 @@ def test_permission_error_suggests_a_grant_command_that_works() -> None:
                 ClientError, match="user ada may not write services/payments: kvctl role grant"
             ) as caught:
                 kv.put("services/payments", "x")
-            command = str(caught.value).partition("kvctl ")[2].partition(" [")[0].replace("<role>", "app")
+            command = str(caught.value).partition("kvctl ")[2].partition(" [")[0].replace("ROLE", "app")
             assert run("--user=root:r", *command.split()) == (0, "Role app updated\n")
             kv.put("services/payments", "x")
         denied = "Error: etcdserver: permission denied\n"
         assert run("--user=ada:pw", "get", "other") == (1, denied)
         assert run("--user=ada:pw", "get", "other", err=Terminal()) == (
             1,
-            f"{denied}user ada may not read other: kvctl role grant-permission <role> read other\n",
+            f"{denied}user ada may not read other: kvctl role grant-permission ROLE read other\n",
         )
         assert run("--user=root:r", "role", "grant-recipe", "app", "lock", "jobs/") == (0, "Role app updated\n")
         assert "[jobs/, jobs0) (prefix jobs/)" in run("--user=root:r", "role", "get", "app")[1]

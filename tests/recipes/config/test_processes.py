@@ -113,7 +113,7 @@ async def test_forget_removes_a_killed_process_from_all_layers_but_not_its_repla
     await store_records(kv, "replacement", await ConfigStore(kv, "common").publish({"size": 5}))
     output = await config("status", "c", "--wait=1ms", code=75)
     assert "PID 7: pending (in common)" in output
-    assert "config forget KEY HOST PID" in output
+    assert "config forget c HOST PID" in output
     assert "lists no PID 8" in await config("forget", "c", "web-1", "8", code=1)
     await config("forget", "c", "web-1", "7")
     assert await states(kv) == await states(kv, "common") == ["current"]

@@ -55,7 +55,7 @@ def test_console_flags_a_queue_without_a_worker_and_pauses_and_resumes_it(
         browser.open(f"{url}/?in={namespace}")
         browser.see(f"Queue shop.mail of {namespace} has no worker")
         browser.click("View", within="li[contains(., 'no worker')]")
-        browser.see("No worker", "1 ready")
+        browser.see("No worker", "1 queued")
         browser.click("Pause")
         browser.see("Paused since")
 

@@ -120,7 +120,7 @@ async def test_claimed_job_is_shown_in_progress_with_its_age(
         await console._visitors.anonymous.monitor.refresh()
         monkeypatch.setattr("recipes.console.revision_ages.time", SimpleNamespace(time=lambda: time.time() + 7200))
         page = await look("/queues", queue="thumbnails")
-        assert "0 ready, 1 delayed, 1 in progress" in page
+        assert "0 queued, 1 delayed, 1 running" in page
         assert re.search(f"{job.id} (more than )?2 h ago", page)
         assert "thumbnails OK 0 – 1 0 1 0 0" in await look("/queues")
         await job.report(0.5)
@@ -304,7 +304,7 @@ async def test_console_lists_per_worker_queues_under_their_worker_pool_and_not_o
     async with work.worker("ada", ttl=600):
         page = await look("/queues")
         assert ("mail@eu" in page, "thumbnails@" in page) == (True, False)
-        rows = (await look("/work", pool="thumbnails")).partition("Inbox Queued In progress Dead letters ")[2]
+        rows = (await look("/work", pool="thumbnails")).partition("Inbox Queued Running Dead letters ")[2]
         assert rows == "ada-2 not running 1 0 0 ada 3 0 0 "
 
 

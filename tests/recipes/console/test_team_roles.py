@@ -68,7 +68,7 @@ def test_kvctl_lists_only_the_recipes_that_the_role_may_read(team: GuardedCluste
             listed, _ = team.run(f"{command} -w json", user="team")
             assert f"ours-{recipe}" in listed, command
             assert "theirs" not in listed, command
-    assert "grant-recipe <role> queue theirs-queue" in team.run("queue pause theirs-queue", user="team", code=1)[1]
+    assert "grant-recipe ROLE queue theirs-queue" in team.run("queue pause theirs-queue", user="team", code=1)[1]
 
 
 @pytest.mark.slow
@@ -91,6 +91,6 @@ async def test_console_lists_only_the_recipes_that_the_role_may_read(team: Guard
         assert "by team" in ann.text
         await ann.send(Form("/pause?queue=theirs-queue", form.fields), do="pause")
         assert ann.status == 403
-        assert "kvctl role grant-recipe <role> queue theirs-queue" in ann.text
+        assert "kvctl role grant-recipe ROLE queue theirs-queue" in ann.text
     queues = json.loads((await asyncio.to_thread(team.run, "queue -w json"))[0])
     assert [one["queue"] for one in queues if one["paused"]] == ["ours-queue"]

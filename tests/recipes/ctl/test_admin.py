@@ -66,7 +66,8 @@ def kvctl(endpoint: str, namespace: str) -> Kvctl:
     ("command", "piped", "on_terminal"),
     [
         ("topics", "TOPIC MESSAGES OLDEST NEWEST", "TOPIC MESSAGES FIRST_OFFSET LAST_OFFSET"),
-        ("work", "POOL WORKERS", "NAME WORKERS"),
+        ("work", "POOL WORKERS UNDER_WAY READY", "NAME WORKERS RUNNING QUEUED"),
+        ("queue", "QUEUE READY DELAYED CLAIMED DEAD WAITING", "QUEUE QUEUED DELAYED RUNNING DEAD IDLE"),
     ],
 )
 async def test_ambiguous_headings_are_renamed_only_on_a_terminal(

@@ -224,7 +224,7 @@ def test_undelete_shows_progress_and_can_resume_after_ctrl_c(folder: Folder, mon
         signal.signal(signal.SIGINT, before)
     assert f"resume with: kvctl undelete @ --change {revision} --endpoints={folder.endpoint}\n" in said
     assert 128 <= len(folder.state()) <= 256
-    folder.kvctl("undelete @ --last-change -y")
+    folder.kvctl(said.partition("resume with: kvctl ")[2].splitlines()[0] + " -y")
     assert folder.state() == whole
 
 
