@@ -30,7 +30,8 @@ EXCEPTIONS = [
     name for name, value in vars(errors).items() if isinstance(value, type) and issubclass(value, errors.RecipeError)
 ]
 LOGGED = re.compile(
-    r"(self\.)?_?log(ger)?\.(warning|error|critical|exception|log)|self\._(note|log_rejection)|.*\b_?(warn(_once)?|eprint)"
+    r"((self\.)?_?log(ger)?|for_recipe\(.*\))\.(warning|error|critical|exception|log)"
+    r"|self\._(note|log_rejection)|.*\b_?(warn(_once)?|eprint)"
 )
 SHOWN = re.compile(
     r"(errors\.)?((Kv|Grpc|Startup|Listen|MemberRemoved|DataDir|Database|Wal|Snapshot|StorageFailed|Refused"

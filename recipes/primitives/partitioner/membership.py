@@ -36,10 +36,11 @@ class _MemberKey(LeasedKey):
     The metadata needs a key of its own, because earlier releases compare the values of the member keys.
     """
 
-    def __init__(self, client: Client, base: str, member: str, session: Session) -> None:
+    def __init__(self, client: Client, base: str, member: str, session: Session, recipe: str) -> None:
         super().__init__(client, to_bytes(base + MEMBERS), session, "")
         self.key = to_bytes(base + MEMBERS + member)
         self._metadata_key = base + MEMBER_METADATA + member
+        self._logger = for_recipe(logger, recipe)
 
     async def write(self, value: str, metadata: str | None, guards: list[Compare]) -> None:
         """Write the key if the guards hold, and watch for its deletion."""
@@ -113,7 +114,7 @@ class Membership:
         self._candidate.on_deleted(self._deleted.set)
         entering = self._candidate.enter(self._client._core.config.timeout_seconds)
         same_count = await concurrently(self._count.agree(), entering, *(step() for step in prerequisites))
-        self._key = _MemberKey(self._client, self._base, self._member, session)
+        self._key = _MemberKey(self._client, self._base, self._member, session, self._recipe)
         self._key.on_deleted(self._deleted.set)
         writing = self._key.write(self._count.declaration, self._count.metadata, [self._candidate.guard(), same_count])
         await concurrently(writing, self._candidate.read_neighbours())

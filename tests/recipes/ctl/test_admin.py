@@ -81,6 +81,20 @@ async def test_ambiguous_headings_are_renamed_only_on_a_terminal(
     assert " ".join((await kvctl(command)).split()).startswith(piped)
 
 
+async def test_kvctl_work_on_a_terminal_does_not_count_a_taken_job_as_queued(kv: Client, endpoint, namespace) -> None:
+    queue = Work(kv, "thumbnails").queue
+    await queue.put_many(["a", "b", "c"])
+    await kv.put("work.results/thumbnails/earlier", "{}")
+    async with queue.consumer(ttl=600) as consumer:
+        await anext(consumer)
+        terminal = io.BytesIO()
+        terminal.isatty = lambda: True
+        arguments = ["work", "--endpoints", endpoint, "--namespace", namespace, "--command-timeout", f"{SECONDS}s"]
+        await asyncio.to_thread(main, arguments, io.BytesIO(), terminal, io.BytesIO(), {})
+    headings, row = map(str.split, terminal.getvalue().decode().splitlines())
+    assert row[headings.index("QUEUED")] == "2"
+
+
 async def test_kvctl_services_lists_instances(kv: Client, kvctl: Kvctl) -> None:
     registry = Registry(kv)
     async with (

@@ -21,6 +21,9 @@ from tests.recipes.ctl.test_advised_commands import SCENARIOS
 
 ROOT = Path(recipes.__file__).parent
 
+VARIABLE = "*"
+"""Stands for a command whose name is not a literal."""
+
 RUN_ELSEWHERE = {
     "permission_advice: role grant-recipe": "client/test_permission_advice.py",
     "permission_advice: role grant-permission": "client/test_permission_advice.py",
@@ -80,7 +83,7 @@ def calls() -> Iterator[tuple[str, str, ast.Call]]:
         match node:
             case ast.Call(func=ast.Name(id="kvctl_command"), args=[command, *_]):
                 literal = command.values[0] if isinstance(command, ast.JoinedStr) else command
-                yield module, ast.literal_eval(literal).strip(), node
+                yield module, literal.value.strip() if isinstance(literal, ast.Constant) else VARIABLE, node
 
 
 def test_every_advised_command_is_run_by_a_test():
@@ -92,6 +95,8 @@ def test_every_advised_command_is_run_by_a_test():
 def test_advised_command_gets_a_namespace_if_it_takes_one():
     root = build()
     for module, name, call in calls():
+        if name == VARIABLE:
+            continue
         command, _ = root.find(name.split())
         (namespace,) = [keyword.value for keyword in call.keywords if keyword.arg == "namespace"]
         assert command.flag_set().has("namespace") != isinstance(namespace, ast.Constant), f"{module}: {name}"

@@ -142,7 +142,7 @@ async def kept_jobs(kv: Client, operator: Operator) -> None:
     queue = Queue(kv, NAME)
     await queue.put("a")
     async with queue.consumer(ttl=600) as consumer:
-        await (await consumer.next()).reject("out of stock")
+        await (await anext(consumer)).reject("out of stock")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("recipes.ctl.admin.queue.DEAD_ITEMS_MAX", 1)
         assert "out of stock" in await operator.follow(await operator.run("queue", NAME), "queue jobs")

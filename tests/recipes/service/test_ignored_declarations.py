@@ -61,7 +61,7 @@ async def test_serve_registers_only_on_request_and_otherwise_says_so(
 
 
 @pytest.mark.parametrize(
-    ("options", "command"), [({"workers": False}, "'kvctl serve'"), ({"pools": ["web"]}, "--pools imports")]
+    ("options", "command"), [({"workers": False}, "`kvctl serve MODULE:NAME`"), ({"pools": ["web"]}, "--pools imports")]
 )
 def test_start_names_each_handler_that_another_process_must_run(create, caplog, options, command):
     svc = create(recipes.sync, **options)
