@@ -114,7 +114,7 @@ def _remedy(row: Row, error: Exception, is_denied: bool) -> str:
         envelope = Envelope.decode(row.envelope)
         flag = "--publish" if envelope.kind == "topic" else "--enqueue"
         grant = kvctl_command("role grant-service", "ROLE", "MODULE:NAME", flags=[flag, envelope.name], namespace="")
-        return f"grant it to the relay's service: {grant}"
+        return f"grant it to the relay's service with `{grant}`"
     if isinstance(error, QueueFullError):
         return "add workers for the task"
     if isinstance(error, ForeignRowError):

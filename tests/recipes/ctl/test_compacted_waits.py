@@ -9,6 +9,7 @@ from recipes.client.txn import Put
 from recipes.operations import instance_status
 from recipes.pubsub.consumer_group._steering import SkipOutcome, pause_group, skip_message
 from recipes.pubsub.keys import TopicKeys
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -32,17 +33,18 @@ def compact_after_requests(client: Client, other: Client, monkeypatch: pytest.Mo
 
 
 async def test_skip_and_pause_survive_a_compaction(kv, connect, monkeypatch):
-    monkeypatch.setattr("recipes.pubsub.consumer_group._steering.SKIP_SECONDS", 60)
+    monkeypatch.setattr("recipes.pubsub.consumer_group._steering.SKIP_SECONDS", 0.5)
     operator = await connect()
     topic = Topic(kv, "orders")
     await topic.publish("a")
     async with topic.consume("billing", shards=1, ttl=600) as member:
-        delivery = await member.next()
-        await delivery.nack("failed")
-        message = delivery.message
+        delivery = await member.next()  # the skip waits until this is settled
         compact_after_requests(operator, kv, monkeypatch)
         assert await pause_group(operator, TopicKeys("orders"), "billing") is None
-        assert (await skip_message(operator, TopicKeys("orders"), "billing", message.id)).outcome is SkipOutcome.DEAD
+        skipped = await skip_message(operator, TopicKeys("orders"), "billing", delivery.message.id)
+        assert skipped.outcome is SkipOutcome.PENDING
+        await delivery.nack("failed")
+        await eventually(member.dead_letters)
 
 
 @pytest.mark.parametrize("is_running", [True, False])

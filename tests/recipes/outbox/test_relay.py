@@ -263,7 +263,7 @@ def test_granted_role_relays_and_a_denied_topic_waits_for_its_grant(
     shop.svc.start()
     problem = shop.problem("outbox_row_stuck")
     assert shop.stored() == ["allowed"]
-    grant(problem.remedy.partition(" with ")[2].partition(",")[0])
+    grant(problem.remedy.partition("MODULE:NAME ")[2].partition("`")[0])
     assert shop.drained("audit") == ["denied 1", "denied 2"]
     shop.wait_until_healthy()
 

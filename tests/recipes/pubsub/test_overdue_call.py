@@ -130,7 +130,7 @@ async def test_skip_that_the_problem_advises_frees_the_key(catalogue, kv, form, 
     async with catalogue.service(form, max_tries=None) as svc:
         await eventually(lambda: causes(svc, "handler_overdue"))
         [problem] = [one for one in svc.health().problems if one.kind == "handler_overdue"]
-        *command, message_id = shlex.split(problem.remedy.partition(": ")[2])
+        *command, message_id = shlex.split(problem.remedy.partition(": ")[2].partition(" --namespace")[0])
         assert command == ["kvctl", "topics", "skip", "orders", "billing"]
         assert (await skip_message(kv, KEYS, "billing", message_id)).outcome is SkipOutcome.DEAD
         await eventually(lambda: 3 in catalogue.writes and not causes(svc, "handler_overdue"))
