@@ -8,8 +8,9 @@ from datetime import timedelta
 from typing import TypeVar
 
 from recipes._base.arguments import TimeLimit
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry, is_outage
 from recipes.client.transport.watch import WatchSpec
 from recipes.client.watcher import Watcher
@@ -34,6 +35,7 @@ async def wait_until(
     skip_while: Callable[[], bool] = lambda: False,
     timeout: float | timedelta | None,
     what: str,
+    recipe: str = "",
 ) -> T:
     """Wait until ``poll()`` returns a result, retrying through outages.
 
@@ -47,13 +49,14 @@ async def wait_until(
         skip_while: While this returns True, nothing triggers a poll.
         timeout: Seconds to wait, or None to wait forever.
         what: Describes the unmet condition, for the error message.
+        recipe: The recipe whose logger gets the records.
 
     Raises:
         TimeoutError: the timeout expired.
         ClientError: the server rejected a request.
     """
     async with TimeLimit(timeout, lambda time: f"{what} after {time}"):
-        retry = Retry(logger, f"waiting, {what}", on=is_outage)
+        retry = Retry(for_recipe(logger, recipe), f"waiting, {what}", on=is_outage)
         while True:
             found, key, revision = await retry.call(poll)
             retry.reset()
@@ -62,6 +65,22 @@ async def wait_until(
             spec = WatchSpec(key if is_absolute else client.namespace + key, puts=puts, deletes=deletes)
             async with Watcher(client._core.watches, spec, revision + 1, 0) as events:
                 await _until_poll_is_due(events, skip_while, has_fallback)
+
+
+async def wait_for_rewrite(client: Client, key: str, revision: int, seconds: float, *, recipe: str) -> bool:
+    """Wait until a key that was written at ``revision`` is deleted or written again. Return False after ``seconds``."""
+
+    async def poll() -> tuple[bool | None, bytes, int]:
+        found = await client.range(key, keys_only=True)
+        is_unchanged = found.first is not None and found.first.mod_revision == revision
+        return None if is_unchanged else True, to_bytes(key), found.revision
+
+    try:
+        return await wait_until(
+            client, poll, puts=True, deletes=True, timeout=seconds, what=f"{key} is unchanged", recipe=recipe
+        )
+    except TimeoutError:
+        return False
 
 
 async def _until_poll_is_due(events: Watcher, skip_while: Callable[[], bool], has_fallback: bool) -> None:

@@ -5,14 +5,14 @@ These only store a request. :mod:`recipes.pubsub.consumer_group._controls` is th
 
 from __future__ import annotations
 
-import asyncio
 import json
 import time
-from contextlib import suppress
 from enum import Enum
 from typing import NamedTuple
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.arguments import author, plain_name
+from recipes._core.wait_until import wait_for_rewrite
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import CreateRevision, Get, Put
@@ -89,10 +89,7 @@ async def skip_message(client: Client, keys: TopicKeys, group: str, which: str) 
     written = await client.txn(then=[Put(request, str(offset))])
     shard = layout.shards[shard_finder(keys, len(layout.shards))(to_bytes(keys.messages + message_id))]
     if layout.is_claimed and shard.obeys_controls:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(SKIP_SECONDS), client.watch(request, start_revision=written.revision) as events:
-                while await client.get(request) is not None:
-                    await events.next()
+        await wait_for_rewrite(client, request, written.revision, SKIP_SECONDS, recipe="pubsub")
     letter = keys.dead_letters(group)[0] + message_id
     reads = [
         Get(request, count_only=True),
@@ -124,9 +121,10 @@ async def _waiting_message(client: Client, layout: Layout, which: str) -> tuple[
     if not matches and any(which in shard.tries for shard in layout.shards):
         return which, 0  # retention has deleted it, but its shard's owner still retries it from memory
     if not matches:
+        command = kvctl_command("topics", keys.name, flags=["--tracebacks"], namespace=client.namespace)
         raise RecipeError(
             f"group {layout.group!r} of topic {keys.name!r} is not waiting for a message {which}: it is handled, "
-            "dead-lettered or unknown; 'kvctl topics TOPIC --tracebacks' names the failing ones"
+            f"dead-lettered or unknown; `{command}` names the failing ones"
         )
     if len(matches) > 1:
         raise RecipeError(f"several waiting messages have offset {which}; pass one of their ids: {' '.join(matches)}")

@@ -12,7 +12,7 @@ from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Concatenate, NoReturn, Protocol, TypeVar, overload
 
 from recipes._base.callables import deferred_kind, function_name
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.errors import AcquireTimeoutError, is_outage
 from recipes.service.declarations._lock_cancellation import run_shielded
@@ -27,7 +27,7 @@ from recipes.service.recipe_use import RecipeUse
 if TYPE_CHECKING:
     from recipes.service.tasks.task import Task
 
-logger = get_logger(__name__)
+logger = for_recipe(get_logger(__name__), "locks")
 
 T = TypeVar("T", bound="Task[Any, Any, Any]")
 
@@ -137,7 +137,7 @@ class _LockedFunction:
         self._context_adapter = ContextAdapter(signature)
         # This object cannot identify the declaration, because Django's method_decorator creates one for each call.
         declaration = f"{getattr(function, '__module__', '')} {function_name(function)} {spec.name}"
-        self._spec = replace(spec, label=signature.label, is_function=True, declaration=declaration)
+        self._spec = replace(spec, label=signature.label, is_function=True, declaration=declaration, template=spec.name)
         self._lock_type = lock_type
         self._has_warned = False
 

@@ -66,7 +66,8 @@ def kvctl(endpoint: str, namespace: str) -> Kvctl:
     ("command", "piped", "on_terminal"),
     [
         ("topics", "TOPIC MESSAGES OLDEST NEWEST", "TOPIC MESSAGES FIRST_OFFSET LAST_OFFSET"),
-        ("work", "POOL WORKERS", "NAME WORKERS"),
+        ("work", "POOL WORKERS UNDER_WAY READY", "NAME WORKERS RUNNING QUEUED"),
+        ("queue", "QUEUE READY DELAYED CLAIMED DEAD WAITING", "QUEUE QUEUED DELAYED RUNNING DEAD IDLE"),
     ],
 )
 async def test_ambiguous_headings_are_renamed_only_on_a_terminal(
@@ -78,6 +79,20 @@ async def test_ambiguous_headings_are_renamed_only_on_a_terminal(
     await asyncio.to_thread(main, arguments, io.BytesIO(), terminal, io.BytesIO(), {})
     assert " ".join(terminal.getvalue().decode().split()).startswith(on_terminal)
     assert " ".join((await kvctl(command)).split()).startswith(piped)
+
+
+async def test_kvctl_work_on_a_terminal_does_not_count_a_taken_job_as_queued(kv: Client, endpoint, namespace) -> None:
+    queue = Work(kv, "thumbnails").queue
+    await queue.put_many(["a", "b", "c"])
+    await kv.put("work.results/thumbnails/earlier", "{}")
+    async with queue.consumer(ttl=600) as consumer:
+        await anext(consumer)
+        terminal = io.BytesIO()
+        terminal.isatty = lambda: True
+        arguments = ["work", "--endpoints", endpoint, "--namespace", namespace, "--command-timeout", f"{SECONDS}s"]
+        await asyncio.to_thread(main, arguments, io.BytesIO(), terminal, io.BytesIO(), {})
+    headings, row = map(str.split, terminal.getvalue().decode().splitlines())
+    assert row[headings.index("QUEUED")] == "2"
 
 
 async def test_kvctl_services_lists_instances(kv: Client, kvctl: Kvctl) -> None:
