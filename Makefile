@@ -194,7 +194,8 @@ pyright: $(VENV)/.pyright ## a second type checker on the types of Service's dec
 
 docs: $(VENV)/.docs ## build the documentation into docs/_build/html
 	$(BIN)/sphinx-build -n -W --keep-going -q -b html docs docs/_build/html
-	@echo 'Open docs/_build/html/index.html'
+	@echo 'Open docs/_build/html/index.html. For excerpts in search results, serve it instead:'
+	@echo '  python3 -m http.server --bind 127.0.0.1 --directory docs/_build/html'
 
 test-search: $(VENV)/.dev docs ## the built site's search and redirects in a browser; needs Chromium
 	TESTS_SITE=docs/_build/html $(BIN)/python -m pytest -q tests/docs/test_site.py

@@ -20,6 +20,14 @@ var Scorer = {
     return words.filter((word) => wanted.includes(word)).length / words.length;
   },
 
+  // Whether the query is a phrase of a message, or contains one. _ext/search_terms.py defines MESSAGE_PHRASES.
+  quotesMessage(query) {
+    const words = (text) => ` ${splitQuery(text.toLowerCase()).join(" ")} `;
+    const contains = (text, phrase, wordsMin) =>
+      splitQuery(phrase).length >= wordsMin && words(text).includes(words(phrase));
+    return MESSAGE_PHRASES.some((phrase) => contains(phrase, query, 2) || contains(query, phrase, 3));
+  },
+
   score(result) {
     const [page, title, anchor, , score, , kind] = result;
     const query = new URLSearchParams(location.search).get("q").trim().replace(/\(\)$/, "");
@@ -48,9 +56,13 @@ var Scorer = {
     // Otherwise, the API's entries come after the guides' sections.
     if (/^#(module-)?(recipes|kvserver)\./.test(anchor)) return score / 2;
 
-    // Several words that all occur in the index of messages are probably an error's text. That page then ranks below
-    // the guides' sections about them, but above mere mentions.
-    if (page === "reference/messages" && !anchor && splitQuery(query).length >= 3) return 30;
+    // The index of messages has almost every word, so it comes last unless the query quotes a message. It then ranks
+    // below the guides' sections about those words, but above mere mentions.
+    if (page === "reference/messages" && !anchor) return Scorer.quotesMessage(query) ? 30 : 0.5;
+
+    // The pages for contributors come after those for users, unless the query is their title or one of their headings.
+    const isForContributors = page === "architecture" || page === "contributing";
+    if (isForContributors && !anchor && !Scorer.coverage(index.titles[file], query)) return 1.5;
 
     // The changelog mentions everything, so it comes last.
     if (page === "changelog" && !Scorer.coverage(index.titles[file], query)) return 1;

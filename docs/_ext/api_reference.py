@@ -18,6 +18,17 @@ OUTLINED_CLASSES = {"Service", "Task", "Client"}
 """The classes whose members appear in a page's table of contents."""
 MOVED_CLASSES = {"Service", "Task", "RegistrationHandle", "StoredSchedule", "JobStatus", "TaskStats", "CancelResult"}
 """The classes that earlier releases documented, with all their members, on the page of ``Service``."""
+READABLE_TYPES = {
+    # Autodoc writes a ParamSpec in a form that Sphinx cannot parse, which garbles the whole signature.
+    r"(args|kwargs): ~typing\.~P\b": r"\1: P.\1",
+    r"\[~P\b": "[P",
+    # These private protocols stand for any dataclass and any model.
+    r"[\w.]+\._Dataclass\b": "dataclasses.dataclass",
+    r"[\w.]+\._PydanticModel\b": "pydantic.BaseModel",
+    # The blocking and the async classes are shown under the same names.
+    r"(?<=\.Job) \| ~recipes\.sync\.[\w.]+\.Delivery \| ~recipes\.sync\.[\w.]+\.Job\b": "",
+}
+"""Patterns in a signature's parameters, with their replacements."""
 
 
 def skip_module_members(app: Sphinx, parent_kind: str, *details: object) -> bool | None:
@@ -34,6 +45,8 @@ def tidy_signature(
         parameters = re.sub(r"<(?:[^<>]|<[^<>]*>)*>", "...", parameters)
         # Service names lazily imported types as hints.X. They stay text if another annotation cannot be evaluated.
         parameters = re.sub(r"\bhints\.", "recipes.", parameters)
+        for pattern, replacement in READABLE_TYPES.items():
+            parameters = re.sub(pattern, replacement, parameters)
     if kind == "method" and returns:
         returns = specialize(name, returns)
     return parameters, returns

@@ -2,11 +2,13 @@
 
 A method of ``Service`` is found as readers write it, ``svc.lock``, and with each of its parameters: ``lock timeout``.
 A section is found by a number in its heading, such as ``503``, which the search otherwise drops from a query.
+The search page also gets the texts of the error messages, because Sphinx's index does not record the order of words.
 """
 
 from __future__ import annotations
 
 import inspect
+import json
 import re
 from collections.abc import Iterator
 
@@ -46,6 +48,17 @@ def add_entries(app: Sphinx, doctree: nodes.document) -> None:
     doctree.append(addnodes.index(entries=entries))
 
 
+def add_message_phrases(app: Sphinx, page: str, *details: object) -> None:
+    """Give the search page the fixed parts of each message in the index of messages."""
+    if page != "search":
+        return
+    messages = app.env.get_doctree("reference/messages").findall(nodes.literal)
+    phrases = sorted({phrase.strip() for message in messages for phrase in message.astext().split("…")})
+    array = json.dumps(phrases).replace("<", r"\u003c")  # no text may end the script element
+    app.add_js_file(None, body=f"const MESSAGE_PHRASES = {array};")
+
+
 def setup(app: Sphinx) -> ExtensionMetadata:
     app.connect("doctree-read", add_entries)
+    app.connect("html-page-context", add_message_phrases)
     return {"parallel_read_safe": True}
