@@ -95,6 +95,7 @@ how-to/cron-jobs#schedules-and-time-zones: reference/jobs#schedules-and-time-zon
 how-to/deploy-a-cluster#behind-a-proxy: how-to/deploy-a-cluster#behind-a-reverse-proxy
 how-to/deploy-a-cluster#start: how-to/deploy-a-cluster#deploy-with-systemd
 how-to/deploy-a-cluster#what---join-does: how-to/deploy-a-cluster#bootstrap-with---join
+how-to/fastapi-with-a-database#how-long-a-publish-waits-in-an-outage: explanation/failures#the-store-is-down
 how-to/hand-off-work#attach-headers: reference/jobs#headers-and-hand-offs
 how-to/hand-off-work#commit-state-a-job-and-an-event-together: how-to/background-tasks#enqueue-in-a-transaction
 how-to/hand-off-work#react-to-dead-letters: reference/jobs#dead-letter-hooks
@@ -132,6 +133,7 @@ how-to/run-on-kubernetes#restore: how-to/run-on-kubernetes#restore-a-backup
 how-to/run-on-kubernetes#start: how-to/run-on-kubernetes#deploy-the-statefulset
 how-to/run-on-kubernetes#upgrade: how-to/run-on-kubernetes#rolling-update
 how-to/secure-a-cluster#change-the-token: how-to/secure-a-cluster#rotate-the-join-token
+how-to/shut-down-and-deploy#changing-a-tasks-signature: how-to/change-a-running-system#changing-a-tasks-signature
 how-to/shut-down-and-deploy#kubernetes: how-to/shut-down-and-deploy#stop-timeouts
 how-to/shut-down-and-deploy#systemd: how-to/shut-down-and-deploy#stop-timeouts
 how-to/test-your-code#simulate-a-lost-lock: how-to/test-your-code#test-a-lock
@@ -160,6 +162,9 @@ reference/conventions#names-arguments-and-timeouts: reference/index#conventions
 reference/discovery#services: reference/discovery#registry-classes
 reference/flags#flags-of-etcd-that-are-accepted-and-change-nothing: reference/server#flags
 reference/flags#not-supported-yet-and-refused: reference/server#flags
+reference/integrations#other-differences-from-grpcios-channels: reference/integration-options#other-differences-from-grpcios-channels
+reference/integrations#unsupported-grpc-options: reference/integration-options#unsupported-grpc-options
+reference/integrations#unsupported-http-options: reference/integration-options#unsupported-http-options
 reference/limits#library-kvctl-and-console: reference/limits#recipes
 reference/messages#items-are-not-processed: reference/messages#jobs-are-not-processed
 reference/messages#items-are-processed-twice: reference/messages#a-job-runs-twice

@@ -10,8 +10,6 @@ subtrees:
         entries:
           - file: examples/applications
             title: Applications
-          - file: examples/bare-recipes
-            title: Bare recipes
       - file: reference/index
         entries:
           - file: reference/service
@@ -20,9 +18,14 @@ subtrees:
           - file: reference/config
           - file: reference/discovery
           - file: reference/integrations
+            entries:
+              - file: reference/integration-options
+                title: Unsupported options
           - file: reference/pubsub
           - file: reference/outbox
           - file: reference/primitives
+          - file: examples/bare-recipes
+            title: Examples of bare recipes
           - file: reference/client
           - file: reference/testing
           - file: reference/errors
@@ -47,6 +50,8 @@ subtrees:
         title: Hot reload
         entries:
           - file: how-to/publish-settings-from-git
+      - file: tutorials/background-tasks
+        title: Background tasks
       - file: tutorials/build-a-shop
         title: Build a shop
       - file: tutorials/use-a-database
@@ -67,25 +72,30 @@ subtrees:
           - file: how-to/use-with-gunicorn
           - file: how-to/push-to-browsers
             title: Push events to browsers
-          - file: how-to/rate-limiting
-            title: Rate limiting
+      - file: how-to/rate-limiting
+        title: Rate limiting
       - file: how-to/background-tasks
-        title: Background tasks
+        title: Tasks and cron jobs
         entries:
           - file: how-to/migrate-from-celery
       - file: how-to/test-your-code
         title: Test your code
-      - file: how-to/deploy-your-application
-        title: Deploy your application
-        entries:
-          - file: how-to/shut-down-and-deploy
-          - file: how-to/trace-and-monitor-services
-            title: Traces, metrics and logs
       - file: etcd-client
       - file: kvctl
         title: kvctl and other languages
         entries:
           - file: how-to/use-with-other-languages
+  - caption: Go to production
+    entries:
+      - file: how-to/production-checklist
+      - file: how-to/deploy-your-application
+        title: Deploy your application
+        entries:
+          - file: how-to/shut-down-and-deploy
+      - file: how-to/change-a-running-system
+      - file: explanation/failures
+      - file: how-to/trace-and-monitor-services
+        title: Traces, metrics and logs
   - caption: Operate the store
     entries:
       - file: troubleshooting
@@ -118,10 +128,10 @@ subtrees:
         title: Guarantees
         entries:
           - file: explanation/sessions-and-fencing
-          - file: trust
+      - file: trust
+      - file: versions
+        title: Versions and platforms
       - file: changelog
-        entries:
-          - file: versions
       - file: contributing
         entries:
           - file: architecture

@@ -638,7 +638,7 @@
         - "task …: deferring job … for up to … s"
       fix: |
         The call does not match this worker's signature of the task. That is expected during a
-        [rolling deploy](../how-to/shut-down-and-deploy.md#changing-a-tasks-signature). Otherwise fix the producer or
+        [rolling deploy](../how-to/change-a-running-system.md#changing-a-tasks-signature). Otherwise fix the producer or
         the task. Logged at most once a minute per task.
     - messages:
         - "…/… failed on attempt … of …: …"

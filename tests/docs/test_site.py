@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import threading
 from collections.abc import Iterator
 from functools import partial
@@ -101,6 +102,14 @@ def browser() -> Iterator[Browser]:
         ("KVCTL_ENDPOINTS", "how-to/environments.html"),
         ("uvicorn logs", "how-to/structure-a-project.html"),
         ("Kafka", "which-tool.html"),
+        ("production checklist", "how-to/production-checklist.html"),
+        ("store is down", "explanation/failures.html"),
+        ("restore backup jobs", "how-to/back-up-and-restore.html"),
+        ("change event schema", "how-to/change-a-running-system.html"),
+        ("rename subscriber", "how-to/change-a-running-system.html"),
+        ("message size", "reference/limits.html"),
+        ("encryption at rest", "how-to/secure-a-cluster.html"),
+        ("license", "index.html"),
         ("Lock.acquire", "reference/locks.html#recipes.Lock.acquire"),
         ("HotConfig", "reference/config.html#recipes.HotConfig"),
         ("put_many", "reference/jobs.html#recipes.Queue.put_many"),
@@ -123,6 +132,19 @@ def test_docs_site_search_ranks_the_expected_page_in_the_top_three(
 )
 def test_docs_site_search_ranks_a_method_of_service_first(browser: Browser, site: str, query: str, entry: str) -> None:
     assert search(browser, site, query)[0] == entry
+
+
+@pytest.mark.parametrize("query", ["restore backup jobs", "change event schema", "embedded to cluster"])
+def test_index_of_messages_ranks_last_unless_the_query_quotes_one(browser: Browser, site: str, query: str) -> None:
+    assert search(browser, site, query)[-1] == "reference/messages.html"
+
+
+@pytest.mark.parametrize("page", ["outbox", "pubsub", "jobs", "client"])
+def test_signatures_show_no_markup_private_types_or_duplicates(browser: Browser, site: str, page: str) -> None:
+    browser.open(f"{site}reference/{page}.html")
+    signatures = browser.driver.execute_script("return [...document.querySelectorAll('.sig')].map(s => s.textContent)")
+    assert signatures
+    assert not [text for text in signatures if re.search(r"~|\b_[A-Z]|Job \| Delivery", text)]
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])

@@ -1,4 +1,4 @@
-"""The pub/sub tutorial, and the pages that combine recipes, print what they show."""
+"""The tutorials on pub/sub and tasks, and the pages that combine recipes, print what they show."""
 
 from __future__ import annotations
 
@@ -12,6 +12,11 @@ pytestmark = MARKS
 @both_forms
 def test_pubsub_tutorial(tmp_path: Path, form: str) -> None:
     follow("tutorials/publish-subscribe.md", tmp_path, form)
+
+
+@both_forms
+def test_background_tasks_tutorial(tmp_path: Path, form: str) -> None:
+    follow("tutorials/background-tasks.md", tmp_path, form)
 
 
 @both_forms
