@@ -134,7 +134,7 @@ def test_shell_examples_in_the_docs_use_only_commands_that_exist(page: Path) -> 
         for line in block.replace("\\\n", " ").splitlines():
             if kind == "console" and not line.startswith("$ "):
                 continue
-            for part in re.split(r" \| |&&|;|\$\(", line.removeprefix("$ ")):
+            for part in re.split(r" \| |&&|;|\$\(", line.removeprefix("$ ").removesuffix(" &")):
                 words = shlex.split(part.replace(")", " "), comments=True)
                 while words and re.fullmatch(r"\w+=.*", words[0]):
                     del words[0]
