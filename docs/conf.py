@@ -42,7 +42,7 @@ exclude_patterns = ["_build"]
 smartquotes = False  # they would turn the -- of a flag into a dash
 nitpicky = True
 nitpick_ignore_regex = [
-    ("py:.*", r"'\w+'|typing\.~P|P(\.args|\.kwargs)?"),  # the values of a Literal, and a ParamSpec
+    ("py:.*", r"'\w+'|P(\.args|\.kwargs)?"),  # the values of a Literal, and a ParamSpec
     ("py:class", "Json|timedelta"),  # names that autodoc leaves unqualified in some signatures
 ]
 

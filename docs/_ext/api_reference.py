@@ -10,6 +10,7 @@ from itertools import pairwise
 from docutils import nodes
 from sphinx import addnodes
 from sphinx.application import Sphinx
+from sphinx.domains.python import PyMethod
 from sphinx.environment import BuildEnvironment
 from sphinx.util.nodes import make_refnode
 from sphinx.util.typing import ExtensionMetadata, stringify_annotation
@@ -31,6 +32,19 @@ READABLE_TYPES = {
 """Patterns in a signature's parameters, with their replacements."""
 
 
+def with_readable_types(signature: str) -> str:
+    for pattern, replacement in READABLE_TYPES.items():
+        signature = re.sub(pattern, replacement, signature)
+    return signature
+
+
+class Method(PyMethod):
+    """Gives a method's overloads readable types too. Autodoc does not pass those to :func:`tidy_signature`."""
+
+    def get_signatures(self) -> list[str]:
+        return [with_readable_types(signature) for signature in super().get_signatures()]
+
+
 def skip_module_members(app: Sphinx, parent_kind: str, *details: object) -> bool | None:
     """Limit ``automodule`` to the docstring, because pages list a module's classes under their public names."""
     return True if parent_kind == "module" else None
@@ -45,8 +59,7 @@ def tidy_signature(
         parameters = re.sub(r"<(?:[^<>]|<[^<>]*>)*>", "...", parameters)
         # Service names lazily imported types as hints.X. They stay text if another annotation cannot be evaluated.
         parameters = re.sub(r"\bhints\.", "recipes.", parameters)
-        for pattern, replacement in READABLE_TYPES.items():
-            parameters = re.sub(pattern, replacement, parameters)
+        parameters = with_readable_types(parameters)
     if kind == "method" and returns:
         returns = specialize(name, returns)
     return parameters, returns
@@ -138,6 +151,7 @@ def resolve_public_name(
 
 def setup(app: Sphinx) -> ExtensionMetadata:
     app.setup_extension("sphinx.ext.autodoc")
+    app.add_directive_to_domain("py", "method", Method, override=True)
     app.connect("autodoc-skip-member", skip_module_members)
     app.connect("autodoc-process-signature", tidy_signature)
     # These two run before Sphinx collects the table of contents.

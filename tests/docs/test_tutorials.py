@@ -164,7 +164,7 @@ def test_readme_sample_handles_events_elects_a_leader_and_runs_its_task(monkeypa
 
 
 def test_landing_page_shows_the_tested_sample_of_the_readme() -> None:
-    [(_, sample)] = CODE.findall((DOCS / "index.md").read_text())
+    [sample] = [code for language, code in CODE.findall((DOCS / "index.md").read_text()) if language == "py"]
     assert sample in (ROOT / "README.md").read_text()
 
 
