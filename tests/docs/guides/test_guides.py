@@ -34,10 +34,12 @@ NOT_RUN = {
     "deploy-your-application#run-the-application-with-docker-compose",
     "deploy-your-application#run-the-application-on-kubernetes",
     "run-on-kubernetes",  # it pushes the image to a registry
+    "run-without-a-server#rehearse-the-move-on-one-machine",  # it leaves three servers running on fixed ports
     # These need the reader's application. The tests of kvctl run the same commands on their own.
     "secure-a-cluster#give-a-service-its-own-role",
     "publish-settings-from-git#detect-drift-in-one-document",
     "background-tasks#workers-pools-and-concurrency",
+    "change-a-running-system#database-migrations",
 }
 
 
