@@ -78,6 +78,7 @@ subtrees:
       - file: how-to/deploy-your-application
         title: Deploy your application
         entries:
+          - file: how-to/plan-a-deploy
           - file: how-to/shut-down-and-deploy
           - file: how-to/trace-and-monitor-services
             title: Traces, metrics and logs

@@ -679,6 +679,12 @@
       fix: |
         A reader was too slow and missed messages. Raise `keep_messages=`, `keep_bytes=` or `keep_seconds=`.
     - messages:
+        - the new group … replays the retained messages of topic …
+      fix: |
+        After a rename, stop the service and pass its old name as `group=`. Then remove the new group with
+        `kvctl topics delete TOPIC --group GROUP`. If the replay is intended, nothing is wrong. `replay=` has no effect
+        once the group exists, so [plan your deploys](../how-to/plan-a-deploy.md).
+    - messages:
         - group … of topic … is new
       fix: |
         The group starts with the oldest message that is left. To keep more for later groups,

@@ -149,8 +149,7 @@ class Reloader(Openable, Generic[Model]):
         stored = [layer.read() for layer in self._layers]
 
         # 1. Choose a version of each layer. The loader parses, merges and validates each combination that is tried.
-        offers = [layer.offer(stored[index], partial(self._check, index)) for index, layer in enumerate(self._layers)]
-        selection = Selection(self._loader, self._applied, offers)
+        selection = self._selection(stored)
         loaded = await selection.run()
         if isinstance(loaded, Invalid):
             raise self._start_error(loaded, stored)
@@ -169,6 +168,10 @@ class Reloader(Openable, Generic[Model]):
         self._report_choices(stored, selection.choices)
         self._report_progress()
         self._condition.notify_all()
+
+    def _selection(self, stored: Sequence[Stored]) -> Selection[Model]:
+        offers = [layer.offer(stored[index], partial(self._check, index)) for index, layer in enumerate(self._layers)]
+        return Selection(self._loader, self._applied, offers)
 
     async def _check(self, layer: int, raw: Raw) -> list[str] | None:
         return await call_user_code(self._loader.check, layer, raw)

@@ -39,7 +39,7 @@ def grants_for(uses: Iterable[RecipeUse], namespace: bytes) -> list[Grant]:
 
 def is_unbounded(use: RecipeUse) -> bool:
     """Return whether a lock's name starts with a placeholder, so that only access to all keys would cover it."""
-    return use.kind == "lock" and not _lock_prefix(use.name)
+    return use.kind == "lock" and not lock_prefix(use.name)
 
 
 def _permissions_of(use: RecipeUse, namespace: bytes) -> Iterable[Permission]:
@@ -52,7 +52,7 @@ def _permissions_of(use: RecipeUse, namespace: bytes) -> Iterable[Permission]:
     read = [*prefixes(READ, topic.messages, topic.buckets), Permission(READ, floor)]
     match use.kind:
         case "lock":
-            return [] if is_unbounded(use) else prefixes(ALL, _lock_prefix(use.name))
+            return [] if is_unbounded(use) else prefixes(ALL, lock_prefix(use.name))
         case "read":
             return prefixes(READ, use.name)
         case "write":
@@ -80,10 +80,10 @@ def _permissions_of(use: RecipeUse, namespace: bytes) -> Iterable[Permission]:
             return permissions(use.kind, use.name, namespace=namespace)
 
 
-def _lock_prefix(template: str) -> str:
+def lock_prefix(template: str) -> str:
     """Return the prefix of the keys of all locks that a name with placeholders can stand for.
 
-    >>> _lock_prefix("reindex"), _lock_prefix("orders/{order_id}/items"), _lock_prefix("{{a}}-{b}")
+    >>> lock_prefix("reindex"), lock_prefix("orders/{order_id}/items"), lock_prefix("{{a}}-{b}")
     ('reindex/', 'orders/', '{a}-')
     """
     prefix = ""

@@ -11,6 +11,12 @@ from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.tasks.task import Task
+from recipes.service.topics.registry import TopicRegistry
+
+
+def topics_of(service: BaseService[Any]) -> TopicRegistry:
+    """Return the service's declarations of topics."""
+    return service._topics
 
 
 def publisher_of(service: BaseService[Any], topic: str) -> Topic:

@@ -26,12 +26,14 @@ class RecipeUse(NamedTuple):
         name: The recipe's name, or the prefix. A lock's name may have placeholders.
         group: A subscription's consumer group.
         is_prefix: Whether the name stands for all topics that start with it.
+        limit: How many holders a lock admits.
     """
 
     kind: str
     name: str
     group: str = ""
     is_prefix: bool = False
+    limit: int = 1
 
     @classmethod
     def of(cls, handler: Declaration) -> RecipeUse:

@@ -54,7 +54,7 @@ ARGUMENTS = {
     "run": "a --address=127.0.0.1:1 -- PROGRAM",
     "register": "a --address=127.0.0.1:1",
     "cron run": "crontab",
-    "serve": "application:service",
+    "serve|plan": "application:service",
     "template": "settings.json:rendered",
     "console|dns": "--listen=127.0.0.1:0",
 }

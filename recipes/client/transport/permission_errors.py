@@ -33,7 +33,7 @@ def missing_permission(
     who = f"user {user}" if user else "this user"
     needs = list(dict.fromkeys(_needs(path.rpartition(b"/")[2].decode(), request)))
     if granted is not None:
-        needs = [need for need in needs if not _is_granted(need, granted)]
+        needs = [need for need in needs if not is_granted(need, granted)]
     if not needs:
         return f"{who} may not do this: it requires the root role, or access to all keys of a lease"
     needs.sort(key=lambda need: need.access != "write")  # whoever lacks anything most likely lacks these
@@ -62,7 +62,8 @@ def allowed_ranges(spans: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, by
     return merged
 
 
-def _is_granted(need: Need, granted: Sequence[auth_pb2.Permission]) -> bool:
+def is_granted(need: Need, granted: Sequence[auth_pb2.Permission]) -> bool:
+    """Return whether permissions cover a need, alone or together."""
     useless = _WRITE if need.access == "read" else _READ
     end = need.end or need.key + b"\0"
     for first, last in allowed_ranges((one.key, one.range_end) for one in granted if one.permType != useless):

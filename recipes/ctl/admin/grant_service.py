@@ -39,7 +39,7 @@ def run(invocation: Invocation) -> None:
     if invocation.printer().name not in ("simple", "table", "json"):
         raise invocation.printer().unsupported()
     flagged = _flagged_uses(invocation)
-    service = load_service(module, attribute)
+    service = load_service(module, attribute, accepts_backend=True)
     uses = [*recipe_uses(service), *flagged]
     grants = grants_for(uses, service._runtime.client.namespace)
     is_dry_run = invocation.flags.on("dry-run")

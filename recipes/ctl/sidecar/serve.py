@@ -69,11 +69,14 @@ def _serve_async(serving: Coroutine[Any, Any, None]) -> None:
             runner.close()
 
 
-def load_service(module: str, name: str) -> Any:
-    """Return a service of a module in the working directory or on the path, with its included modules imported."""
+def load_service(module: str, name: str, *, accepts_backend: bool = False) -> Any:
+    """Return a service of a module in the working directory or on the path, with its included modules imported.
+
+    With ``accepts_backend``, a backend of Django's tasks stands for the service of its workers.
+    """
     sys.path.insert(0, os.getcwd())
     with _explaining_django_errors(module):
-        service = _import_service(module, name)
+        service = _import_service(module, name, accepts_backend)
         # Only now: the module may choose the settings, or prepare the environment and set Django up itself.
         _set_up_django()
         service._runtime.import_included()
@@ -104,7 +107,7 @@ def _explaining_django_errors(module: str) -> Iterator[None]:
         raise
 
 
-def _import_service(module: str, name: str) -> Any:
+def _import_service(module: str, name: str, accepts_backend: bool) -> Any:
     try:
         imported = import_module(module)
     except ModuleNotFoundError as error:
@@ -112,7 +115,20 @@ def _import_service(module: str, name: str) -> Any:
             raise  # an import within the application: its traceback shows where
         raise bad_args(f"cannot import {module}: run kvctl in the directory that contains it, or install it") from None
     service = getattr(imported, name, None)
+    may_be_backend = accepts_backend and not sys.modules.keys().isdisjoint(("django.tasks", "django_tasks"))
+    if may_be_backend and not isinstance(service, BaseService):
+        service = _service_of_backend(service)
     if not isinstance(service, BaseService):
         found = [key for key, value in vars(imported).items() if isinstance(value, BaseService)]
         raise bad_args(f"{module}:{name} is not a Service" + (f"; did you mean {module}:{found[0]}?" if found else ""))
     return service
+
+
+def _service_of_backend(backend: object) -> object:
+    _set_up_django()
+    from recipes.integrations.django._declarations import declared_service
+
+    try:
+        return declared_service(backend)
+    except ValueError as error:
+        raise bad_args(str(error)) from None

@@ -34,6 +34,14 @@ $ kvctl run web --port 8080 --check http://127.0.0.1:8080/health -- ./server
 
 On SIGTERM the instance is drained first; the program receives the signal after --drain."""
 
+_PLAN_LONG = """Imports a Service and compares its declarations with the store, in its namespace. It runs no
+handler and writes nothing. It exits with 7 if a finding needs a decision, such as a new group
+that would replay old messages, or waiting jobs that do not fit the new code. Run it as the
+service's user to check its permissions too.
+
+$ kvctl plan shop.orders:svc
+$ kvctl plan django.tasks:default_task_backend"""
+
 _SERVE_LONG = """Runs the handlers of a Service without a web server. It registers only with --register.
 
 $ kvctl serve shop.orders:svc --task-concurrency 8
@@ -102,6 +110,13 @@ def sidecar_commands() -> tuple[Command, ...]:
                 Flag("register", False, "apply svc.register, for a service that starts its own server"),
             ),
             long=_SERVE_LONG,
+            group=APPLICATION,
+        ),
+        Command(
+            "plan <module>:<service>",
+            "Shows what deploying a Python Service would change, and what needs a decision",
+            "recipes.ctl.admin._plan.command:run",
+            long=_PLAN_LONG,
             group=APPLICATION,
         ),
         Command(

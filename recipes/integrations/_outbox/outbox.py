@@ -81,6 +81,7 @@ class OutboxCore:
                 invoke=None,
                 run=self._relay.run if changing is None else partial(changing.run_relay, self._relay.run),
                 resolve=None if changing is None else changing.refresh,
+                check_tables=partial(database.call, table.check_exists),
                 relay_now=self._relay_now,
                 finish=self._finish,
                 pool=pool_name(pool),

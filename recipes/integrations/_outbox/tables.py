@@ -106,6 +106,9 @@ class OutboxTable(Protocol):
 
     shortest_name: str
 
+    def check_exists(self) -> None:
+        """Raise ``MissingTableError`` unless this table and that of its id exist. Write nothing."""
+
     def identity(self) -> str:
         """Return the table's :func:`identity_of`. Store its random id first, if it has none."""
 

@@ -134,6 +134,11 @@ class OutboxTables:
 
     # On connections of their own.
 
+    def check_exists(self) -> None:
+        self.oldest()
+        with self._binding.own_connection(self._id_table) as connection:
+            self._read_id_rows(connection)
+
     def identity(self) -> str:
         return self.id_rows().identity
 

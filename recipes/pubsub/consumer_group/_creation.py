@@ -9,6 +9,8 @@ from recipes._core.first_write import create_key
 from recipes.client.client import Client
 from recipes.client.txn import CreateRevision, Get, Put
 from recipes.client.types import TxnResult
+from recipes.pubsub.arguments import DEFAULT_REPLAY
+from recipes.pubsub.consumer_group._replay import warn_of_replay
 from recipes.pubsub.consumer_group.layout import start_offset
 from recipes.pubsub.keys import BEGIN, TopicKeys
 
@@ -18,7 +20,14 @@ logger = get_logger("recipes.groupsubscriber")
 async def create_group(client: Client, keys: TopicKeys, group: str, *, replay: bool) -> int:
     """Return the offset after which a group starts, storing it first if the group is new."""
     begin = keys.group(group) + BEGIN
-    found = await client.txn(then=[Get(begin), Get(keys.buckets, prefix=True, keys_only=True)])
+    reads = [Get(begin), Get(keys.buckets, prefix=True, keys_only=True)]
+    if replay is DEFAULT_REPLAY:
+        count = Get(keys.messages, prefix=True, count_only=True)
+        found = await client.txn([CreateRevision(begin) == 0], [*reads, count], reads)
+        if found.succeeded and (messages := found.range(2).count):
+            await warn_of_replay(client, keys, group, messages)
+    else:
+        found = await client.txn(then=reads)
     if (stored := found.range(0).first) is not None:
         return start_offset(stored)
 

@@ -100,7 +100,7 @@ class Locker:
         if isinstance(function, staticmethod | classmethod):
             return type(function)(self._lock(function.__func__))
         wrapper = _LockedFunction(function, self._spec, self._lock_type).wrapper()
-        self._spec.runtime.uses.add(RecipeUse("lock", self._spec.name))
+        self._spec.runtime.uses.add(RecipeUse("lock", self._spec.name, limit=self._spec.limit))
         return wrapper
 
     def __enter__(self, *_: object) -> NoReturn:

@@ -71,7 +71,7 @@ def block_spec(
     if has_memory_address(name):
         raise TypeError(f"{spec.label}: a memory address differs between processes; use an id in the name")
     if len(runtime.uses) < RECORDED_USES_MAX:
-        runtime.uses.add(RecipeUse("lock", template))
+        runtime.uses.add(RecipeUse("lock", template, limit=whole_number("limit", limit)))
     return spec
 
 

@@ -82,6 +82,7 @@ def declare_subscription(
         concurrency=concurrency,
         pool=pool_name(options.pool),
         options=options,
+        parser=parser,
         create_group=lambda: join().create_group(),
     )
     if match is None:
@@ -141,7 +142,9 @@ def _declare_kind(
 
     with suppress(UnresolvedAnnotationError):
         resolve()
-    record = replace(record, siblings=siblings, resolve=resolve, run=run_router, wait_for_kinds=wait_for_kinds)
+    record = replace(
+        record, siblings=siblings, resolve=resolve, router=resolve, run=run_router, wait_for_kinds=wait_for_kinds
+    )
     if shares:
         runtime.declarations.replace(record)
     else:

@@ -80,6 +80,7 @@ def declare_task(
             invoke=invoke,
             run=run,
             resolve=task._arguments.resolve,
+            decode=task._arguments.decode,
             concurrency=concurrency,
             pool=pool_name(pool),
             schedules=schedules,

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta, tzinfo
 from types import FunctionType, MethodType
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from recipes.service.handlers.declaration_site import DeclarationSite
 from recipes.service.handlers.handler_signature import Invoke
@@ -58,6 +58,8 @@ class Declaration:
         schedule: A cron job's expression or interval, as it was declared.
         zone: A cron job's time zone, as it was declared.
         schedules: A task's stored schedules.
+        decode: Returns the arguments in a task's queue item, or raises as a worker would before it calls the task.
+        check_tables: Reads a relay's tables, and raises if that fails.
         relay_now: For the test harness: relays an outbox's rows, and returns why some are left, or "".
         finish: Runs at a stop, after all handlers. Its argument is the end of the drain period, on the monotonic clock.
         site: Where it was declared.
@@ -77,6 +79,8 @@ class Declaration:
     schedule: str | int | timedelta | None = None
     zone: str | tzinfo | None = None
     schedules: ScheduleStore | None = None
+    decode: Callable[[bytes], Mapping[str, Any]] | None = None
+    check_tables: Callable[[], Awaitable[None]] | None = None
     relay_now: Callable[[], Awaitable[str]] | None = None
     finish: Callable[[float], Awaitable[None]] | None = None
     site: DeclarationSite = field(default_factory=DeclarationSite.current)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Collection
+from typing import NamedTuple
 
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
@@ -29,6 +30,21 @@ CHECK_INTERVAL_SECONDS = 600.0
 
 CHECK_SECONDS_MAX = 1.0
 """How long a check may delay the enqueue that it precedes."""
+
+TASK_ROOTS = (QUEUES, STORED_SCHEDULES)
+
+
+class Leftovers(NamedTuple):
+    """What waits for a task, and whether its queue has a consumer: a plain one, or a worker of an earlier release."""
+
+    jobs: int
+    schedules: int
+    has_consumer: bool
+
+    @property
+    def is_stranded(self) -> bool:
+        """Whether something is left undone if no service declares the task."""
+        return bool(self.schedules or (self.jobs and not self.has_consumer))
 
 
 class WorkerCheck:
@@ -75,39 +91,44 @@ async def report_stranded(client: Client, service: str, tasks: Collection[str]) 
     if client._core.config.user:
         return
     try:
-        names = {name for root in (QUEUES, STORED_SCHEDULES) for name in await _names(client, root, f"{service}.")}
+        names: set[str] = set()
+        for root in TASK_ROOTS:
+            names.update(await task_names(client, root, service, f"{root}{service}.", f"{root}{service}/"))
         for name in sorted(names.difference(tasks)):
             await _report(client, service, name)
     except ClientError as error:
         logger.debug("service %s: could not check for renamed tasks: %r", service, error)
 
 
-async def _report(client: Client, service: str, name: str) -> None:
+async def read_leftovers(client: Client, name: str) -> Leftovers:
+    """Count the waiting jobs and the stored schedules of a task."""
     counts = await read_counts(QueueStore(client, name))
     schedules = await client.range(schedules_base(name) + NAMED, prefix=True, count_only=True)
-    has_consumer = counts.running or counts.idle_consumers  # of a plain queue, or of the previous release
-    if schedules.count or (counts.unclaimed and not has_consumer):
+    return Leftovers(counts.unclaimed, schedules.count, bool(counts.running or counts.idle_consumers))
+
+
+async def _report(client: Client, service: str, name: str) -> None:
+    left = await read_leftovers(client, name)
+    if left.is_stranded:
         logger.warning(
             "service %s does not declare the task %r, which still has waiting jobs (%d) or stored schedules (%d): if "
             "its function was renamed, write @svc.task(name=%r); otherwise delete them with 'kvctl queue delete' and "
             "'kvctl cron delete'",
             service,
             name,
-            counts.unclaimed,
-            schedules.count,
+            left.jobs,
+            left.schedules,
             name,
             extra={"queue": name},
         )
 
 
-async def _names(client: Client, root: str, prefix: str) -> list[str]:
-    """Return the names below a root that are the prefix, which ends in a dot, and a function's name."""
+async def task_names(client: Client, root: str, service: str, start: str | bytes, end: str | bytes) -> list[str]:
+    """Return the names in a range below a root that consist of the service's name, a dot and a function's name."""
     names = []
-    start = root + prefix
-    end = start.removesuffix(".") + "/"
     while (first := (await client.range(start, range_end=end, keys_only=True, limit=1)).first) is not None:
         name, slash, _ = first.key.removeprefix(root).partition("/")
         start = segment_end(f"{root}{name}/") if slash else first.key + "\0"
-        if slash and name.removeprefix(prefix).isidentifier():
+        if slash and name.removeprefix(f"{service}.").isidentifier():
             names.append(name)
     return names

@@ -7,6 +7,8 @@ from typing import NamedTuple
 
 from recipes._core.attempt import Handler
 from recipes.pubsub.consumer_group._delivery import Delivery
+from recipes.pubsub.subscriber import Message
+from recipes.service.handlers.handler_signature import InvalidPayloadError
 from recipes.service.topics._group_kinds import Kinds
 from recipes.service.topics._kind_fields import KindField, kind_fields
 from recipes.service.topics.subscription import MessageParser
@@ -33,6 +35,7 @@ class KindRouter:
 
     def __init__(self, field: str, handlers: Sequence[KindHandler]) -> None:
         self._field = field
+        self._expected = f"expected a JSON object with a string or a number in {field!r}"
         self._handlers: dict[object, KindHandler] = {}
         declared = [_declared_fields(field, handler) for handler in handlers]
         aliases: set[str] = set()
@@ -59,8 +62,16 @@ class KindRouter:
         chosen = self._handlers.get(kind)
         return unmatched if chosen is None else chosen.handler
 
+    def parser_for(self, message: Message) -> MessageParser | None:
+        """Return the parser of a message's kind, if it has a handler. Without a kind, raise ``InvalidPayloadError``."""
+        kind = self.kinds.kind_of(message)
+        if kind is None:
+            raise InvalidPayloadError(self._expected)
+        chosen = self._handlers.get(kind)
+        return None if chosen is None else chosen.parser
+
     async def _reject(self, delivery: Delivery) -> None:
-        await delivery.reject(f"invalid message: expected a JSON object with a string or a number in {self._field!r}")
+        await delivery.reject(f"invalid message: {self._expected}")
 
 
 def _declared_fields(field: str, handler: KindHandler) -> list[KindField]:

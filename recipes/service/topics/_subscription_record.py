@@ -11,7 +11,8 @@ from recipes._base.loggers import get_logger
 from recipes.errors import ClientError
 from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
 from recipes.service.handlers.declaration_record import Declaration
-from recipes.service.topics._kinds import KindHandler
+from recipes.service.topics._kinds import KindHandler, KindRouter
+from recipes.service.topics.subscription import MessageParser
 
 logger = get_logger("recipes.service.topics.subscription")
 
@@ -25,6 +26,8 @@ class Subscription(Declaration):
 
     Attributes:
         options: The decorator's arguments.
+        parser: Turns a message into the arguments of this record's own function.
+        router: Returns the handler of each kind, if it has ``match=``.
         create_group: Creates the group, unless it exists.
         wait_for_kinds: Waits until no other member would ignore its kinds, if it has ``match=``.
         kind_handler: This record's own handler, if it has ``match=``.
@@ -32,10 +35,21 @@ class Subscription(Declaration):
     """
 
     options: SubscriptionOptions
+    parser: MessageParser
+    router: Callable[[], KindRouter] | None = None
     create_group: Callable[[], Awaitable[None]]
     wait_for_kinds: Callable[[], Awaitable[None]] | None = None
     kind_handler: KindHandler | None = None
     siblings: tuple[Subscription, ...] = ()
+
+    def describe(self) -> dict[str, object]:
+        """Add the kinds, so that a plan can tell a kind that a release drops from one that was always ignored."""
+        fields = Declaration.describe(self)
+        if self.router is not None:
+            # A process does not need valid annotations for the handlers that it leaves to other pools.
+            with suppress(TypeError, ValueError):
+                fields["kinds"] = self.router().kinds.encode()
+        return fields
 
 
 def with_siblings(declarations: Iterable[Declaration]) -> list[Declaration]:

@@ -95,7 +95,7 @@ class DeclaredLimits:
             while True:
                 await asyncio.sleep(INTERVAL_SECONDS if start else _interval(limits))
                 try:
-                    names, start = await _next_topics(self._client, limits.name, start)
+                    names, start = await next_topics(self._client, limits.name, start)
                 except ClientError as error:
                     problems.note_failure(error)
                     continue
@@ -113,7 +113,7 @@ def _interval(limits: TopicDeclaration) -> float:
     return min(INTERVAL_SECONDS, max(INTERVAL_SECONDS_MIN, seconds / SLOTS))
 
 
-async def _next_topics(client: Client, prefix: str, start: bytes) -> tuple[list[str], bytes]:
+async def next_topics(client: Client, prefix: str, start: bytes) -> tuple[list[str], bytes]:
     """Return the next topics of a prefix that have messages, and where the following ones start, or b"" at the end."""
     first, end = prefix_span(prefix)
     start = start or first

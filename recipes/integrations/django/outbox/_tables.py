@@ -119,6 +119,11 @@ class OutboxTables:
 
     # On a thread of their own.
 
+    def check_exists(self) -> None:
+        self.oldest()
+        with _own_transaction("OutboxId", self._using):
+            self._read_id_rows()
+
     def identity(self) -> str:
         return self.id_rows().identity
 

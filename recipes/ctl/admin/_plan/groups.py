@@ -1,0 +1,103 @@
+"""Checks a subscription: what a new group would replay, whether the waiting messages fit, and its shards."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+
+from recipes._core.live_scan import live_scan
+from recipes.client.client import Client
+from recipes.client.types import KeyValue
+from recipes.console.formatting import many
+from recipes.ctl.admin._plan.findings import Finding, Plan
+from recipes.ctl.admin._plan.handlers import Deployed, HandlerId, kinds_of
+from recipes.ctl.admin._plan.sample import check_sample
+from recipes.pubsub.arguments import DEFAULT_REPLAY
+from recipes.pubsub.consumer_group._replay import earlier_groups
+from recipes.pubsub.consumer_group.layout import read_layout, shard_finder
+from recipes.pubsub.consumer_group.lost_messages import group_progress
+from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.subscriber import to_message
+from recipes.service.topics._group_kinds import EVERY_KIND, Kinds
+from recipes.service.topics._subscription_record import Subscription
+
+
+async def waiting_messages(client: Client, keys: TopicKeys, shards: Sequence[ShardProgress]) -> AsyncIterator[KeyValue]:
+    """Yield the keys of the messages that a group has not handled, given its progress."""
+    shard_of = shard_finder(keys, len(shards))
+    async for item in live_scan(client, keys.messages, None, keys_only=True):
+        if not shards[shard_of(item.raw_key)].has_handled(item.mod_revision, keys.message_id(item.key)):
+            yield item
+
+
+class GroupCheck:
+    """Adds the findings about one subscription to a plan."""
+
+    def __init__(self, plan: Plan, client: Client, subscription: Subscription) -> None:
+        self._plan = plan
+        self._client = client
+        self._subscription = subscription
+        self._keys = TopicKeys(subscription.name)
+        self._group = subscription.group
+        self._id = HandlerId.of(subscription.describe())
+        self._subject = str(self._id)
+
+    async def run(self, deployed: Deployed, declared_shards: int | None) -> None:
+        """Check the group, whether or not it exists."""
+        progress = (await group_progress(self._client, self._keys, group=self._group)).get(self._group)
+        if progress is not None:
+            await self._check_shards(declared_shards)
+            await self._check_messages(progress, [kinds_of(one) for one in deployed.get(self._id, ())] or [EVERY_KIND])
+        elif self._subscription.options.replay:
+            await self._check_replay()
+            await self._check_messages([ShardProgress(0)], [])
+
+    async def _check_shards(self, declared: int | None) -> None:
+        layout = None if declared is None else await read_layout(self._client, self._keys, self._group)
+        if layout is not None and len(layout.shards) != declared:
+            effect = f"its shards change from {len(layout.shards)} to {declared}, once all members declare that"
+            self._plan.add(Finding("shards_changed", self._subject, effect))
+
+    async def _check_replay(self) -> None:
+        count = (await self._client.range(self._keys.messages, prefix=True, count_only=True)).count
+        if not count:
+            return
+        effect = f"it is new, and would replay {many(count, 'retained message')}"
+        remedy = "Pass replay=True to handle them, or replay=False to skip them."
+        earlier = await earlier_groups(self._client, self._keys, self._group)
+        if earlier is None:
+            self._plan.skip(f"the other groups of topic {self._keys.name!r}", "this user may not read them")
+            remedy += " If the service was renamed, pass its old name as group=."
+        elif earlier:
+            effect += f"; some were already handled by {', '.join(repr(one.name) for one in earlier)}"
+            remedy += f" If the service was renamed, pass {' or '.join(f'group={one.name!r}' for one in earlier)}."
+        is_decided = self._subscription.options.replay is not DEFAULT_REPLAY
+        self._plan.add(Finding("group_replays", self._subject, effect, "" if is_decided else remedy, count=count))
+
+    async def _check_messages(self, progress: Sequence[ShardProgress], before: Sequence[Kinds]) -> None:
+        """Parse the waiting messages. A kind without a handler matters only if the group handled it ``before``."""
+        subscription = self._subscription
+        router = None if subscription.router is None else subscription.router()
+        dropped: list[str] = []
+
+        def validate(item: KeyValue) -> None:
+            message = to_message(self._keys, item)
+            if router is None:
+                subscription.parser.parse(message)
+            elif (parser := router.parser_for(message)) is not None:
+                parser.parse(message)
+            elif any(kinds.accepts(message) for kinds in before):
+                dropped.append(f"{router.kinds.kind_of(message)!r:.80}")
+
+        waiting = waiting_messages(self._client, self._keys, progress)
+        sample = await check_sample(self._plan, self._client, f"the messages of {self._subject}", waiting, validate)
+        checked = many(sample.checked, "waiting message")
+        if sample.invalid:
+            effect = f"it would dead-letter {sample.invalid:,} of {checked} ({sample.error})"
+            alternative = "let the old release handle them" if before else "pass replay=False"
+            remedy = f"Make the model accept them, for example with a default for each new field, or {alternative}."
+            self._plan.add(Finding("messages_invalid", self._subject, effect, remedy, count=sample.invalid))
+        if dropped:
+            effect = f"it would ignore {len(dropped):,} of {checked}, with kinds such as {min(dropped)}"
+            remedy = "Keep a handler for each of their kinds until the group has caught up."
+            self._plan.add(Finding("messages_ignored", self._subject, effect, remedy, count=len(dropped)))

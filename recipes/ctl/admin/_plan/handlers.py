@@ -1,0 +1,108 @@
+"""Compares a service's handlers with the lists that its workers have stored."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeAlias
+
+import orjson
+
+from recipes.client.client import Client
+from recipes.client.types import KeyValue
+from recipes.ctl.admin._plan.findings import Finding, Plan
+from recipes.service.handlers.declaration_record import Declaration
+from recipes.service.keys import digest_in, handler_lists_prefix, processes_prefix
+from recipes.service.topics._group_kinds import EVERY_KIND, Kinds
+from recipes.service.worker_info import ELSEWHERE, decode_declared
+
+Described: TypeAlias = Mapping[str, Any]
+"""The result of ``Declaration.describe``."""
+
+
+class HandlerId(NamedTuple):
+    """What identifies a handler across releases."""
+
+    kind: str
+    name: str
+    group: str = ""
+
+    @classmethod
+    def of(cls, handler: Described) -> HandlerId:
+        """Return the id of a declared or stored handler."""
+        return cls(handler["kind"], handler["name"], handler.get("group", ""))
+
+    def __str__(self) -> str:
+        if self.kind == "subscription":
+            return f"group {self.group!r} of topic {self.name!r}"
+        return f"{'cron job' if self.kind == 'cron' else self.kind} {self.name!r}"
+
+
+Deployed: TypeAlias = Mapping[HandlerId, Sequence[Described]]
+"""How each handler is deployed. During a rolling deploy it has several descriptions."""
+
+
+async def read_deployed(client: Client, service: str) -> Deployed:
+    """Return what the running workers declare, or if there are none, the last release that was new."""
+    lists = list(await client.range(handler_lists_prefix(service), prefix=True, sort_by="mod"))
+    in_use = []
+    for item in lists:
+        workers = await client.range(processes_prefix(service, digest_in(item.key)), prefix=True, count_only=True)
+        if workers.count:
+            in_use.append(item)
+    deployed: dict[HandlerId, list[Described]] = {}
+    for item in in_use or lists[-1:]:
+        for handler in _handlers_in(item):
+            deployed.setdefault(HandlerId.of(handler), []).append(handler)
+    return deployed
+
+
+def _handlers_in(item: KeyValue) -> list[Described]:
+    """Return a list's valid entries with all their fields, of which ``HandlerInfo`` has only some."""
+    valid, _ = decode_declared(item.key, item.value)
+    if not valid:
+        return []
+    handlers: list[Described] = orjson.loads(item.value)
+    return handlers if len(valid) == len(handlers) else [*handlers, *handlers[0][ELSEWHERE]]
+
+
+def kinds_of(subscription: Described) -> Kinds:
+    """Return the kinds that a subscription handles. Releases before 0.9.0 did not record them."""
+    return Kinds.decode(str(subscription["kinds"]).encode()) if "kinds" in subscription else EVERY_KIND
+
+
+def compare_handlers(plan: Plan, declarations: Iterable[Declaration], deployed: Deployed) -> None:
+    """Add the handlers that are new or removed, and the changes of schedules and kinds."""
+    declared = {HandlerId.of(handler): handler for handler in (one.describe() for one in declarations)}
+    stores_list = any(one.kind != "broadcast" for one in declared)
+    for handler_id, handler in declared.items():
+        subject = str(handler_id)
+        if handler_id not in deployed:
+            if stores_list:
+                schedule = f", with the schedule {_schedule(handler)}" if handler_id.kind == "cron" else ""
+                plan.add(Finding("handler_added", subject, f"its handler is new{schedule}"))
+        elif handler_id.kind == "cron":
+            _compare_schedules(plan, subject, handler, deployed[handler_id])
+        elif handler_id.kind == "subscription":
+            _compare_kinds(plan, subject, kinds_of(handler), [kinds_of(one) for one in deployed[handler_id]])
+    # A release without workers never replaces the last list, so its removals would be reported forever.
+    if stores_list:
+        for handler_id in sorted(deployed.keys() - declared.keys()):
+            plan.add(Finding("handler_removed", str(handler_id), "its handler is removed"))
+
+
+def _schedule(job: Described) -> str:
+    schedule = job.get("schedule")
+    return f"every {schedule} s" if isinstance(schedule, int) else f"{schedule!r} in {job.get('zone')}"
+
+
+def _compare_schedules(plan: Plan, subject: str, job: Described, before: Sequence[Described]) -> None:
+    if others := set(map(_schedule, before)) - {_schedule(job)}:
+        plan.add(Finding("schedule_changed", subject, f"its schedule changes from {min(others)} to {_schedule(job)}"))
+
+
+def _compare_kinds(plan: Plan, subject: str, kinds: Kinds, before: Sequence[Kinds]) -> None:
+    def listed(one: Kinds) -> str:
+        return ", ".join(sorted(map(repr, one.values))) or "all"
+
+    if others := {listed(one) for one in before if one != EVERY_KIND} - {listed(kinds)}:
+        plan.add(Finding("kinds_changed", subject, f"its kinds change from {min(others)} to {listed(kinds)}"))

@@ -1,0 +1,74 @@
+"""Counts the messages that tighter limits would delete."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from recipes._core.live_scan import live_scan
+from recipes.client.client import Client
+from recipes.console.formatting import many
+from recipes.ctl.admin._plan.findings import Finding, Plan
+from recipes.pubsub._overdue import OverdueMessages
+from recipes.pubsub.keys import TopicKeys
+from recipes.pubsub.retention_policy import DEFAULT_POLICY, RetentionPolicy
+from recipes.pubsub.retention_state import RetentionState, read_state
+from recipes.pubsub.size_index import measure, split
+from recipes.service.topics.declared_limits import next_topics
+from recipes.service.topics.registry import TopicDeclaration, TopicRegistry
+
+
+async def check_retention(plan: Plan, client: Client, topics: TopicRegistry) -> None:
+    """Check the topics that the service names, and the first topics of each of its prefixes."""
+    names = topics.named_topics()
+    for declared in topics:
+        if declared.is_prefix and declared.policy.is_declared:
+            subject = f"the limits of topic prefix {declared.name!r}"
+            with plan.checking(subject):
+                first, rest = await next_topics(client, declared.name, b"")
+                names.update(first)
+                if rest:
+                    plan.skip(subject, f"only its first {len(first)} topics were read")
+    for name in sorted(names):
+        if (limits := topics.limits_of(name)) is not None:
+            with plan.checking(f"the limits of topic {name!r}"):
+                await _check_topic(plan, client, name, limits)
+
+
+async def _check_topic(plan: Plan, client: Client, name: str, declared: TopicDeclaration) -> None:
+    state = await read_state(client, TopicKeys(name))
+    policy = replace(declared.policy, prefix=declared.name if declared.is_prefix else "")
+    if not state.messages or policy.yields_to(state.policy):
+        return
+    for option, count in (await _surplus(client, state, policy)).items():
+        if count > 0:
+            effect = f"its {option}= would delete about {count:,} of {many(state.messages, 'message')}"
+            remedy = f"Raise {option}=, or deploy once no group needs the oldest messages."
+            plan.add(Finding("messages_deleted", f"topic {name!r}", effect, remedy, count=count))
+
+
+async def _surplus(client: Client, state: RetentionState, policy: RetentionPolicy) -> dict[str, int]:
+    """Return how many messages exceed each tighter limit. Between two trims, a topic also exceeds its present ones."""
+    present = state.policy if state.policy.is_declared else DEFAULT_POLICY
+    surplus = {}
+    if policy.keep_messages is not None and _is_tighter(policy.keep_messages, present.keep_messages):
+        surplus["keep_messages"] = state.messages - policy.keep_messages
+    if policy.keep_bytes is not None and _is_tighter(policy.keep_bytes, present.keep_bytes):
+        through, _ = split(await measure(client, state, (), policy.keep_bytes), policy.keep_bytes, at_most=False)
+        surplus["keep_bytes"] = await _count_through(client, state.keys, through)
+    if policy.keep_seconds is not None and _is_tighter(policy.keep_seconds, present.keep_seconds):
+        through = await OverdueMessages(client, state.keys, policy.keep_seconds).through()
+        surplus["keep_seconds"] = await _count_through(client, state.keys, through)
+    return surplus
+
+
+def _is_tighter(limit: float, present: float | None) -> bool:
+    return present is None or limit < present
+
+
+async def _count_through(client: Client, keys: TopicKeys, offset: int) -> int:
+    """Count the messages up to an offset. The servers' own counts ignore revision filters."""
+    count = 0
+    if offset:
+        async for item in live_scan(client, keys.messages, None, keys_only=True):
+            count += item.mod_revision <= offset
+    return count

@@ -1,0 +1,99 @@
+"""Finds the work that waits for a task or a group which the service no longer declares.
+
+A task or a group belongs to the service if the deployed release declares it, or if it is named after the service.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from recipes._base._kvctl_command import kvctl_command
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_text
+from recipes.console.formatting import many
+from recipes.ctl.admin._plan.findings import Finding, Plan
+from recipes.ctl.admin._plan.groups import waiting_messages
+from recipes.ctl.admin._plan.handlers import Deployed, HandlerId
+from recipes.inventory.access import if_permitted, read_permitted, relative
+from recipes.inventory.scanning import KeyRange, KeyScan
+from recipes.jobs.schedules.keys import NAMED, schedules_base
+from recipes.pubsub.consumer_group.layout import read_layout
+from recipes.pubsub.keys import BEGIN, CONSUMER_GROUPS, TopicKeys
+from recipes.service.runtime import Runtime
+from recipes.service.tasks.unserved_tasks import TASK_ROOTS, read_leftovers, task_names
+from recipes.service.worker_info import read_workers
+
+SCHEDULES_SHOWN_MAX = 10
+
+
+async def check_stranded(plan: Plan, runtime: Runtime, deployed: Deployed) -> None:
+    """Add the jobs, stored schedules and messages that nothing would handle."""
+    client = runtime.client
+    owned = {*deployed, *await _named_after(client, runtime.name)}
+    undeclared = owned - {HandlerId.of(one.describe()) for one in runtime.declarations}
+    if not undeclared:
+        return
+    others = [one for one in await if_permitted(read_workers(client), []) if one.service != runtime.name]
+    moved = {HandlerId(one.kind, one.name, one.group or "") for worker in others for one in worker.handlers}
+    for handler in sorted(undeclared - moved):
+        # The consumers of a deployed handler end with the deploy. Any others belong to another program, and stay.
+        with plan.checking(f"the work that waits for {handler}"):
+            if handler.kind == "task":
+                await _check_task(plan, client, handler, is_deployed=handler in deployed)
+            elif handler.kind == "subscription":
+                await _check_group(plan, client, handler, is_deployed=handler in deployed)
+
+
+async def _named_after(client: Client, service: str) -> list[HandlerId]:
+    """Search the keys that the user may read. ``grant-service`` revokes nothing, so they cover earlier releases."""
+
+    async def tasks(root: str, span: KeyRange) -> list[HandlerId]:
+        return [HandlerId("task", name) for name in await task_names(client, root, service, *relative(client, span))]
+
+    async def groups(span: KeyRange) -> list[HandlerId]:
+        found = []
+        async for batch in KeyScan(client, span).batches():
+            for item in batch:
+                _, topic, *rest = to_text(item.key.removeprefix(client.namespace)).split("/")
+                if rest == [service, BEGIN]:
+                    found.append(HandlerId("subscription", topic, service))
+        return found
+
+    named: list[HandlerId] = await if_permitted(read_permitted(client, CONSUMER_GROUPS, groups), [])
+    for root in TASK_ROOTS:
+        named += await if_permitted(read_permitted(client, f"{root}{service}.", partial(tasks, root)), [])
+    return named
+
+
+async def _check_task(plan: Plan, client: Client, task: HandlerId, *, is_deployed: bool) -> None:
+    left = await read_leftovers(client, task.name)
+    if not is_deployed and not left.is_stranded:
+        return
+    command = partial(kvctl_command, namespace=client.namespace)
+    keep = f"Keep declaring it; a renamed function needs @svc.task(name={task.name!r})."
+    if left.jobs:
+        effect = f"it is no longer declared, and has {many(left.jobs, 'waiting job')}"
+        remedy = f"{keep} Or delete its jobs, once its workers have stopped:"
+        plan.add(Finding("jobs_stranded", str(task), effect, remedy, (command("queue delete", task.name),), left.jobs))
+    if left.schedules:
+        prefix = schedules_base(task.name) + NAMED
+        first = await client.range(prefix, prefix=True, keys_only=True, limit=SCHEDULES_SHOWN_MAX)
+        deletes = tuple(command("cron delete", f"{task.name}/{item.key.removeprefix(prefix)}") for item in first)
+        effect = f"it is no longer declared, and has {many(left.schedules, 'stored schedule')}"
+        remedy = f"{keep} Or delete its schedules{', starting with these' if first.more else ''}:"
+        plan.add(Finding("schedules_stranded", str(task), effect, remedy, deletes, left.schedules))
+
+
+async def _check_group(plan: Plan, client: Client, group: HandlerId, *, is_deployed: bool) -> None:
+    keys = TopicKeys(group.name)
+    layout = await read_layout(client, keys, group.group)
+    if layout is None or (layout.is_claimed and not is_deployed):
+        return
+    count = 0
+    async for _ in waiting_messages(client, keys, layout.shards):
+        count += 1
+    if count:
+        effect = f"it is no longer declared, and has {many(count, 'waiting message')}"
+        remedy = f"Keep a subscription with group={group.group!r}. Or delete the group, once its members have stopped:"
+        command = kvctl_command("topics delete", keys.name, flags=["--group", group.group], namespace=client.namespace)
+        plan.add(Finding("messages_stranded", str(group), effect, remedy, (command,), count))

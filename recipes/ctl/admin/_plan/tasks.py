@@ -1,0 +1,55 @@
+"""Checks a task's waiting jobs and stored schedules against its signature."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+
+from recipes._base._kvctl_command import kvctl_command
+from recipes._core.live_scan import live_scan
+from recipes.client.client import Client
+from recipes.client.types import KeyValue
+from recipes.console.formatting import many
+from recipes.ctl.admin._plan.findings import Finding, Plan
+from recipes.ctl.admin._plan.sample import check_sample
+from recipes.jobs.queue.keys import CLAIMS, DELAYED, READY, id_in, is_parked, queue_base
+from recipes.jobs.schedules.keys import NAMED, schedules_base
+from recipes.jobs.schedules.record import Record
+
+_ACCEPT = "Keep accepting the old calls, for example with a default for each new parameter"
+
+
+async def check_jobs(plan: Plan, client: Client, task: str, decode: Callable[[bytes], object]) -> None:
+    """Add the queued and delayed jobs that a worker could not pass to the task."""
+    jobs = _waiting_jobs(client, task)
+    sample = await check_sample(plan, client, f"the jobs of task {task!r}", jobs, lambda item: decode(item.value))
+    if sample.invalid:
+        share = f"{sample.invalid:,} of {many(sample.checked, 'waiting job')}"
+        effect = f"it cannot run {share} ({sample.error}), and would eventually dead-letter them"
+        remedy = f"{_ACCEPT}, or let the old release finish them. To list the jobs:"
+        command = kvctl_command("queue jobs", task, namespace=client.namespace)
+        plan.add(Finding("jobs_invalid", f"task {task!r}", effect, remedy, (command,), sample.invalid))
+
+
+async def check_schedules(plan: Plan, client: Client, task: str, decode: Callable[[bytes], object]) -> None:
+    """Add the stored schedules whose calls a worker could not pass to the task."""
+
+    def validate(item: KeyValue) -> None:
+        decode(Record.decode(item.value).definition.item.encode())
+
+    schedules = live_scan(client, schedules_base(task) + NAMED, None, keys_only=True)
+    sample = await check_sample(plan, client, f"the schedules of task {task!r}", schedules, validate)
+    if sample.invalid:
+        share = f"{sample.invalid:,} of {many(sample.checked, 'stored schedule')}"
+        effect = f"it would dead-letter every job of {share} ({sample.error})"
+        remedy = f"{_ACCEPT}, or store the schedules again with new arguments. To list them:"
+        command = kvctl_command("cron", namespace=client.namespace)
+        plan.add(Finding("schedules_invalid", f"task {task!r}", effect, remedy, (command,), sample.invalid))
+
+
+async def _waiting_jobs(client: Client, task: str) -> AsyncIterator[KeyValue]:
+    base = queue_base(task)
+    running = {id_in(claim.key) async for claim in live_scan(client, base + CLAIMS, None) if not is_parked(claim)}
+    for segment in (READY, DELAYED):
+        async for item in live_scan(client, base + segment, None, keys_only=True):
+            if id_in(item.key) not in running:
+                yield item

@@ -1,0 +1,40 @@
+"""What a task backend declares, for ``kvctl plan`` and ``kvctl role grant-service``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from recipes.integrations.django.backend import TaskBackend, worker_service
+from recipes.integrations.django.calls import matching_task
+from recipes.integrations.django.tasks_api import backends
+from recipes.sync import Service
+
+
+def declared_service(candidate: object) -> Service | None:
+    """Return the service that ``kvworker`` runs for a backend, or None if the object is not a :class:`TaskBackend`.
+
+    Raises:
+        ValueError: The backend does not list its queues.
+    """
+    alias = getattr(candidate, "alias", None)  # Django's default_task_backend is a proxy.
+    backend = backends[alias] if alias in backends.settings else None
+    if not isinstance(backend, TaskBackend):
+        return None
+    if not backend.queues:
+        raise ValueError(f'TASKS[{alias!r}] accepts any queue: list those that its workers run in "QUEUES"')
+    service = worker_service(backend, sorted(backend.queues), concurrency=1)
+    declarations = service._runtime.declarations
+    for declaration in declarations:
+        if declaration.decode is not None:
+            declarations.replace(replace(declaration, decode=partial(_decode_call, declaration.decode)))
+    return service
+
+
+def _decode_call(decode: Callable[[bytes], Mapping[str, Any]], item: bytes) -> Mapping[str, Any]:
+    """All of a queue's tasks share one handler, which compares a call with the signature of the task that it names."""
+    call = decode(item)
+    matching_task(call["task"], call["args"], call["kwargs"])
+    return call

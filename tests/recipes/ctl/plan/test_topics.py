@@ -1,0 +1,178 @@
+"""What a plan says about topics and groups is what the deploy then does."""
+
+from __future__ import annotations
+
+import time
+from typing import Literal
+
+import pytest
+from pydantic import BaseModel
+
+from recipes import Topic
+from recipes.pubsub.consumer_group._replay import earlier_groups
+from recipes.pubsub.consumer_group.layout import read_layout
+from recipes.pubsub.keys import TopicKeys
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.asyncio
+
+KEYS = TopicKeys("sales")
+
+
+class Placed(BaseModel):
+    kind: Literal["placed"]
+
+
+class Paid(BaseModel):
+    kind: Literal["paid"]
+
+
+def subscriber(site, *models, name="shop", shards=1, **options):
+    svc = site.service(name)
+    svc.seen = []
+    svc.topic("sales", shards=shards)
+    for model in models or [str]:
+
+        def handle(event):
+            svc.seen.append(event)
+
+        handle.__annotations__["event"] = model
+        svc.subscribe("sales", keep=None, **options)(handle)
+    return svc
+
+
+async def publish(site, *kinds):
+    for kind in kinds:
+        await Topic(site.kv, "sales").publish({"kind": kind}, headers={})
+
+
+async def handle(site, svc, count):
+    async with site.running(svc):
+        await eventually(lambda: len(svc.seen) == count)
+
+
+def replay_warnings(caplog):
+    return [text for text in caplog.messages if text.startswith("the new group")]
+
+
+async def test_renamed_service_replays_as_planned_and_warns_once(site, caplog):
+    await publish(site, "a", "b")
+    await handle(site, subscriber(site, name="pricing"), 2)
+    assert not replay_warnings(caplog)
+
+    finding = (await site.plan(subscriber(site), code=7))["group_replays"]
+    assert finding["count"] == 2
+    assert "group='pricing'" in finding["remedy"]
+    assert "group_replays" not in await site.plan(subscriber(site, group="pricing"), code=0)
+    assert "group_replays" not in await site.plan(subscriber(site, replay=False), code=0)
+
+    await handle(site, subscriber(site), 2)
+    await site.deploy(subscriber(site))
+    [warning] = replay_warnings(caplog)
+    assert all(text in warning for text in ("'pricing'", "group=", "replay="))
+    await site.follow({"commands": [warning.rpartition("run: ")[2]]})
+
+
+async def test_explicit_replay_needs_no_decision_and_does_not_warn(site, caplog):
+    await publish(site, "a")
+    await handle(site, subscriber(site, name="pricing"), 1)
+    svc = subscriber(site, replay=True)
+    assert (await site.plan(svc, code=0))["group_replays"]["count"] == 1
+    await handle(site, svc, 1)
+    assert not replay_warnings(caplog)
+
+
+async def test_running_group_causes_a_warning_only_after_its_own_replay(site, caplog):
+    async def has_handled_a_new_message():
+        return ("first", False) in await earlier_groups(site.kv, KEYS, "")
+
+    await publish(site, "a")
+    async with site.running(subscriber(site, name="first")):
+        await eventually(lambda: earlier_groups(site.kv, KEYS, ""))
+        await handle(site, subscriber(site, name="second"), 1)
+        assert not replay_warnings(caplog)
+        await publish(site, "b")
+        await eventually(has_handled_a_new_message)
+        await handle(site, subscriber(site, name="third"), 2)
+    assert "'first'" in replay_warnings(caplog)[0]
+
+
+async def test_group_that_handled_no_retained_message_causes_no_warning(site, caplog):
+    await publish(site, "skipped")
+    await site.deploy(subscriber(site, name="first", replay=False))
+    await publish(site, "waiting")
+    await handle(site, subscriber(site), 2)
+    assert not replay_warnings(caplog)
+
+
+async def test_removed_group_strands_its_messages(site):
+    await site.deploy(subscriber(site))
+    svc = subscriber(site, group="other", replay=False)
+    assert "handler_removed" in await site.plan(svc, code=0)
+    await publish(site, "a", "b")
+    finding = (await site.plan(svc, code=7))["messages_stranded"]
+    assert finding["count"] == 2
+    await site.deploy(svc)
+    assert await site.plan(svc, code=7) == {"messages_stranded": finding}
+    await site.follow(finding)
+    assert await site.plan(svc, code=0) == {}
+
+
+async def test_only_waiting_messages_are_checked_against_the_model(site):
+    await publish(site, "paid")
+    await handle(site, subscriber(site), 1)
+    await publish(site, "paid", "paid", "placed")
+    svc = subscriber(site, Placed)
+    assert (await site.plan(svc, code=7))["messages_invalid"]["count"] == 2
+    assert await site.plan(subscriber(site, list[Placed | Paid], batch=5), code=0) == {}
+    async with site.running(svc):
+        await site.wait_for_count("topics.dead/", 2)
+
+
+async def test_dropped_kind_needs_a_decision_unlike_one_that_was_always_ignored(site):
+    both = subscriber(site, Placed, Paid, match="kind")
+    await site.deploy(both)
+    await publish(site, "paid", "shipped", "placed")
+    assert await site.plan(both, code=0) == {}
+    fewer = subscriber(site, Placed, match="kind")
+    assert (await site.plan(fewer, code=7))["messages_ignored"]["count"] == 1
+    await handle(site, fewer, 1)
+
+    assert (await site.plan(both, code=0))["kinds_changed"]["effect"].endswith("from 'placed' to 'paid', 'placed'")
+    await publish(site, "paid")
+    await handle(site, both, 1)
+
+
+async def test_shards_change_as_planned(site):
+    async def is_converted():
+        return len((await read_layout(site.kv, KEYS, "shop")).shards) == 2
+
+    await site.deploy(subscriber(site))
+    svc = subscriber(site, shards=2)
+    assert "from 1 to 2" in (await site.plan(svc, code=0))["shards_changed"]["effect"]
+    async with site.running(svc):
+        await eventually(is_converted)
+
+
+@pytest.mark.parametrize(
+    ("name", "limits", "deleted"),
+    [
+        ("sales", {"keep_messages": 2}, 3),
+        ("sal", {"keep_bytes": 1, "prefix": True}, 4),
+        ("sales", {"keep_seconds": 3600}, 5),
+    ],
+)
+async def test_limit_deletes_the_planned_number_of_messages(site, monkeypatch, name, limits, deleted):
+    async def tomorrow(_):
+        return time.time() + 86400
+
+    monkeypatch.setattr("recipes.pubsub._overdue.servers_now", tomorrow)
+    monkeypatch.setattr("recipes.service.topics.declared_limits.INTERVAL_SECONDS", 0.02)
+    await publish(site, *"abcde")
+    svc = site.service()
+    svc.topic(name, **limits)
+    assert (await site.plan(svc, code=7))["messages_deleted"]["count"] == deleted
+    async with site.running(svc):
+        await site.wait_for_count(KEYS.messages, 5 - deleted)
+    await publish(site, "beyond the unchanged limit")
+    assert await site.plan(svc, code=0) == {}
