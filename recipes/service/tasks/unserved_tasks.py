@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError
 from recipes.jobs.queue.keys import QUEUES, segment_end
@@ -126,7 +127,10 @@ async def _report(client: Client, service: str, name: str) -> None:
 async def task_names(client: Client, root: str, service: str, start: str | bytes, end: str | bytes) -> list[str]:
     """Return the names in a range below a root that consist of the service's name, a dot and a function's name."""
     names = []
-    while (first := (await client.range(start, range_end=end, keys_only=True, limit=1)).first) is not None:
+    while to_bytes(start) < to_bytes(end):  # A role is denied even an empty range at the end of its keys.
+        first = (await client.range(start, range_end=end, keys_only=True, limit=1)).first
+        if first is None:
+            break
         name, slash, _ = first.key.removeprefix(root).partition("/")
         start = segment_end(f"{root}{name}/") if slash else first.key + "\0"
         if slash and name.removeprefix(f"{service}.").isidentifier():

@@ -61,7 +61,7 @@ billing.config("config/billing", Settings, default=Settings())
 billing.httpx(services=["orders"])
 
 
-@billing.subscribe("events", max_tries=1, on_dead_letter=record_dead_letter)
+@billing.subscribe("events", replay=True, max_tries=1, on_dead_letter=record_dead_letter)
 async def invoice(event: str) -> None:
     seen.append(event)
     if event == "bad event":

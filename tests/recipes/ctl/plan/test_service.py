@@ -13,7 +13,6 @@ import pytest
 from pydantic import BaseModel
 
 from recipes import Client, ConfigStore, Queue, Service, Topic
-from recipes.config.rollout import Audience
 from recipes.errors import ConfigInvalidError
 from recipes.service.worker_info import read_workers
 from tests.recipes.ctl.plan.deployment import TARGET, Site
@@ -56,7 +55,7 @@ def full_service(site, schedule="0 3 29 2 *"):
     svc.subscribe("sales")(mail)
     svc.cron(schedule)(tidy)
     svc.locked("mail/{to}")(mail)
-    svc.config("config/shop", Settings, default=Settings())
+    svc.config("config/shop", Settings, default=Settings(), labels={"zone": "a"})
     return svc
 
 
@@ -172,7 +171,7 @@ async def test_invalid_base_falls_back_to_the_planned_version(site):
 
 async def test_remedy_ends_an_invalid_canary_rollout(site):
     await site.kv.put("config/shop", "{}")
-    await ConfigStore(site.kv, "config/shop").stage('{"price": "high"}', Audience(percent=100))
+    await ConfigStore(site.kv, "config/shop").stage('{"price": "high"}', labels={"zone": "a"})
     await site.follow((await site.plan(full_service(site), code=7))["config_invalid"])
     await site.plan(full_service(site), code=0)
 
