@@ -1119,6 +1119,10 @@
       fix: |
         Check the key and `--namespace`.
     - messages:
+        - "configuration … cannot be read: the cluster is unreachable"
+      fix: |
+        `kvctl plan` lost its connection. Check the endpoints and the cluster, and run it again.
+    - messages:
         - "ignoring cache file …: …"
         - "could not write cache file …: …"
       fix: |

@@ -58,7 +58,7 @@ urlpatterns = [path("charges/<int:order_id>", charge)]
 
 
 # While the database is down, an order's events wait in order instead of becoming dead letters.
-@svc.subscribe("order-events", max_tries=None)
+@svc.subscribe("order-events", max_tries=None, replay=True)
 def write_invoice(delivery: Delivery, order: Order) -> None:
     """A redelivery only writes the same text again, so this handler needs no inbox."""
     if order.status == "shipped":

@@ -68,6 +68,7 @@ async def store_calls(site):
         await stored
 
 
+@pytest.mark.parametrize("site", ["async", "blocking"], indirect=True)
 async def test_first_and_unchanged_deploys_need_no_decision_and_plans_write_nothing(site):
     async def plan(code):
         revision = (await site.kv.range("any")).revision

@@ -55,6 +55,7 @@ def replay_warnings(caplog):
     return [text for text in caplog.messages if text.startswith("the new group")]
 
 
+@pytest.mark.parametrize("site", ["async", "blocking"], indirect=True)
 async def test_renamed_service_replays_as_planned_and_warns_once(site, caplog):
     await publish(site, "a", "b")
     await handle(site, subscriber(site, name="pricing"), 2)
