@@ -91,7 +91,7 @@ class GroupCheck:
 
         waiting = waiting_messages(self._client, self._keys, progress)
         sample = await check_sample(self._plan, self._client, f"the messages of {self._subject}", waiting, validate)
-        checked = many(sample.checked, "waiting message")
+        checked = sample.counted("waiting message")
         if sample.invalid:
             effect = f"it would dead-letter {sample.invalid:,} of {checked} ({sample.error})"
             alternative = "let the old release handle them" if before else "pass replay=False"

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
+from recipes.console.formatting import many
 from recipes.ctl.admin._plan.findings import Plan
 from recipes.service.handlers.handler_signature import InvalidPayloadError
 
@@ -25,9 +26,14 @@ ERROR_CHARS_MAX = 300
 class Sample:
     """How many items were checked and how many of them are invalid, with the first error."""
 
+    is_partial: bool
     checked: int = 0
     invalid: int = 0
     error: str = ""
+
+    def counted(self, noun: str) -> str:
+        """Describe the checked items, so that a sample is not taken for the whole backlog."""
+        return ("a sample of " if self.is_partial else "") + many(self.checked, noun)
 
     def check(self, items: list[KeyValue], validate: Callable[[KeyValue], object]) -> None:
         """Validate and count items."""
@@ -46,13 +52,13 @@ async def check_sample(
 ) -> Sample:
     """Validate the values of a backlog's keys. If there are too many, take a sample and say so in the plan."""
     keys, total = await _reservoir(backlog)
-    sample = Sample()
+    sample = Sample(is_partial=total > len(keys))
     for start in range(0, len(keys), READ_ITEMS):
         reads = [Get(key) for key in keys[start : start + READ_ITEMS]]
         found = await client.txn(then=reads)
         items = [item for index in range(len(reads)) for item in found.range(index)]
         await asyncio.to_thread(sample.check, items, validate)  # The application's validators may block.
-    if total > len(keys):
+    if sample.is_partial:
         plan.skip(subject, f"only a sample of {sample.checked:,} of {total:,} was read")
     return sample
 

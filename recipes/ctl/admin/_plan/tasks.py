@@ -8,7 +8,6 @@ from recipes._base._kvctl_command import kvctl_command
 from recipes._core.live_scan import live_scan
 from recipes.client.client import Client
 from recipes.client.types import KeyValue
-from recipes.console.formatting import many
 from recipes.ctl.admin._plan.findings import Finding, Plan
 from recipes.ctl.admin._plan.sample import check_sample
 from recipes.jobs.queue.keys import CLAIMS, DELAYED, READY, id_in, is_parked, queue_base
@@ -23,7 +22,7 @@ async def check_jobs(plan: Plan, client: Client, task: str, decode: Callable[[by
     jobs = _waiting_jobs(client, task)
     sample = await check_sample(plan, client, f"the jobs of task {task!r}", jobs, lambda item: decode(item.value))
     if sample.invalid:
-        share = f"{sample.invalid:,} of {many(sample.checked, 'waiting job')}"
+        share = f"{sample.invalid:,} of {sample.counted('waiting job')}"
         effect = f"it cannot run {share} ({sample.error}), and would eventually dead-letter them"
         remedy = f"{_ACCEPT}, or let the old release finish them. To list the jobs:"
         command = kvctl_command("queue jobs", task, namespace=client.namespace)
@@ -39,7 +38,7 @@ async def check_schedules(plan: Plan, client: Client, task: str, decode: Callabl
     schedules = live_scan(client, schedules_base(task) + NAMED, None, keys_only=True)
     sample = await check_sample(plan, client, f"the schedules of task {task!r}", schedules, validate)
     if sample.invalid:
-        share = f"{sample.invalid:,} of {many(sample.checked, 'stored schedule')}"
+        share = f"{sample.invalid:,} of {sample.counted('stored schedule')}"
         effect = f"it would dead-letter every job of {share} ({sample.error})"
         remedy = f"{_ACCEPT}, or store the schedules again with new arguments. To list them:"
         command = kvctl_command("cron", namespace=client.namespace)

@@ -115,6 +115,7 @@ async def test_large_backlog_is_sampled_beyond_its_head(site, monkeypatch):
     assert 0 < (await site.plan(worker(site), code=7))["jobs_invalid"]["count"] < 25
     _, text, _ = await site.kvctl("plan", TARGET)
     assert "only a sample of 25 of 80 was read" in text
+    assert "of a sample of 25 waiting jobs" in text
     assert "[2J" in text
     assert "\x1b" not in text
 
