@@ -93,6 +93,7 @@ subtrees:
         entries:
           - file: how-to/shut-down-and-deploy
       - file: how-to/change-a-running-system
+      - file: how-to/plan-a-deploy
       - file: explanation/failures
       - file: how-to/trace-and-monitor-services
         title: Traces, metrics and logs
