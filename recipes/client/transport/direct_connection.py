@@ -67,8 +67,11 @@ class _Transport:
         except OSError as error:
             self.close(_from_socket(error))
 
+    def is_closing(self) -> bool:
+        return self.socket.fileno() < 0
+
     def close(self, error: Exception | None = None) -> None:
-        if self.reader is not None and self.socket.fileno() >= 0:
+        if self.reader is not None and not self.is_closing():
             self.reader.remove_reader(self.socket)
         self.socket.close()
         if (lost := self._lost()) is not None:
