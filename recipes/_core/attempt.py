@@ -165,7 +165,12 @@ class Attempt(Generic[T]):
             self._watch_thread()
         else:
             self._run_on_loop(self._call_async(self._handler.function, self.item))
-            self._start_timeout()
+            self._watch_duration()
+
+    def _watch_duration(self) -> None:
+        if self._runner.long_calls is not None:
+            self._runner.long_calls.started(self)
+        self._start_timeout()
 
     def _start_timeout(self) -> None:
         if self._handler.timeout is not None:
@@ -225,7 +230,7 @@ class Attempt(Generic[T]):
 
     def _watch_thread(self) -> None:
         self._runner.activity.running += 1
-        self._start_timeout()
+        self._watch_duration()
 
     def _call_blocking(self) -> object:
         self._begin()
@@ -267,6 +272,25 @@ class Attempt(Generic[T]):
         self._thread = None
         self._runner.activity.end()
         return call
+
+    # a long call
+
+    @property
+    def running_since(self) -> float | None:
+        """When the function began, on the monotonic clock, or None if it has not."""
+        return self._began_at or None
+
+    @property
+    def timeout(self) -> float | None:
+        """The handler's timeout."""
+        return self._handler.timeout
+
+    def became_long(self, seconds: float, allowed_seconds: float) -> None:
+        """React to a function that has run for ``seconds``, and will be overdue after ``allowed_seconds`` in total."""
+
+    def way_out(self) -> str:
+        """Say how an operator gets past this call."""
+        return "restart the process"
 
     # stopping
 
@@ -328,6 +352,10 @@ class Attempt(Generic[T]):
             return
         failure = self._failure(error)
         self._has_ended = True
+        if (long_calls := self._runner.long_calls) is not None:
+            if failure is None and self._signal.has_begun:
+                long_calls.succeeded(now() - self._began_at)
+            long_calls.ended(self)
         self._leave_task()
         while self._clean_ups:
             self._clean_ups.pop()()

@@ -14,6 +14,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from recipes._base.instruments import tracer
 from recipes._base.loggers import get_logger
+from recipes._core._long_calls import LongCalls
 from recipes._core.crash_isolation import Suspicion, process_isolation
 from recipes._core.dispatcher import Dispatched, Dispatcher, Lane
 from recipes._core.prefetch_policy import PrefetchPolicy
@@ -43,17 +44,26 @@ class Runner(Generic[A]):
 
     Attributes:
         changed: Set when the lane may want something else.
+        long_calls: Reports the calls that run for unusually long. The drain closes it.
         context: What each attempt's context is a copy of.
         allows_followers: Whether a thread may call the next prefetched job itself. A span has to begin on the loop, and
             a greenlet that is interrupted between two jobs would lose the second.
     """
 
-    def __init__(self, dispatcher: Dispatcher, concurrency: int, policy: PrefetchPolicy | None = None) -> None:
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        concurrency: int,
+        policy: PrefetchPolicy | None = None,
+        *,
+        long_calls: LongCalls | None = None,
+    ) -> None:
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
         policy = policy or PrefetchPolicy(0, concurrency, max_tries=1)
         self.isolation = process_isolation()
         self.lane: Lane[A] = Lane(dispatcher, self.isolation, self, concurrency, policy)
+        self.long_calls = long_calls
         self.loop = asyncio.get_running_loop()
         self.changed = asyncio.Event()
         self.context = copy_context()
@@ -140,6 +150,13 @@ class Runner(Generic[A]):
 
     async def drain(self, seconds: float) -> None:
         """Wait for the running attempts. Then, or at a cancellation, stop those that are left and wait for them."""
+        try:
+            await self._drain(seconds)
+        finally:
+            if self.long_calls is not None:
+                self.long_calls.close()
+
+    async def _drain(self, seconds: float) -> None:
         self._is_draining = True
         self.lane.unreserve()
         if not self.lane.running:

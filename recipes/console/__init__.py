@@ -9,7 +9,7 @@ so rendering a page never delays the cluster.
 - ``pages`` has the views and form actions: functions from a :class:`~recipes.console.request_context.RequestContext` to
   a :class:`~recipes.console.request_context.Page`;
 - ``live_updates`` re-renders open pages when their data changes;
-- ``monitor`` polls the members; ``cluster_alerts`` and ``recipe_alerts`` decide what needs attention;
+- ``recipe_alerts`` summarizes the namespaces; the alerts themselves come from :mod:`recipes.inventory._alerts`;
 - ``formatting``, ``urls`` and ``charts`` are presentation helpers.
 
 Pages are rendered on the server. Regions marked with ``{% apply region("name") %}`` are pushed again when they change,

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
-from recipes.console.monitor import Monitor
 from recipes.console.urls import Argument, Query, address
+from recipes.inventory._alerts.monitor import Monitor
 
 if TYPE_CHECKING:
     from recipes.console.sessions import UserSession

@@ -11,9 +11,9 @@ from tornado.netutil import bind_sockets
 
 from kvserver.system.tcp import configure_tcp
 from recipes.console.application import make_application
-from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.sessions import SessionStore
+from recipes.inventory._alerts.connection import Connection
 
 REQUEST_BYTES_MAX = 8 * 1024 * 1024
 """Fits a form with the largest value that the servers accept, URL-encoded."""

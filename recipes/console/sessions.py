@@ -13,10 +13,10 @@ from collections.abc import Sequence
 from kvserver.proto import rpc_pb2
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
-from recipes.console.connection import Connection
-from recipes.console.monitor import Monitor
 from recipes.console.on_demand_catalog import OnDemandCatalog
 from recipes.console.options import Options
+from recipes.inventory._alerts.connection import Connection
+from recipes.inventory._alerts.monitor import Monitor
 
 IDLE_SECONDS_MAX = 12 * 3600.0
 """Sessions expire after this long without a request."""

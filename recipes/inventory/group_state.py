@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from recipes.inventory.consumer_lag import Lag, Shard, ShardRecord
+from recipes.pubsub.consumer_group.offsets import LongCall
 
 STALLED_SECONDS = 60.0
 """How long messages must have waited, in shards without a commit, before their group is stalled."""
@@ -27,12 +28,14 @@ class ShardBacklog(NamedTuple):
         committed: The revision of its last commit, or else of the group's first start.
         is_retrying: Whether one of them has failed.
         retry_at: When its last waiting retry is due, in Unix time, or 0.
+        long_call: The oldest long call of its owner.
     """
 
     lag: Lag
     committed: int
     is_retrying: bool
     retry_at: float
+    long_call: LongCall | None = None
 
 
 class GroupState(NamedTuple):
@@ -83,21 +86,22 @@ def group_state(
         name = RETRYING
     else:
         name = BEHIND if behind else OK
-    oldest_seconds = max((age(shard.lag.oldest) for shard in shards), default=None)
+    oldest_seconds = max((age(shard.lag.oldest) for shard in shards if shard.lag.messages), default=None)
     return GroupState(name, sum(shard.lag.messages for shard in shards), oldest_seconds)
 
 
 def dated_revisions(shards: Iterable[ShardBacklog]) -> list[int]:
     """Return the revisions whose times :func:`group_state` needs."""
-    return sorted({revision for shard in shards for revision in (shard.lag.oldest, shard.committed)})
+    return sorted({revision for shard in shards for revision in (shard.lag.oldest, shard.committed)} - {0})
 
 
 def shard_backlogs(records: Mapping[Shard, ShardRecord], lags: Mapping[Shard, Lag]) -> dict[str, list[ShardBacklog]]:
     """Return the shards with waiting messages, for each group in ``lags``."""
     found: dict[str, list[ShardBacklog]] = {shard.group: [] for shard in lags}
     for shard, lag in lags.items():
-        if lag.messages:
-            progress, committed = records[shard]
+        progress, committed = records[shard]
+        # The owner still has a failing or running message in memory after retention has deleted it.
+        if lag.messages or progress.tries or progress.long_call is not None:
             retry_at = max(progress.due.values(), default=0.0)
-            found[shard.group].append(ShardBacklog(lag, committed, bool(progress.tries), retry_at))
+            found[shard.group].append(ShardBacklog(lag, committed, bool(progress.tries), retry_at, progress.long_call))
     return found

@@ -19,9 +19,10 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 
 from kvserver.proto import kv_pb2, rpc_pb2
+from kvserver.proto.conventions import EVERY_KEY
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
-from recipes.client.key_ranges import to_bytes, to_text
+from recipes.client.key_ranges import resolve, to_bytes, to_text
 from recipes.client.retry import Retry
 from recipes.client.transport.watch import WatchSink, WatchSpec
 from recipes.client.types import KeyValue
@@ -124,13 +125,38 @@ class LiveCatalog(WatchSink):
         """
         await _check_access(self._client, self._ranges)
 
-    async def _follow(self) -> None:
+    def covers(self, prefix: str) -> bool:
+        """Return whether all keys with a prefix are tracked."""
+        first, last = resolve(b"", prefix, prefix=True)
+        ends = [end for key, end in self._ranges if key <= first]
+        return EVERY_KEY in ends or (last != EVERY_KEY and any(last <= end for end in ends))
+
+    async def load(self) -> None:
+        """Fill the catalog once, without a watch.
+
+        Raises:
+            ClientError: Permission is denied, or the cluster is unreachable.
+        """
+        try:
+            while self.problem:
+                with suppress(CompactedError):  # the next scan reads a newer revision
+                    await self._read_all()
+                    self.problem = ""
+        finally:
+            self.tried.set()
+
+    async def _read_all(self) -> list[int]:
+        """List and count; return the revision at which each range was listed."""
         self._ranges = await self._readable_ranges()
         revisions = await self._list()
         self._changed = {*self.refused, *self._find_with_reports()}
         await self._read_refusals()
         await self._count(self.catalog.stale(time.time()))
         await asyncio.gather(*map(self._read_history, self.catalog.all(RecipeKind.QUEUE)))
+        return revisions
+
+    async def _follow(self) -> None:
+        revisions = await self._read_all()
         self._error = None
         with ExitStack() as stack:
             watches = self._client._core.watches

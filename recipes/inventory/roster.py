@@ -86,6 +86,13 @@ class Roster:
         are_complete = [self._declared[key][1] for key in in_use if service_in(key) == service]
         return Absence(service, owner.pool, is_removed=bool(are_complete) and all(are_complete))
 
+    def service_of_group(self, topic: str, group: str) -> str:
+        """Return the service that declares a consumer group, or "" if none is known."""
+        for key, (handlers, _) in self._declared.items():
+            if any((handler.name, handler.group) == (topic, group) for handler in handlers):
+                return service_in(key)
+        return ""
+
     @cached_property
     def _declared(self) -> dict[str, tuple[tuple[HandlerInfo, ...], bool]]:
         return {key: decode_declared(key, value) for key, value in self._lists.items()}

@@ -23,6 +23,7 @@ from recipes.pubsub.consumer_group.layout import start_offset
 from recipes.pubsub.consumer_group.lost_messages import lost_count
 from recipes.pubsub.consumer_group.offsets import Failure, ShardProgress
 from recipes.pubsub.keys import BEGIN, CONSUMER_GROUPS, DEAD_LETTERS, FLOORS, SHARDS, TOPICS, TopicKeys
+from recipes.pubsub.retention_policy import DEFAULT_POLICY, RetentionPolicy
 from recipes.pubsub.subscriber import to_message
 
 
@@ -139,6 +140,12 @@ async def read_topic(client: Client, keys: TopicKeys, groups: Iterable[str] = ()
     )
 
 
+async def read_policy(client: Client, keys: TopicKeys) -> RetentionPolicy:
+    """Return a topic's retention limits."""
+    record = await client.get(keys.policy)
+    return DEFAULT_POLICY if record is None else RetentionPolicy.decode(record.value)
+
+
 async def lost_by_group(client: Client, keys: TopicKeys, groups: Iterable[str]) -> dict[str, int]:
     """Return how many messages each of these consumer groups lost to retention."""
     stored = {group: lost_count(item.value) if (item := await client.get(keys.lost(group))) else 0 for group in groups}
@@ -164,7 +171,7 @@ async def read_groups(client: Client, keys: TopicKeys) -> list[Group]:
     lost = await lost_by_group(client, keys, backlogs)
     groups = []
     for name, waiting in backlogs.items():
-        written = await _write_times(client, keys, waiting)
+        written = await write_times(client, keys, waiting)
         pause = Pause.decode(await client.get(keys.pause(name)))
         state = group_state(
             waiting,
@@ -195,7 +202,7 @@ async def _is_resharding(client: Client, keys: TopicKeys, group: str) -> bool:
         return False
 
 
-async def _write_times(client: Client, keys: TopicKeys, waiting: Sequence[ShardBacklog]) -> dict[int, float]:
+async def write_times(client: Client, keys: TopicKeys, waiting: Sequence[ShardBacklog]) -> dict[int, float]:
     """Return upper bounds of the times that a group's state depends on.
 
     etcd records no times, so there the first message at or after a revision dates it, by its publisher's clock.
@@ -210,6 +217,9 @@ async def _write_times(client: Client, keys: TopicKeys, waiting: Sequence[ShardB
         published_at = None if found.first is None else to_message(keys, found.first).published_at
         if published_at is not None:
             written[revision] = published_at.timestamp()
+    for shard in waiting:
+        if shard.long_call is not None:  # recording a hung call is a commit, which no message may have followed
+            written.setdefault(shard.committed, shard.long_call.since)
     return written
 
 

@@ -18,11 +18,11 @@ import trustme
 from recipes import Service
 from recipes.client.core import Core
 from recipes.client.transport.settings import ChannelConfig, SocketFile
-from recipes.console.connection import Connection
 from recipes.ctl.cli import main
 from recipes.ctl.core import transport
 from recipes.ctl.core.commands import Command
 from recipes.ctl.tree import GLOBAL_FLAGS, build
+from recipes.inventory._alerts.connection import Connection
 from tests.support.processes import NodeProcess, free_port
 
 OFFLINE = {"version", "completion", "options", "help", "embedded status", "embedded stop"} | {

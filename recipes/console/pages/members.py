@@ -8,10 +8,10 @@ from kvserver.proto import rpc_pb2
 from recipes.client.maintenance import Alarm
 from recipes.console.confirmation import ask
 from recipes.console.formatting import count, readable
-from recipes.console.monitor import INTERVAL_SECONDS
 from recipes.console.request_context import Done, Page, RequestContext
 from recipes.console.urls import RequestError
 from recipes.errors import CompactedError
+from recipes.inventory._alerts.monitor import INTERVAL_SECONDS
 
 DEFRAGMENT_SECONDS_MAX = 300.0
 """The timeout for defragmenting one member."""

@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Sequence
 
 from recipes._base.lifecycle import first_of
 from recipes.console import charts
-from recipes.console.cluster_alerts import Alert, alerts, worst_first
-from recipes.console.monitor import INTERVAL_SECONDS, SAMPLES_MAX, MemberState
-from recipes.console.recipe_alerts import NAMESPACES_MAX, recipe_alerts, summary
+from recipes.console.recipe_alerts import NAMESPACES_MAX, summary
 from recipes.console.request_context import Page, RequestContext
-from recipes.errors import ClientError
-from recipes.inventory import space
+from recipes.inventory._alerts.alert_list import list_alerts
+from recipes.inventory._alerts.monitor import INTERVAL_SECONDS, SAMPLES_MAX
 
 EVERY_SECONDS = 0.75
 """The refresh interval. It can be short because the data is in memory."""
@@ -33,16 +29,10 @@ async def show(ctx: RequestContext) -> Page:
 async def _read(ctx: RequestContext) -> Page:
     monitor = ctx.monitor
     monitor.check()
-    readings = await monitor.with_metrics()
-    found = alerts(readings, monitor.alarms, monitor.healing)
-    kept = {}
-    is_looking = False
-    if monitor.leader is not None:
-        found += await _uncompacted(ctx, readings)
-        live = await ctx.session.live.current()
-        found = worst_first((*found, *recipe_alerts(live, ctx.namespace, time.time())))
-        kept = {} if live.problem else summary(live.catalog, ctx.namespace)
-        is_looking = not live.tried.is_set()
+    live = None if monitor.leader is None else await ctx.session.live.current()
+    found = await list_alerts(ctx.kv, monitor, live, ctx.namespace)
+    kept = {} if live is None or live.problem else summary(live.catalog, ctx.namespace)
+    is_looking = live is not None and not live.tried.is_set()
     samples = list(monitor.samples)
     seconds = INTERVAL_SECONDS * SAMPLES_MAX
     changes = charts.rates([(sample.at, sample.revision) for sample in samples])
@@ -67,20 +57,3 @@ async def _read(ctx: RequestContext) -> Page:
         "sizes": charts.line(sizes, seconds),
     }
     return Page("overview.html", "Overview", values, every=EVERY_SECONDS)
-
-
-async def _uncompacted(ctx: RequestContext, readings: Sequence[MemberState]) -> list[Alert]:
-    """Return an alert if the history is never compacted, which depends on the leader's settings."""
-    for reading in readings:
-        if (status := reading.status) is None or not status.is_leader:
-            continue
-        used = status.db_size_in_use_bytes
-        quota = status.db_size_quota_bytes
-        report = reading.metrics.space
-        if revision := space.overdue_revision(status.revision, used, quota, report, raft_index=status.raft_index):
-            try:
-                await ctx.kv.range("health", revision=revision, count_only=True, serializable=True)
-            except ClientError:  # compacted, or permission denied
-                break
-            return [Alert("warn", space.NEVER_COMPACTED, space.COMPACTION_ADVICE, "/members")]
-    return []

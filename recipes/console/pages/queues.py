@@ -9,11 +9,11 @@ from recipes.console.confirmation import ask
 from recipes.console.formatting import many, readable
 from recipes.console.pages.jobs import valid_arguments, with_previews
 from recipes.console.pagination import cursor_pager, paged
-from recipes.console.queue_causes import causes, last_error, retrying
 from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Done, Page, RequestContext
 from recipes.console.revision_ages import ages
 from recipes.console.urls import RequestError
+from recipes.inventory._alerts.queue_causes import causes, last_error, retrying
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.leases import lease_ttls
 from recipes.inventory.queue_activity import read_states

@@ -7,14 +7,15 @@ import asyncio
 from recipes.console import values
 from recipes.console.confirmation import ask
 from recipes.console.formatting import many, readable
-from recipes.console.group_causes import group_cause, oldest_age
 from recipes.console.pages.configurations import who
 from recipes.console.pages.jobs import valid_arguments
 from recipes.console.pagination import paged
 from recipes.console.recipe_alerts import elsewhere
 from recipes.console.request_context import Done, Page, RequestContext, WatchTarget
+from recipes.inventory._alerts.group_causes import group_cause, oldest_age, retention_notice
+from recipes.inventory.access import if_permitted
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.topics import read_groups, read_topic, topic_names
+from recipes.inventory.topics import read_groups, read_policy, read_topic, topic_names
 from recipes.pubsub.consumer_group._steering import outdated_members, pause_group, resume_group, skip_message
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
 from recipes.pubsub.keys import CONSUMER_GROUPS, TOPICS, TopicKeys
@@ -76,6 +77,8 @@ async def change(ctx: RequestContext) -> Done | Page:
         if ctx.form.text("do") == "pause":
             await pause_group(ctx.recipes, keys, group, who(ctx))
             text = f"Paused {group}."
+            if (policy := await if_permitted(read_policy(ctx.recipes, keys), None)) is not None:
+                text += f" {retention_notice(policy)}"
         elif ctx.form.text("do") == "resume":
             await resume_group(ctx.recipes, keys, group)
             text = f"Resumed {group}."

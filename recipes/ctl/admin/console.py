@@ -14,12 +14,12 @@ from dataclasses import replace
 
 from kvserver.system.bounded_input import read_file
 from kvserver.system.processes import on_stop_signals, run_server_loop
-from recipes.console.connection import Connection
 from recipes.console.options import Options, parse_listen
 from recipes.console.server import Console
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.ctl.core.settings import http_tls_context
+from recipes.inventory._alerts.connection import Connection
 
 
 def run(invocation: Invocation) -> None:

@@ -14,10 +14,10 @@ from kvserver.metrics import CONTENT_TYPE
 from kvserver.system.processes import on_stop_signals, run_server_loop
 from kvserver.system.tcp import configure_tcp
 from recipes.client.key_ranges import to_bytes
-from recipes.console.connection import Connection
 from recipes.ctl.admin.console import cannot_listen, connection_of, listen_address
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
+from recipes.inventory._alerts.connection import Connection
 from recipes.inventory.live_catalog import LiveCatalog
 from recipes.inventory.metrics import RecipeCollector
 

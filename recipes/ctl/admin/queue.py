@@ -8,12 +8,12 @@ from kvserver.system.textfile import readable
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.console.formatting import length, many, size
-from recipes.console.queue_causes import causes, last_error
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
+from recipes.inventory._alerts.queue_causes import causes, last_error
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.queue_activity import read_states
 from recipes.inventory.queue_state import QueueState

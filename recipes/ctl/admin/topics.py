@@ -11,15 +11,16 @@ from kvserver.system.textfile import readable
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.console.formatting import many
-from recipes.console.group_causes import oldest_age
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.gotext import parse_duration
 from recipes.ctl.core.invocation import Invocation
+from recipes.inventory._alerts.group_causes import describe_call, oldest_age, retention_notice
+from recipes.inventory.access import if_permitted
 from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.topics import Group, read_groups, topics
+from recipes.inventory.topics import Group, read_groups, read_policy, topics
 from recipes.operations.undelete.revision_times import parse_moment
 from recipes.pubsub.consumer_group._steering import Skipped, outdated_members, pause_group, resume_group, skip_message
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
@@ -113,9 +114,12 @@ def pause(invocation: Invocation) -> None:
 
     async def write(client: Client) -> None:
         await _warn_of_outdated_members(invocation, client, name, group)
+        policy = await if_permitted(read_policy(client, TopicKeys(name)), None)
         earlier = await pause_group(client, TopicKeys(name), group)
         text = "paused" if earlier is None else f"already {earlier.description}"
         _report(invocation, text, paused=True, changed=earlier is None)
+        if policy is not None and invocation.printer().name != "json":
+            invocation.eprint(retention_notice(policy))
 
     connected(invocation, write)
 
@@ -144,12 +148,18 @@ def skip(invocation: Invocation) -> None:
 
 
 async def _skip_candidates(name: str, group: str, client: Client) -> str:
-    """Name the messages that may be stuck. One whose handler hangs has not failed, so it is the oldest of a shard."""
-    await existing_layout(client, TopicKeys(name), group)
+    """Name the messages that may be stuck. The call that has run for the longest time comes first."""
+    layout = await existing_layout(client, TopicKeys(name), group)
     shards = [shard for one in await read_groups(client, TopicKeys(name)) if one.name == group for shard in one.shards]
     failing = " ".join(shard.failure.id for shard in shards if shard.failure is not None)
+    calls = [shard.long_call for shard in layout.shards if shard.long_call is not None]
+    if calls and layout.is_claimed:
+        running = ", ".join(describe_call(call, time.time()) for call in sorted(calls, key=lambda call: call.since))
+        return readable(f"; running: {running}; failing: {failing or 'none'}")
+    # Iterators and the members of earlier releases do not record their calls.
     oldest = " ".join(map(str, sorted(shard.oldest for shard in shards if shard.oldest)))
-    return readable(f"; failing: {failing or 'none'}; the oldest waiting offset of each shard: {oldest or 'none'}")
+    waiting = f"{oldest} (these messages may be healthy)" if oldest else "none"
+    return readable(f"; failing: {failing or 'none'}; the oldest waiting offset of each shard: {waiting}")
 
 
 async def _warn_of_outdated_members(invocation: Invocation, client: Client, name: str, group: str) -> None:

@@ -325,7 +325,7 @@ def recipe_commands() -> tuple[Command, ...]:
         ),
         Command(
             "problems [service]",
-            "Lists what does not work in the processes of services, with the cause and the remedy",
+            "Lists what does not work in the applications and the cluster, with the cause and the remedy",
             "recipes.ctl.admin.problems:run",
             flags=(_NAMESPACE,),
             group=APPLICATION,

@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Any, Literal, Self, TypeAlias
 
 from recipes._base.lifecycle import first_of, start_detached
+from recipes._core._long_calls import LongCalls
 from recipes._core.crash_isolation import Suspicion
 from recipes._core.handler_runner import Runner
 from recipes._core.host import Host
@@ -99,11 +100,17 @@ class HandlerWorker(Worker):
     """
 
     def __init__(
-        self, overlap: Overlap, host: Host, list_name: str, workers: WorkerList, start: Callable[[Run, Suspicion], None]
+        self,
+        overlap: Overlap,
+        host: Host,
+        list_name: str,
+        workers: WorkerList,
+        start: Callable[[Run, Suspicion], None],
+        long_calls: LongCalls | None = None,
     ) -> None:
         super().__init__(overlap, host, list_name)
         self.changed = workers.changed
-        self.runner: Runner[Any] = Runner(host.dispatcher, RUNS_MAX)
+        self.runner: Runner[Any] = Runner(host.dispatcher, RUNS_MAX, long_calls=long_calls)
         self._start_run = start
         self._list = workers
         self._suspicion = Suspicion.NONE

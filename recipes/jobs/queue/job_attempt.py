@@ -8,6 +8,7 @@ from functools import partial
 from itertools import groupby
 from typing import Any
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes._core.attempt import Attempt, Handler
 from recipes._core.handler_runner import Runner
 from recipes._core.stop_signal import StopReason
@@ -82,6 +83,13 @@ class JobAttempt(Attempt[Job]):
     def discard(self) -> None:
         """Forget an attempt that never started."""
         self.item._forget()
+
+    def way_out(self) -> str:
+        store = self.claimer.store
+        command = kvctl_command("queue cancel", store.name, self.item.id, namespace=store.client.namespace)
+        if self._thread is not None:  # a thread cannot be cancelled, and keeps its slot
+            return f"restart the process, which retries the job unless you cancel it first: {command}"
+        return f"cancel the job: {command}"
 
     def __str__(self) -> str:
         return self.item._what

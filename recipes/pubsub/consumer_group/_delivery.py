@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import cached_property
 from types import TracebackType
 from typing import Any, TypeVar
 
+from recipes._base._kvctl_command import kvctl_command
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.loggers import get_logger
@@ -21,6 +23,7 @@ from recipes.client.cancellation import closing
 from recipes.client.txn import Compare
 from recipes.errors import RecipeError, SessionLostError
 from recipes.pubsub.consumer_group._overdue_call import OverdueCall
+from recipes.pubsub.consumer_group.offsets import LongCall
 from recipes.pubsub.consumer_group.shard import Shard
 from recipes.pubsub.subscriber import Message
 
@@ -191,6 +194,26 @@ class GroupAttempt(Attempt[T]):
 
     def withdraw(self) -> None:
         """Do nothing: only a prefetched attempt waits before it starts."""
+
+    def became_long(self, seconds: float, allowed_seconds: float) -> None:
+        """Name the call in a shard's record, where ``kvctl topics skip`` and the alerts find it."""
+        if not (parts := self._unsettled()):
+            return
+        shard, messages = next(iter(parts.items()))
+        since = time.time() - seconds
+        call = LongCall(
+            messages[0].id, sum(map(len, parts.values())), round(since, 3), round(since + allowed_seconds, 3)
+        )
+        self._clean_ups.append(shard.record_long_call(call))
+
+    def way_out(self) -> str:
+        parts = self._unsettled()
+        if not parts or not self._is_alone:  # any message of a batch may be the cause
+            return super().way_out()
+        [(shard, [message])] = parts.items()
+        settings = shard.settings
+        names = (settings.keys.name, settings.group, message.id)
+        return f"dead-letter the message: {kvctl_command('topics skip', *names, namespace=settings.client.namespace)}"
 
     def stop(self, reason: StopReason) -> None:
         self._is_drained |= reason is StopReason.DRAIN

@@ -121,8 +121,9 @@ async def _waiting_message(client: Client, layout: Layout, which: str) -> tuple[
     messages = [to_message(keys, item) for item in unhandled_among(keys, layout.shards, list(found.range(0)))]
     messages += map(DeadLetters(client, keys, layout.group).revived, found.range(1))
     matches = {message.id: message.offset for message in messages if which in (message.id, str(message.offset))}
-    if not matches and any(which in shard.tries for shard in layout.shards):
-        return which, 0  # retention has deleted it, but its shard's owner still retries it from memory
+    running = [shard.long_call.id for shard in layout.shards if shard.long_call is not None]
+    if not matches and (which in running or any(which in shard.tries for shard in layout.shards)):
+        return which, 0  # retention has deleted it, but its shard's owner still has it in memory
     if not matches:
         raise RecipeError(
             f"group {layout.group!r} of topic {keys.name!r} is not waiting for a message {which}: it is handled, "

@@ -31,7 +31,7 @@ from recipes.primitives.partitioner.partitioner import Partition
 from recipes.pubsub.consumer_group.backlog import Backlog, PendingLetter
 from recipes.pubsub.consumer_group.dead_letters import LETTER_BYTES_MAX, REASON_CHARACTERS_MAX, DeadLetters
 from recipes.pubsub.consumer_group.lost_messages import count_handled_late
-from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.consumer_group.offsets import LongCall, ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import Message
 
@@ -67,6 +67,7 @@ class Committer:
         revision: The mod revision of the record, or 0 if it does not exist.
         revived_deleted_at: The revision of the last commit that deleted a revived message.
         is_dirty: Whether the backlog has changed since the last commit began. The shard sets it.
+        long_calls: The long calls that are running, oldest first. The shard maintains the list.
     """
 
     def __init__(
@@ -82,6 +83,7 @@ class Committer:
         self.revision = revision
         self.revived_deleted_at = 0
         self.is_dirty = False
+        self.long_calls: list[LongCall] = []
         self._client = client
         self._keys = keys
         self._group = group
@@ -201,6 +203,8 @@ class Committer:
         while True:
             progress = self._backlog.progress(owner)
             settled = len(self._backlog.settled)
+            if self.long_calls and has_details:
+                progress = replace(progress, long_call=self.long_calls[0])
             if not has_details:
                 progress = replace(progress, due={}, done={})
             if not has_counts:

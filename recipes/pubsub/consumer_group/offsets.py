@@ -63,6 +63,28 @@ class Failure(NamedTuple):
     traceback: str
 
 
+class LongCall(NamedTuple):
+    """A call of the handler that has been running for a while. The times are Unix times, by its member's clock.
+
+    Attributes:
+        id: Its message, or one message of its batch.
+        messages: How many messages it has.
+        since: When it began.
+        overdue_at: From when on it is unusually long for its handler.
+    """
+
+    id: str
+    messages: int
+    since: float
+    overdue_at: float
+
+    @classmethod
+    def decode(cls, fields: Sequence[str | float]) -> LongCall:
+        """Parse the field of a record."""
+        message_id, messages, since, overdue_at, *_ = fields
+        return cls(str(message_id), int(messages), float(since), float(overdue_at))
+
+
 @dataclass(frozen=True, slots=True)
 class ShardProgress:
     """The committed record of a shard.
@@ -81,6 +103,7 @@ class ShardProgress:
         done: The ids of the settled messages in the revisions of ``left``, by revision.
         obeys_controls: Whether the owner obeys a pause and a skip.
         split: By message id, the largest batch for the message if the owner dies.
+        long_call: The owner's oldest long call. It is only for diagnosis, and earlier releases ignore it.
     """
 
     offset: int
@@ -96,6 +119,7 @@ class ShardProgress:
     done: Mapping[int, Collection[str]] = field(default_factory=lambda: MappingProxyType({}))
     obeys_controls: bool = False
     split: Mapping[str, int] = field(default_factory=lambda: MappingProxyType({}))
+    long_call: LongCall | None = None
 
     @property
     def reached(self) -> int:
@@ -128,6 +152,8 @@ class ShardProgress:
         if self.owner:
             record["owner"] = self.owner
             record["ahead"] = self.ahead
+        if self.owner and self.long_call is not None:
+            record["long_call"] = self.long_call
         if self.obeys_controls:
             record["controls"] = 1
         if self.left:
@@ -210,6 +236,7 @@ class ShardProgress:
                 done,
                 "controls" in parsed,
                 split,
+                LongCall.decode(parsed["long_call"]) if "long_call" in parsed else None,
             )
         except (KeyError, TypeError, AttributeError, StopIteration) as error:
             raise ValueError(f"invalid consumer group offsets: {record[:80]!r} ({error!r})") from error

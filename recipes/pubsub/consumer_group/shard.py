@@ -42,7 +42,7 @@ from recipes.pubsub.consumer_group.committer import Committer, convert_due_times
 from recipes.pubsub.consumer_group.dead_letters import DeadLetters
 from recipes.pubsub.consumer_group.layout import start_offset
 from recipes.pubsub.consumer_group.loss_report import LossReport
-from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.consumer_group.offsets import LongCall, ShardProgress
 from recipes.pubsub.consumer_group.stall_report import StallReport
 from recipes.pubsub.keys import BEGIN, TopicKeys
 from recipes.pubsub.subscriber import Message, Subscriber, publication_order
@@ -228,7 +228,9 @@ class Shard:
                 self._fetch = None
             if self._fetch is None and backlog.is_full:
                 self._subscriber._suspend()
+                self.settings.losses.suspend(self._span, self._subscriber.position)
             elif self._fetch is None:
+                self.settings.losses.resume(self._span)
                 self._fetch = self._start(self._fetch_batch())
 
             # 2. Deliver. The member calls take() for each free slot, and done() or failed() after the handler.
@@ -376,6 +378,17 @@ class Shard:
         self._attempts.remove(attempt)
         if not self.is_working:
             self._settled.notify_all()
+
+    def record_long_call(self, call: LongCall) -> Callable[[], None]:
+        """Commit that a call is running. Return a function that undoes this."""
+        self._committer.long_calls.append(call)
+        self._has_changed()
+
+        def remove() -> None:
+            self._committer.long_calls.remove(call)
+            self._has_changed()
+
+        return remove
 
     def tries(self, message: Message) -> int:
         """Return the number of failed attempts of a message."""
@@ -570,6 +583,7 @@ class Shard:
         for task in tasks:
             task.cancel()
         self._stall.close()
+        self.settings.losses.resume(self._span)
         self.settings.failures.forget(self._backlog)
         self._revived_denied.discard()
         await asyncio.gather(*tasks, return_exceptions=True)  # run() raises the error that ended the shard

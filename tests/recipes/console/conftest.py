@@ -7,10 +7,11 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from recipes.console import cluster_alerts, monitor, on_demand_catalog
-from recipes.console.connection import Connection
+from recipes.console import on_demand_catalog
 from recipes.console.options import Options
 from recipes.console.server import Console
+from recipes.inventory._alerts import cluster_alerts, monitor
+from recipes.inventory._alerts.connection import Connection
 from recipes.operations import instance_status
 from tests.recipes.console.form_client import FormClient
 

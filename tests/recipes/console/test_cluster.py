@@ -10,10 +10,10 @@ import pytest_asyncio
 
 from recipes import Client, Put
 from recipes.client.maintenance import DIGEST_BYTES
-from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
 from recipes.errors import CompactedError
+from recipes.inventory._alerts.connection import Connection
 from tests.recipes.console.form_client import FormClient
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess, free_port

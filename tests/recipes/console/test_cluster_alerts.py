@@ -7,8 +7,8 @@ import pytest
 from kvserver.proto.healing_pb2 import ReportResponse
 from recipes.client.cluster import Member
 from recipes.client.maintenance import MemberStatus
-from recipes.console.cluster_alerts import alerts
-from recipes.console.monitor import MemberState
+from recipes.inventory._alerts.cluster_alerts import alerts
+from recipes.inventory._alerts.monitor import MemberState
 
 
 def reading(number: int, leader: int | None, *, is_spare: bool = False) -> MemberState:

@@ -10,10 +10,10 @@ from contextlib import asynccontextmanager
 import pytest
 
 from recipes import Client, ClientError, Topic
-from recipes.console.connection import Connection
 from recipes.console.options import Options
 from recipes.console.server import Console
 from recipes.inventory import backlog, growth, space
+from recipes.inventory._alerts.connection import Connection
 from recipes.inventory.consumer_lag import Lag
 from recipes.inventory.space import NEVER_COMPACTED, SpaceReport, overdue_revision
 from tests.recipes.console.form_client import FormClient
@@ -32,8 +32,8 @@ QUOTA = 4 << 20
 def _low_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backlog, "RETAINED_KEYS_MIN", MANY)
     monkeypatch.setattr(space, "HISTORY_REVISIONS_MIN", MANY)
-    monkeypatch.setattr("recipes.console.monitor.METRICS_SECONDS", 0.2)
-    monkeypatch.setattr("recipes.console.monitor.INTERVAL_SECONDS", 0.2)
+    monkeypatch.setattr("recipes.inventory._alerts.monitor.METRICS_SECONDS", 0.2)
+    monkeypatch.setattr("recipes.inventory._alerts.monitor.INTERVAL_SECONDS", 0.2)
 
 
 async def overview(ann: FormClient, text: str, *, has: bool = True, path: str = "/") -> str:

@@ -9,10 +9,10 @@ from tornado.httpserver import HTTPServer
 
 from recipes.client.cluster import Cluster
 from recipes.console import server
-from recipes.console.connection import Connection
-from recipes.console.monitor import Monitor
 from recipes.console.options import Options
 from recipes.errors import DeadlineExceededError
+from recipes.inventory._alerts.connection import Connection
+from recipes.inventory._alerts.monitor import Monitor
 
 pytestmark = pytest.mark.asyncio
 

@@ -10,10 +10,10 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, Lock, Queue, Registry
-from recipes.console.connection import Connection
 from recipes.console.on_demand_catalog import OnDemandCatalog
 from recipes.console.options import Options
 from recipes.console.server import Console
+from recipes.inventory._alerts.connection import Connection
 from recipes.inventory.key_classifier import RecipeKind
 from tests.recipes.console.form_client import FormClient
 from tests.support.etcd import GenuineEtcd, newest

@@ -69,6 +69,17 @@ def test_kvctl_shows_the_state_of_a_group_and_seeks_it_once_it_has_stopped(endpo
         assert "typo" in topics("seek", "orders", "typo", "oldest", code=1)
 
 
+def test_group_is_retrying_while_its_failing_message_is_only_in_memory(endpoint, namespace):
+    with Client(endpoint, namespace=namespace, timeout=60) as kv:
+        topic = Topic(kv, "orders")
+        topic.publish("a")
+        with topic.consume("billing", shards=1) as member:
+            member.next(timeout=60).nack("no table", delay=3600)
+            kv.delete("topics/orders/", prefix=True)  # as an expiry does
+            [row] = json.loads(kvctl(endpoint, "topics", "orders", "-w", "json", "--namespace", namespace)[0])
+    assert (row["waiting"], row["failing"], row["state"], row["oldest_seconds"]) == (0, 1, "retrying", None)
+
+
 def test_kvctl_pauses_skips_and_lists_dead_letters_and_rejects_a_misspelled_group(endpoint, namespace):
     def topics(*words, code=0):
         return "".join(kvctl(endpoint, "topics", *words, "--namespace", namespace, code=code))
@@ -79,7 +90,9 @@ def test_kvctl_pauses_skips_and_lists_dead_letters_and_rejects_a_misspelled_grou
         with topic.consume("billing", shards=1) as member:
             for _ in range(2):
                 member.next(timeout=60).reject()
-            assert topics("pause", "orders", "billing") == "orders, billing: paused\n"
+            output, notice = kvctl(endpoint, "topics", "pause", "orders", "billing", "--namespace", namespace)
+            assert output == "orders, billing: paused\n"
+            assert "keeps a message until it is not among the newest 100,000" in notice
             assert "already paused since" in topics("pause", "orders", "billing")
             assert json.loads(topics("orders", "-w", "json"))[0]["state"] == "paused"
             assert f"offset of each shard: {offsets[2]}" in topics("skip", "orders", "billing", code=128)

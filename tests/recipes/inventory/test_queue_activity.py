@@ -11,9 +11,9 @@ import pytest
 
 from recipes import Client, Queue, QueueStats, Service
 from recipes.client.txn import Put
-from recipes.console.queue_causes import retrying
-from recipes.console.recipe_alerts import recipe_alerts
 from recipes.inventory import queue_retries, queue_state, queues
+from recipes.inventory._alerts.queue_causes import retrying
+from recipes.inventory._alerts.recipe_alerts import recipe_alerts
 from recipes.inventory.queue_activity import read_states, states_in
 from tests.recipes.ctl.test_admin import Kvctl, kvctl  # noqa: F401
 from tests.recipes.inventory.test_metrics import HOUR, Exported, exported, exporting  # noqa: F401

@@ -1,4 +1,4 @@
-"""Connection settings, from which the console creates per-user and per-member clients."""
+"""Connection settings, from which the console and ``kvctl`` create per-user and per-member clients."""
 
 from __future__ import annotations
 

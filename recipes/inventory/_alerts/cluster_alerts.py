@@ -9,13 +9,17 @@ from typing import Literal
 from kvserver.proto.healing_pb2 import ReportResponse
 from kvserver.security.expiry import URGENT_DAYS, in_words
 from recipes.client.maintenance import MemberStatus
-from recipes.console.formatting import length, many, size
-from recipes.console.monitor import MemberAlarm, MemberState
+from recipes.inventory._alerts.monitor import MemberAlarm, MemberState
+from recipes.inventory._alerts.quantities import length, many, size
 from recipes.inventory.space import SpaceReport
+from recipes.service.problem_record import ProcessProblem
 
 Level = Literal["bad", "warn", "info"]
 _LEVELS: tuple[Level, ...] = ("bad", "warn", "info")
 """Most severe first."""
+
+NOT_CHECKED = "not_checked"
+"""The kind of alert which says that the list may be incomplete."""
 
 QUOTA_SHARE = 0.8
 """The fraction of the quota above which to warn."""
@@ -44,11 +48,16 @@ class Alert:
     """A condition that needs an operator's attention.
 
     Attributes:
-        level: The severity.
+        level: The severity. ``info`` is a note, which a healthy system can have too.
         what: A one-sentence summary.
         advice: The remedy or the consequence.
         page: The path of the page to link to, or "".
         about: The query arguments of that link.
+        kind: An identifier for scripts, such as ``"queue_failing"``.
+        subject: What is affected.
+        namespace: The subject's namespace.
+        service: The service that declares the subject, or "" if none is known.
+        reports: What processes have reported about this condition.
     """
 
     level: Level
@@ -56,6 +65,11 @@ class Alert:
     advice: str
     page: str = ""
     about: Mapping[str, str] = field(default_factory=dict)
+    kind: str = ""
+    subject: str = "cluster"
+    namespace: str = ""
+    service: str = ""
+    reports: tuple[ProcessProblem, ...] = ()
 
 
 def alerts(
@@ -66,7 +80,10 @@ def alerts(
     found = [
         *_members(readings, has_spares=healing.size > 0),
         *_spares(readings, healing),
-        *(Alert("warn", "Self-healing is waiting", f"{reason}.", "/members") for reason in healing.waiting),
+        *(
+            Alert("warn", "Self-healing is waiting", f"{reason}.", "/members", kind="healing_waiting")
+            for reason in healing.waiting
+        ),
         *_alarms(readings, alarms),
         *_budget(readings, alarms),
         *_data(readings),
@@ -98,8 +115,8 @@ def _members(readings: Sequence[MemberState], *, has_spares: bool) -> Iterator[A
     answering = [status for _, status in _statuses(readings)]
     needed = len(voters) // 2 + 1
     if not answering:
-        advice = "Start the members, or check the console's endpoints."
-        yield Alert("bad", "No member responds", advice)
+        advice = "Start the members, or check the endpoints."
+        yield Alert("bad", "No member responds", advice, kind="cluster_unreachable")
         return
     if not any(status.leader_id for status in answering):
         yield Alert(
@@ -107,6 +124,7 @@ def _members(readings: Sequence[MemberState], *, has_spares: bool) -> Iterator[A
             "The cluster has no leader",
             f"Writes are unavailable. {needed} of {len(voters)} members must be running and able to reach each other.",
             "/members",
+            kind="no_leader",
         )
     for reading in silent:
         spare = len(voters) - len(silent) - needed
@@ -116,17 +134,27 @@ def _members(readings: Sequence[MemberState], *, has_spares: bool) -> Iterator[A
             after = "One more failure makes writes unavailable."
         else:
             after = f"The cluster can lose {many(spare, 'more member')}."
-        yield Alert("bad" if spare <= 0 else "warn", f"{_name(reading)} is not responding", f"Restart it. {after}")
+        yield Alert(
+            "bad" if spare <= 0 else "warn",
+            f"{_name(reading)} is not responding",
+            f"Restart it. {after}",
+            kind="member_down",
+        )
     for reading, status in _statuses(readings):
         if status.is_learner and not has_spares:
             advice = "It cannot vote yet. Promote it once it has caught up."
-            yield Alert("info", f"{_name(reading)} is a learner", advice, "/members")
+            yield Alert("info", f"{_name(reading)} is a learner", advice, "/members", kind="member_learner")
     if len({status.version for _, status in _statuses(readings)}) > 1:
         versions = ", ".join(f"{_name(reading)} {status.version}" for reading, status in _statuses(readings))
-        yield Alert("info", "The members have different versions", f"{versions}. Finish the upgrade.")
+        yield Alert(
+            "info", "The members have different versions", f"{versions}. Finish the upgrade.", kind="versions_differ"
+        )
     if len(voters) == 2:
         yield Alert(
-            "info", "Two members provide no fault tolerance", "If either fails, writes are unavailable. Add a third."
+            "info",
+            "Two members provide no fault tolerance",
+            "If either fails, writes are unavailable. Add a third.",
+            kind="two_members",
         )
 
 
@@ -137,10 +165,12 @@ def _spares(readings: Sequence[MemberState], healing: ReportResponse) -> Iterato
             continue
         if reading.status is None:
             advice = "Restart it. Until then it cannot replace a voter."
-            yield Alert("warn", f"The spare {_name(reading)} is not responding", advice, "/members")
+            yield Alert("warn", f"The spare {_name(reading)} is not responding", advice, "/members", kind="spare_down")
         elif is_led and (reading.member.id in healing.silent_seconds or not reading.status.leader_id):
             advice = "Its clients cannot write. Check the network between it and the leader's peer port."
-            yield Alert("warn", f"The spare {_name(reading)} is partitioned", advice, "/members")
+            yield Alert(
+                "warn", f"The spare {_name(reading)} is partitioned", advice, "/members", kind="spare_partitioned"
+            )
 
 
 def _alarms(readings: Sequence[MemberState], alarms: Sequence[MemberAlarm]) -> Iterator[Alert]:
@@ -154,6 +184,7 @@ def _alarms(readings: Sequence[MemberState], alarms: Sequence[MemberAlarm]) -> I
                 "Writes that grow it are rejected; locks, registrations and acknowledgements still work. Delete data, "
                 f"or {_remedy(readings)}: the alarm then clears by itself, unless a client raised it.",
                 "/members",
+                kind="store_full",
             )
         elif alarm.kind == "NOSPACE":
             yield Alert(
@@ -162,6 +193,7 @@ def _alarms(readings: Sequence[MemberState], alarms: Sequence[MemberAlarm]) -> I
                 "All writes are rejected. Delete what is not needed, then compact, defragment each member and disarm "
                 "the alarm (kvctl compaction REVISION, kvctl defrag --cluster, kvctl alarm disarm).",
                 "/members",
+                kind="store_full",
             )
         else:
             yield Alert(
@@ -169,6 +201,7 @@ def _alarms(readings: Sequence[MemberState], alarms: Sequence[MemberAlarm]) -> I
                 f"The data of {name} is inconsistent with the other members",
                 "Remove this member, delete its data directory, and add it again.",
                 "/members",
+                kind="member_corrupt",
             )
 
 
@@ -191,12 +224,13 @@ def _budget(readings: Sequence[MemberState], alarms: Sequence[MemberAlarm]) -> I
     usage = max((report.usage for report in reports), default=0.0)
     if usage > QUOTA_SHARE and not any(alarm.kind == "NOSPACE" for alarm in alarms):
         advice = f"Writes that grow the store will be rejected soon. Delete data, or {_remedy(readings)}."
-        yield Alert("warn", f"Data uses {usage:.0%} of the store's space", advice, "/members")
+        yield Alert("warn", f"Data uses {usage:.0%} of the store's space", advice, "/members", kind="space_low")
     if any(report.pressure_compactions for report in reports):
         yield Alert(
             "info",
             "Old history is being compacted to free space",
             f"This limits undelete and key history. To keep more history, {_remedy(readings)}.",
+            kind="history_shortened",
         )
 
 
@@ -212,6 +246,7 @@ def _data(readings: Sequence[MemberState]) -> Iterator[Alert]:
                 f"{_name(reading)} has used {status.db_size_bytes / quota:.0%} of its space",
                 f"At {size(quota)} it rejects all writes. Compact and defragment, or raise --quota-backend-bytes.",
                 "/members",
+                kind="space_low",
             )
         if report and report.disk_usage > QUOTA_SHARE:
             is_full = report.disk_usage >= 1
@@ -220,6 +255,7 @@ def _data(readings: Sequence[MemberState]) -> Iterator[Alert]:
                 f"The disk of {_name(reading)} is {'full' if is_full else 'nearly full'}",
                 "Free space outside its data directory, or enlarge the volume. The member then recovers by itself.",
                 "/members",
+                kind="disk_space_low",
             )
         free = status.db_size_bytes - status.db_size_in_use_bytes
         if free > FREE_BYTES and free > status.db_size_bytes * FREE_SHARE:
@@ -228,6 +264,7 @@ def _data(readings: Sequence[MemberState]) -> Iterator[Alert]:
                 f"{size(free)} of {_name(reading)}'s file is unused",
                 "Defragment the member to reclaim the disk space.",
                 "/members",
+                kind="member_fragmented",
             )
 
 
@@ -237,10 +274,17 @@ def _pace(readings: Sequence[MemberState]) -> Iterator[Alert]:
         behind = newest - status.raft_applied_index
         if behind > LAG_ENTRIES:
             advice = "It is catching up, or its disk is too slow."
-            yield Alert("warn", f"{_name(reading)} is {many(behind, 'entry', 'entries')} behind", advice)
+            yield Alert(
+                "warn", f"{_name(reading)} is {many(behind, 'entry', 'entries')} behind", advice, kind="member_behind"
+            )
         if reading.response_seconds > SLOW_SECONDS:
             advice = "Its host or the network is overloaded."
-            yield Alert("warn", f"{_name(reading)} takes {length(reading.response_seconds)} to respond", advice)
+            yield Alert(
+                "warn",
+                f"{_name(reading)} takes {length(reading.response_seconds)} to respond",
+                advice,
+                kind="member_slow",
+            )
 
 
 def _backups(readings: Sequence[MemberState]) -> Iterator[Alert]:
@@ -253,21 +297,23 @@ def _backups(readings: Sequence[MemberState]) -> Iterator[Alert]:
         if age > BACKUP_SECONDS:
             if not any(state.has_failed for state in states):
                 advice = "Set --backup-interval to less than a day."
-            yield Alert("warn", f"The last good backup is {length(age)} old", advice)
+            yield Alert("warn", f"The last good backup is {length(age)} old", advice, kind="backup_overdue")
     elif any(state.is_scheduled for state in states):
         if is_due or any(state.has_failed for state in states):
-            yield Alert("warn", "No backup has succeeded yet", advice)
+            yield Alert("warn", "No backup has succeeded yet", advice, kind="backup_overdue")
     elif any(reading.is_embedded for reading in readings):
         advice = "To make one, run 'kvctl snapshot save backup.db'. For regular backups, run that from cron."
-        yield Alert("info", "An embedded store has no automatic backups", advice)
+        yield Alert("info", "An embedded store has no automatic backups", advice, kind="backup_unscheduled")
     elif states and len(states) == len(readings):
         advice = "Start the members with --backup-dir to enable automatic backups."
         if any(state.was_fetched for state in states):
-            yield Alert("info", "Backups are taken externally, so their age is unknown", advice)
+            yield Alert(
+                "info", "Backups are taken externally, so their age is unknown", advice, kind="backup_unscheduled"
+            )
         elif is_due:
-            yield Alert("warn", "The cluster has had no backup for more than a day", advice)
+            yield Alert("warn", "The cluster has had no backup for more than a day", advice, kind="backup_overdue")
         else:
-            yield Alert("info", "Backups are not configured", advice)
+            yield Alert("info", "Backups are not configured", advice, kind="backup_unscheduled")
 
 
 def _certificates(readings: Sequence[MemberState]) -> Iterator[Alert]:
@@ -279,4 +325,5 @@ def _certificates(readings: Sequence[MemberState]) -> Iterator[Alert]:
                 "bad" if days < URGENT_DAYS else "warn",
                 f"A certificate of {_name(reading)} {in_words(days)}",
                 f"New connections fail once it has expired. Renew the certificate in {flags}.",
+                kind="certificate_expiring",
             )

@@ -28,12 +28,12 @@ from recipes.client.retry import is_outage
 from recipes.client.transport.cert_expiry import read_metrics
 from recipes.client.transport.settings import EmbeddedEndpoint, SocketFile
 from recipes.client.transport.tls import Tls
-from recipes.console.connection import Connection
-from recipes.console.member_metrics import MemberMetrics, read_member_metrics
 from recipes.errors import ClientError, RecipeError, UnavailableError
+from recipes.inventory._alerts.connection import Connection
+from recipes.inventory._alerts.member_metrics import MemberMetrics, read_member_metrics
 from recipes.inventory.timeline import Timeline
 
-logger = get_logger(__name__)
+logger = get_logger("recipes.console.monitor")
 
 INTERVAL_SECONDS = 2.0
 RESPONSE_SECONDS_MAX = 1.5
