@@ -22,7 +22,7 @@ COMMANDS = [
 """The arguments of each command. One that takes a service gets ``tests.bench.diagnosis:svc``."""
 
 SIZES = (10_000, 100_000)
-BATCH = 100
+BATCH = 50
 MEMORY_RATIO_MAX = 2.0
 
 # On Linux, the ru_maxrss of a child is at least that of its parent, so the child reads its own peak.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+from functools import partial
 
 from kvserver.system.textfile import readable
 from recipes.client.client import Client
@@ -38,7 +39,7 @@ def run(invocation: Invocation) -> None:
 
 
 def _print_queues(invocation: Invocation) -> None:
-    record = _record if invocation.printer().name == "json" else _row
+    record = _record if invocation.printer().name == "json" else partial(_row, is_terminal=invocation.stdout.isatty())
 
     async def read(client: Client) -> list[Record]:
         states = await read_states(client, await queue_names(client))
@@ -98,12 +99,14 @@ def delete(invocation: Invocation) -> None:
         invocation.line(readable(f"{name}: {many(count, 'dead letter')} discarded"))
 
 
-def _row(name: str, state: QueueState, results: TaskResults) -> Record:
+def _row(name: str, state: QueueState, results: TaskResults, *, is_terminal: bool) -> Record:
     """The table counts each job once, like the console."""
     described = []
     for cause in causes(name, state):
         separator = " " if cause.name == "paused" else ": "
         described.append(cause.name + (separator + cause.detail if cause.detail else ""))
+    if is_terminal and state.retrying and not described:  # scripts may rely on "ok"
+        described = ["retrying"]
     if state.retries.error and not state.is_failing:
         described = [*(described or ["ok"]), f"last error: {last_error(state)}"]
     if results.number:

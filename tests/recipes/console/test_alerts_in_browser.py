@@ -106,7 +106,7 @@ async def break_service(kv, stack, svc):
     await kv.put("config/shop", '{"price": "free"}')
     reporter_of(svc).report("it is dry", "fill it")
     await eventually(are_reported)
-    return {"service_down", "config_rejected", "example"}
+    return {"service_down", "config_rejected", "pump_stopped"}
 
 
 async def test_application_alerts_are_in_both_lists_and_their_commands_work(

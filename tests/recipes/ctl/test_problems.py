@@ -75,7 +75,7 @@ async def on_terminal(endpoint, *arguments):
 
 
 async def test_failing_task_is_listed_under_its_service_with_the_released_types(svc, kv, endpoint, namespace):
-    @svc.task(max_tries=1)
+    @svc.task(max_tries=1, keep=None)
     async def issue() -> None:
         raise LookupError("the table is missing")
 
@@ -90,8 +90,18 @@ async def test_failing_task_is_listed_under_its_service_with_the_released_types(
         await eventually(are_dead)
         await eventually(lambda: read_problems(kv))
         rows, _ = await listed(endpoint, namespace, "billing")
-    assert [row["kind"] for row in rows] == ["example", "queue_failing", "dead_letters"]
+    assert [row["kind"] for row in rows] == ["pump_stopped", "queue_failing", "dead_letters"]
     assert len({tuple((name, type(value)) for name, value in row.items()) for row in rows}) == 1
+
+
+async def test_queue_with_a_waiting_retry_is_not_ok_on_a_terminal(kv, endpoint, namespace, monkeypatch):
+    monkeypatch.setattr("recipes.inventory.queues.WATCH_SECONDS", SECONDS_MAX)
+    queue = Queue(kv, "hooks")
+    await queue.put_many(["fails", "succeeds"])
+    async with queue.consumer(ttl=600) as jobs:
+        await (await jobs.claim()).nack("no answer", delay=3600)
+        await (await jobs.claim()).ack()
+    assert "retrying, last error: no answer" in await on_terminal(endpoint, "queue", "--namespace", namespace)
 
 
 @pytest.mark.parametrize(("inner", "asked", "is_partial"), [("eu/", "", False), ("eu", "eu", True)])
@@ -135,7 +145,7 @@ async def test_outage_is_listed_and_fails_the_command(monkeypatch):
 async def test_hung_message_is_the_only_candidate_and_its_remedy_skips_it(svc, kv, endpoint, namespace, clock):
     handled, hung, release = [], [], threading.Event()
 
-    @svc.subscribe("orders")
+    @svc.subscribe("orders", keep=None)
     def charge(order: str, message: Message) -> None:
         if order == "hangs":
             hung.append(message.id)
@@ -169,7 +179,8 @@ async def test_hung_message_is_the_only_candidate_and_its_remedy_skips_it(svc, k
 
 
 @pytest.mark.parametrize("form", ["task", "cron", "batch"])
-async def test_first_call_is_overdue_eventually(svc, kv, endpoint, clock, form):
+async def test_first_call_is_overdue_eventually(svc, connect, endpoint, clock, form):
+    kv = await connect()
     began = asyncio.Event()
 
     async def hang() -> None:
