@@ -126,8 +126,8 @@ class LiveCatalog(WatchSink):
         await _check_access(self._client, self._ranges)
 
     def covers(self, prefix: str) -> bool:
-        """Return whether all keys with a prefix are tracked."""
-        first, last = resolve(b"", prefix, prefix=True)
+        """Return whether the user may read all keys that have both this prefix and the catalog's."""
+        first, last = resolve(b"", max(to_bytes(prefix), self._prefix, key=len), prefix=True)
         ends = [end for key, end in self._ranges if key <= first]
         return EVERY_KEY in ends or (last != EVERY_KEY and any(last <= end for end in ends))
 

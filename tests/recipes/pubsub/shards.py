@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -212,7 +213,7 @@ class Owner:
             keys=KEYS,
             group="billing",
             letters=DeadLetters(self.network, KEYS, "billing"),
-            losses=SimpleNamespace(check=check, store_was_reset=self.gaps.append),
+            losses=SimpleNamespace(check=check, store_was_reset=self.gaps.append, suspend=Mock(), resume=Mock()),
             count=SimpleNamespace(agree=agree),
             tries=self.tries,
             failures=FailureReport(self.kv, "orders", "billing"),
