@@ -275,6 +275,8 @@ class Monitor:
     def _places(self, member: Member) -> list[str]:
         """Return the URLs to try for a member: the last working one, or else its own followed by the configured
         ones."""
+        if not member.id:  # without the member list, any other endpoint would pass for this one
+            return list(member.client_urls)
         found = self._urls.get(member.id)
         if found:
             return [found]

@@ -6,6 +6,7 @@ import json
 import shlex
 import threading
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -140,6 +141,18 @@ async def test_outage_is_listed_and_fails_the_command(monkeypatch):
     output, notes = await run(endpoint, "problems", "--command-timeout=100ms", code=1)
     assert "No member responds" in output
     assert "The applications were not checked" in notes
+
+
+async def test_dead_endpoint_is_named_although_the_members_cannot_be_listed(node, monkeypatch):
+    monkeypatch.setattr(monitor, "RESPONSE_SECONDS_MAX", 1)
+    monkeypatch.setattr(monitor.Monitor, "_list_members", AsyncMock())
+    with EmbeddedNode() as stopped:
+        dead = stopped.endpoint
+
+    async def is_named():
+        return f"{dead} is not responding" in (await run(f"{node.endpoint},{dead}", "problems", "--namespace=none/"))[0]
+
+    await eventually(is_named)
 
 
 async def test_hung_message_is_the_only_candidate_and_its_remedy_skips_it(svc, kv, endpoint, namespace, clock):
