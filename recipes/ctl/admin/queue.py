@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from kvserver.system.textfile import readable
 from recipes._base._kvctl_command import kvctl_command
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.console.formatting import length, many, size
-from recipes.console.queue_causes import causes, last_error
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
+from recipes.inventory._alerts.queue_causes import causes, last_error
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.queue_activity import read_states
 from recipes.inventory.queue_state import QueueState
@@ -38,7 +40,7 @@ def run(invocation: Invocation) -> None:
 
 
 def _print_queues(invocation: Invocation) -> None:
-    record = _record if invocation.printer().name == "json" else _row
+    record = _record if invocation.printer().name == "json" else partial(_row, is_terminal=invocation.stdout.isatty())
 
     async def read(client: Client) -> list[Record]:
         states = await read_states(client, await queue_names(client))
@@ -100,12 +102,14 @@ def delete(invocation: Invocation) -> None:
         invocation.line(readable(f"{name}: {many(count, 'dead letter')} discarded"))
 
 
-def _row(name: str, state: QueueState, results: TaskResults) -> Record:
+def _row(name: str, state: QueueState, results: TaskResults, *, is_terminal: bool) -> Record:
     """The table counts each job once, like the console."""
     described = []
     for cause in causes(name, state):
         separator = " " if cause.name == "paused" else ": "
         described.append(cause.name + (separator + cause.detail if cause.detail else ""))
+    if is_terminal and state.retrying and not described:  # scripts may rely on "ok"
+        described = ["retrying"]
     if state.retries.error and not state.is_failing:
         described = [*(described or ["ok"]), f"last error: {last_error(state)}"]
     if results.number:
