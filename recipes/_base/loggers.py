@@ -76,7 +76,11 @@ def for_recipe(logger: logging.Logger, recipe: str) -> logging.Logger:
         logger: The records keep its name, and its own level, filters and handlers come first.
         recipe: The recipe's package, such as ``"jobs"``, or ``""`` for none.
     """
-    return _RecipeView(logger, logging.getLogger(f"recipes.{recipe}")) if recipe else logger
+    if not recipe:
+        return logger
+    # The view keeps the methods of a class that the application has installed with ``logging.setLoggerClass``.
+    view: type[_RecipeView] = type("RecipeView", (_RecipeView, type(logger)), {})
+    return view(logger, logging.getLogger(f"recipes.{recipe}"))
 
 
 class _RecipeView(logging.Logger):

@@ -104,6 +104,17 @@ def test_logger_can_hold_back_a_shared_record(collect, monkeypatch, name, settin
     assert not records
 
 
+def test_shared_record_passes_through_the_applications_logger_class(collect):
+    class TenantLogger(logging.Logger):
+        def handle(self, record: logging.LogRecord) -> None:
+            record.tenant = "acme"
+            super().handle(record)
+
+    records = collect("recipes.jobs")
+    for_recipe(TenantLogger(SHARED), "jobs").error("failed")
+    assert [record.tenant for record in records] == ["acme"]
+
+
 def test_recipes_pass_their_name_to_the_shared_parts_that_log():
     parts = {"Expiry", "FileCache", "FunctionMonitor", "Listeners", "Mirror", "Runner", "Stoppable"}
     parts |= {"call_listener", "wait_until"}
