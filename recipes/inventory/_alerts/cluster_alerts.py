@@ -114,6 +114,7 @@ def _members(readings: Sequence[MemberState], *, has_spares: bool) -> Iterator[A
     silent = [reading for reading in voters if reading.status is None]
     answering = [status for _, status in _statuses(readings)]
     needed = len(voters) // 2 + 1
+    spare = len(voters) - len(silent) - needed
     if not answering:
         advice = "Start the members, or check the endpoints."
         yield Alert("bad", "No member responds", advice, kind="cluster_unreachable")
@@ -126,8 +127,17 @@ def _members(readings: Sequence[MemberState], *, has_spares: bool) -> Iterator[A
             "/members",
             kind="no_leader",
         )
+    elif spare < 0 and all(reading.member.id for reading in silent):
+        # A leader steps down without a quorum, so the fault is on the way to the members, as with a forwarded port.
+        yield Alert(
+            "warn",
+            f"{', '.join(map(_name, silent))} cannot be reached from here, although the cluster has a leader",
+            "To check every member, add a reachable address of each to the endpoints.",
+            "/members",
+            kind=NOT_CHECKED,
+        )
+        silent = []
     for reading in silent:
-        spare = len(voters) - len(silent) - needed
         if spare < 0:
             after = "Writes are unavailable without a quorum."
         elif spare == 0:

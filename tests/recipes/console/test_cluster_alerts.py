@@ -1,4 +1,4 @@
-"""What the overview says of spares."""
+"""What the overview says of spares and of unreachable members."""
 
 from __future__ import annotations
 
@@ -32,3 +32,16 @@ def test_console_alerts_when_a_standby_cluster_member_is_unhealthy(
 ) -> None:
     readings = [reading(1, voter), reading(2, spare, is_spare=True)]
     assert [one.what for one in alerts(readings, [], ReportResponse(size=1, silent_seconds=silent))] == said
+
+
+@pytest.mark.parametrize(
+    ("leaders", "kinds"),
+    [
+        ([1, None, None], ["not_checked"]),
+        ([0, None, None], ["no_leader", "member_down", "member_down"]),
+        ([1, 1, None], ["member_down"]),
+    ],
+)
+def test_unreachable_majority_is_down_only_without_a_leader(leaders: list[int | None], kinds: list[str]) -> None:
+    readings = [reading(number, leader) for number, leader in enumerate(leaders, 1)]
+    assert [one.kind for one in alerts(readings, [])] == kinds
