@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
+from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 
 from kvserver.system.textfile import readable
+from recipes._base._kvctl_command import kvctl_command
 from recipes.client.types import Json
 from recipes.ctl.admin.console import connection_of
-from recipes.ctl.core.application import connected, one_name, show
+from recipes.ctl.core.application import connected, is_table_on_terminal, one_name, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory._alerts.cluster_alerts import NOT_CHECKED, Alert
 from recipes.inventory._alerts.diagnosis import diagnose
-from recipes.inventory._alerts.quantities import length
+from recipes.inventory._alerts.quantities import length, many
 from recipes.service.problem_record import ProcessProblem
 
 Record = dict[str, Json]
@@ -29,6 +32,12 @@ def run(invocation: Invocation) -> None:
     if name is not None:
         alerts = [one for one in alerts if (one.namespace, one.service) == (namespace, name) or _affects_all(one)]
     notes = list(filter(_is_note, alerts))
+    is_for_person = is_table_on_terminal(invocation)
+    if not is_for_person:
+        # A script that watches production must not react to the namespace staging/, or get advice on every run.
+        nested = [one for one in alerts if one.namespace not in ("", namespace) and not _is_note(one)]
+        alerts = [one for one in alerts if one.namespace in ("", namespace)]
+        notes = [*(note for note in notes if note.kind == NOT_CHECKED), *_namespace_notes(nested)]
 
     records = [_reported(report, namespace, is_json=is_json) for report in reports]
     for alert in alerts:
@@ -38,7 +47,6 @@ def run(invocation: Invocation) -> None:
             records += [_reported(one, alert.namespace, is_json=is_json, is_nested=True) for one in alert.reports]
     records.sort(key=lambda record: record["level"] != "bad")
 
-    is_for_person = invocation.stdout.isatty() and not is_json
     if records or (error is None and not is_for_person):
         show(invocation, records, ("service", "host", "pid", "age", "problem"))
     elif error is None:
@@ -49,6 +57,12 @@ def run(invocation: Invocation) -> None:
         invocation.eprint(readable(f"Note: {note.what}. {note.advice}"))
     if error is not None:
         raise CommandError(EXIT_ERROR, str(error))
+
+
+def _namespace_notes(omitted: Iterable[Alert]) -> Iterator[Alert]:
+    for namespace, count in Counter(alert.namespace for alert in omitted).items():
+        command = kvctl_command("problems", namespace=namespace)
+        yield Alert("info", f"The namespace {namespace} has {many(count, 'problem')}", f"For its list, run: {command}")
 
 
 def _affects_all(alert: Alert) -> bool:

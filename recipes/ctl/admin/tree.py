@@ -93,7 +93,8 @@ _SKIP_LONG = """The group keeps running, and keeps all its other progress. A han
 message is stopped as at a timeout. If the group is not running, it skips the message at its next
 start. 'topics retry' delivers the message again.
 
-Without a message, the command lists the failing ones and the oldest waiting ones."""
+Without a message, the command lists the long-running and the failing ones. If none has been
+running for long, it also lists the oldest waiting ones."""
 
 _SEEK_LONG = """Every message from the position on is delivered, even if the group has handled it, and every
 earlier one is skipped. To skip one stuck message without repeating others, use 'topics skip'.

@@ -57,7 +57,8 @@ def _read(invocation: Invocation) -> list[CrontabEntry]:
         raise bad_args("cron run takes one crontab file, or - for standard input")
     (path,) = invocation.words
     try:
-        crontab = Crontab(read_stream(invocation.stdin) if path == "-" else read_file(path))
+        data = read_stream(invocation.stdin) if path == "-" else read_file(path)
+        crontab = Crontab(data, invocation.flags.text("namespace"))
     except OSError as error:
         raise bad_args(f"{path}: {error.strerror}") from None
     except ValueError as error:

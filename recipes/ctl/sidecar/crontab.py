@@ -16,6 +16,7 @@ from datetime import UTC, tzinfo
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from kvserver.system.textfile import decode_text, typographic_hint
+from recipes._base._kvctl_command import kvctl_command
 from recipes.jobs.cron.schedule import CronExpression, Every, Schedule
 
 _NAME = re.compile(r"#\s*job:\s*([\w.-]+)", re.IGNORECASE)
@@ -68,9 +69,10 @@ class Crontab:
         ValueError: A line is invalid, or the file has no jobs.
     """
 
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes, namespace: str = "") -> None:
         self.entries: dict[str, CrontabEntry] = {}
         self.notes: dict[str, int] = {}
+        self._namespace = namespace
         self._variables: dict[str, str] = {}
         self._zone: tzinfo = UTC
         self._name = ""
@@ -105,7 +107,8 @@ class Crontab:
             value = value[1:-1]
         self._variables[name] = value
         if name == "MAILTO" and value:
-            self._note("no mail is sent: 'kvctl cron JOB' shows the output")
+            command = kvctl_command("cron", "JOB", namespace=self._namespace)
+            self._note(f"no mail is sent: `{command}` shows the output")
         elif name == "CRON_TZ":
             try:
                 self._zone = ZoneInfo(value) if value not in ("", "UTC") else UTC

@@ -39,7 +39,7 @@ class Diagnosis(NamedTuple):
         alerts: The list that the console shows.
         reports: What the processes of exactly this namespace report. They are read directly, because a user who has
             only a certificate may be allowed to read them, but not to list the keys.
-        error: The outage that has cut the read short, or the reason why ``reports`` could not be read.
+        error: Why ``reports`` could not be read. If another read fails, an alert says so.
     """
 
     alerts: list[Alert]
@@ -64,7 +64,7 @@ async def diagnose(connection: Connection, client: Client, service: str | None) 
         async with connection.client() as root:
             if failure is None or not is_transient(failure):
                 live = LiveCatalog(root, prefix=client.namespace)
-                failure = await _load(root, live) or failure
+                await _load(root, live)
             found = await list_alerts(root, monitor, live, namespace)
     finally:
         await monitor.close()
@@ -75,16 +75,14 @@ async def diagnose(connection: Connection, client: Client, service: str | None) 
     return Diagnosis(found, reports, failure)
 
 
-async def _load(root: Client, live: LiveCatalog) -> ClientError | None:
-    """Fill the catalog. If that fails, the catalog says why, and an outage is also returned."""
+async def _load(root: Client, live: LiveCatalog) -> None:
+    """Fill the catalog. If that fails, the catalog says why."""
     try:
         await live.load()
         await _date_messages(root, live.catalog)
         await _find_consumers(root, live.catalog)
     except ClientError as error:
         live.problem = error.message
-        return error if is_transient(error) else None
-    return None
 
 
 async def _date_messages(root: Client, catalog: Catalog) -> None:

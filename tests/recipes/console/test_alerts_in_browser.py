@@ -27,10 +27,12 @@ from recipes.inventory.space import SpaceReport
 from recipes.jobs.cron.active_runs import FAILED
 from recipes.jobs.cron.missed_runs import MISSED
 from recipes.jobs.work.keys import results_prefix
+from recipes.pubsub.consumer_group._steering import pause_group
+from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode
 from tests.recipes.console.test_browser import _shared_browser, browser  # noqa: F401
 from tests.recipes.console.test_cluster_alerts import reading
-from tests.recipes.ctl.test_problems import listed, run
+from tests.recipes.ctl.test_problems import listed, on_terminal, run
 from tests.recipes.service.test_problems import reporter_of
 from tests.support.waiting import eventually
 
@@ -76,6 +78,9 @@ async def break_groups(kv, stack):
     await topic.publish("rejected")
     async with topic.consume(ODD, shards=1) as member:
         await (await member.next()).reject()
+    async with topic.consume("paused", shards=1) as member:
+        await member.next()
+    await pause_group(kv, TopicKeys("orders"), "paused")
     for number in range(6):
         await topic.publish(str(number))
     await Topic(kv, "sales").publish("a")
@@ -136,6 +141,7 @@ async def test_application_alerts_are_in_both_lists_and_their_commands_work(
                 await run(endpoint, *shlex.split(command))
         rows, _ = await listed(endpoint, namespace)
         assert kinds - {row["kind"] for row in rows} == {"queue_paused", "group_lost_messages", "cron_no_worker"}
+        assert await kv.get(TopicKeys("orders").pause("paused")) is None
 
 
 def member(number, *, metrics=None, seconds=0, **status):
@@ -176,7 +182,7 @@ async def test_cluster_alerts_are_in_both_lists(browser, monkeypatch):  # noqa: 
             expected = cluster_alerts.alerts(readings, alarms, healing)
             if any(one.status and one.status.is_leader for one in readings):
                 expected.append(cluster_alerts.Alert("warn", space.NEVER_COMPACTED, "", kind="never_compacted"))
-            output, notes = await run(node.endpoint, "problems")
+            output, _, notes = (await on_terminal(node.endpoint, "problems")).partition("Note: ")
             assert [one for one in expected if one.what not in (notes if one.level == "info" else output)] == []
             async with Console(Connection((node.endpoint,), timeout=60), Options(port=0)) as served:
                 await see(browser, served.url, [one.what for one in expected])

@@ -30,6 +30,18 @@ RUN_ELSEWHERE = {
     "_lock_grant: role grant-recipe": "client/test_permission_advice.py",
     "_lock_grant: role grant-permission": "client/test_permission_advice.py",
     "undelete: undelete": "ctl/test_undelete.py",
+    "job_attempt: queue cancel": "ctl/test_problems.py",
+    "_delivery: topics skip": "ctl/test_problems.py",
+    "loss_report: topics resume": "ctl/test_problems.py",
+    "problems: problems": "ctl/test_problems.py",
+    "recipe_alerts: *": "console/test_alerts_in_browser.py",
+    "recipe_alerts: del": "console/test_alerts_in_browser.py",
+    "_replay: topics seek": "ctl/plan/test_topics.py",
+    "stranded: topics delete": "ctl/plan/test_topics.py",
+    "prerequisites: *": "ctl/plan/test_service.py",
+    "prerequisites: role grant-service": "ctl/plan/test_service.py",
+    "tasks: queue jobs": "ctl/plan/test_service.py",
+    "tasks: cron": "ctl/plan/test_service.py",
 }
 """The commands that need a setup of their own, and the file that runs each."""
 
@@ -46,16 +58,10 @@ MENTIONS = {
     "readiness: run",
     "reader_record: config status",
     "variables: template",
-    # Code that parses documents, and knows no namespace.
-    "crontab: cron",
     "model_editor: config publish",
     "secret_mask: config history",
+    # The parser of documents knows neither the key nor the namespace.
     "syntax: config set",
-    # The console's alerts.
-    "group_causes: problems",
-    "recipe_alerts: cron delete",
-    "recipe_alerts: topics dead",
-    "recipe_alerts: topics retry",
     # Released output in a pipe.
     "services: services undrain",
 }
@@ -114,7 +120,7 @@ def test_no_message_spells_out_a_command_that_takes_a_namespace():
                 command = next((one for one in command.children if one.name == word), command)
             if command.flag_set().has("namespace"):
                 found.add(f"{module}: {command.path.removeprefix('kvctl ')}")
-    assert found <= MENTIONS, "use kvctl_command"
+    assert found == MENTIONS, "use kvctl_command, or delete the outdated mention"
 
 
 @pytest.mark.skipif(os.name != "posix" or not shutil.which("bash"), reason="needs bash")

@@ -22,14 +22,18 @@ from kvserver.errors import Code
 from recipes import Client, ConfigStore, Lock, Once, Queue, Registry, Resync, Service, Topic
 from recipes.config.reload_problems import ReloadProblems
 from recipes.ctl.cli import main
+from recipes.ctl.sidecar.crontab import Crontab
 from recipes.errors import ClientError, ConfigInvalidError
 from recipes.integrations._outbox.held_rows import HeldRows
 from recipes.integrations._outbox.monitor import Monitor
 from recipes.inventory import growth
+from recipes.inventory._alerts.group_causes import group_cause
 from recipes.inventory.backlog import Retained
+from recipes.inventory.group_state import STALLED, GroupState
 from recipes.inventory.permissions import permissions
 from recipes.pubsub.consumer_group._failure_report import FailureReport
 from recipes.pubsub.consumer_group.loss_report import LossReport
+from recipes.pubsub.consumer_group.offsets import LongCall
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.tasks.unserved_tasks import report_stranded
 from recipes.service.topics._limit_check import LimitProblems
@@ -73,7 +77,7 @@ class Operator:
 
     async def follow(self, advice: str, command: str, **placeholders: str) -> str:
         """Run the advice's command of that name, which is in backticks or parentheses, or ends its line."""
-        found = re.search(rf'kvctl ({command}\b.*?)(?:`|" shows|$)', advice, re.MULTILINE)
+        found = re.search(rf'kvctl ({command}\b.*?)(?:`|”|" shows|$)', advice, re.MULTILINE)
         assert found, advice
         line = found[1]
         for placeholder, value in placeholders.items():
@@ -120,6 +124,26 @@ async def stuck_messages(kv: Client, operator: Operator) -> None:
         await eventually(member.dead_letters)
     advice = growth.memberless_advice(operator.namespace, NAME, GROUP)
     assert "deleted" in await operator.follow(advice, "topics delete")
+
+
+@covers("group_causes: topics skip")
+async def stalled_group(kv: Client, operator: Operator) -> None:
+    topic = Topic(kv, NAME)
+    async with topic.consume(GROUP, shards=1, ttl=600) as member:
+        await topic.publish("a")
+        delivery = await member.next()
+        await delivery.release()
+        call = LongCall(delivery.message.id, messages=1, since=0, overdue_at=0)
+        cause = group_cause(operator.namespace, NAME, GROUP, GroupState(STALLED, 1, 60), [call])
+        await operator.follow(cause.advice, "topics skip")
+        await eventually(member.dead_letters)
+
+
+@covers("crontab: cron")
+async def crontab_with_mail(kv: Client, operator: Operator) -> None:
+    await kv.put("fires/backup/2026-03-01T03:00:00Z", "web-1 7 failed")
+    (note,) = Crontab(b"MAILTO=ann\n0 3 * * * ./backup", operator.namespace).notes
+    assert "web-1" in await operator.follow(note, "cron", JOB="backup")
 
 
 @covers("_steering: topics", "layout: topics", "loss_report: topics")

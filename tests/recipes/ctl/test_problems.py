@@ -13,8 +13,10 @@ import pytest
 from recipes import Client, Message, Queue, Service, Topic
 from recipes._core import _long_calls, function_monitor
 from recipes.ctl.cli import main
+from recipes.errors import UnavailableError
 from recipes.inventory import group_state, queue_state
 from recipes.inventory._alerts import cluster_alerts, monitor
+from recipes.inventory.live_catalog import LiveCatalog
 from recipes.inventory.problems import read_problems
 from recipes.pubsub.consumer_group import backlog, loss_report
 from recipes.pubsub.consumer_group.layout import read_layout
@@ -60,7 +62,8 @@ async def listed(endpoint, namespace, *arguments):
 
 
 async def follow(endpoint, remedy):
-    await run(endpoint, *shlex.split(remedy.partition(": kvctl ")[2]))
+    output, _ = await run(endpoint, *shlex.split(remedy.partition(": kvctl ")[2]))
+    return output
 
 
 async def long_calls(kv):
@@ -105,20 +108,38 @@ async def test_queue_with_a_waiting_retry_is_not_ok_on_a_terminal(kv, endpoint, 
     assert "retrying, last error: no answer" in await on_terminal(endpoint, "queue", "--namespace", namespace)
 
 
-@pytest.mark.parametrize(("inner", "asked", "is_partial"), [("eu/", "", False), ("eu", "eu", True)])
-async def test_report_is_found_in_any_namespace(endpoint, namespace, inner, asked, is_partial):
-    async with Service("web", endpoints=endpoint, namespace=namespace + inner, ttl=600) as svc:
+async def test_report_is_found_in_a_namespace_without_a_separator(endpoint, namespace):
+    async with Service("web", endpoints=endpoint, namespace=f"{namespace}eu", ttl=600) as svc:
         reporter_of(svc).report("it is dry", "fill it")
         await eventually(lambda: read_problems(svc.client))
-        rows, notes = await listed(endpoint, namespace + asked)
-    assert [(row["cause"], row["namespace"]) for row in rows] == [("it is dry", namespace + inner)]
-    assert ("were not checked" in notes) == is_partial
+        rows, notes = await listed(endpoint, f"{namespace}eu")
+    assert [(row["cause"], row["namespace"]) for row in rows] == [("it is dry", f"{namespace}eu")]
+    assert "were not checked" in notes
+
+
+async def test_nested_namespace_is_listed_on_a_terminal_and_only_named_to_a_script(endpoint, namespace):
+    async with Service("web", endpoints=endpoint, namespace=f"{namespace}staging/", ttl=600) as svc:
+        reporter_of(svc).report("it is dry", "fill it")
+        await Queue(svc.client, "mail").pause()
+        await eventually(lambda: read_problems(svc.client))
+        rows, notes = await listed(endpoint, namespace)
+        assert rows == []
+        assert "staging/ has 2 problems" in notes
+        assert "it is dry" in await follow(endpoint, notes)
+        assert "it is dry" in await on_terminal(endpoint, "problems", "--namespace", namespace)
+
+
+async def test_failed_scan_is_named_and_keeps_the_exit_code(endpoint, namespace, monkeypatch):
+    monkeypatch.setattr(LiveCatalog, "_list", AsyncMock(side_effect=UnavailableError("the scan timed out")))
+    rows, notes = await listed(endpoint, namespace)
+    assert rows == []
+    assert "the scan timed out" in notes
 
 
 async def test_empty_list_says_so_on_a_terminal_and_names_what_the_role_hides():
     with EmbeddedNode() as node:
         assert (await on_terminal(node.endpoint, "problems")).startswith("No problems were found.\n")
-        assert (await run(node.endpoint, "problems"))[0] == "SERVICE  HOST  PID  AGE  PROBLEM\n"
+        assert await run(node.endpoint, "problems") == ("SERVICE  HOST  PID  AGE  PROBLEM\n", "")
         async with Client(node.endpoint, timeout=60) as kv:
             await Queue(kv, "mail").pause()
             for name in ("root", "app"):
@@ -262,7 +283,8 @@ async def test_handlers_that_regularly_run_for_minutes_are_no_problem(
             await eventually(lambda: len(checked) == 2)
             await eventually(is_recorded)
             recorded |= await is_recorded()
-        rows, notes = await listed(endpoint, namespace)
+        rows, _ = await listed(endpoint, namespace)
+        notes = await on_terminal(endpoint, "problems", "--namespace", namespace)
     assert rows == []
     assert "waits for a long call" in notes
     assert "has all slots busy" in notes
