@@ -18,8 +18,9 @@ from tests.support.processes import NodeProcess
 
 COMMANDS = [
     "problems",
+    "plan tests.bench.diagnosis:svc",
 ]
-"""The arguments of each command. One that takes a service gets ``tests.bench.diagnosis:svc``."""
+"""The arguments of each command."""
 
 SIZES = (10_000, 100_000)
 BATCH = 50
