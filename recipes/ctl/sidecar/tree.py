@@ -40,6 +40,7 @@ that would replay old messages, or waiting jobs that do not fit the new code. Ru
 service's user to check its permissions too.
 
 $ kvctl plan shop.orders:svc
+$ kvctl plan prices:svc --renamed-from pricing
 $ kvctl plan django.tasks:default_task_backend"""
 
 _SERVE_LONG = """Runs the handlers of a Service without a web server. It registers only with --register.
@@ -116,6 +117,7 @@ def sidecar_commands() -> tuple[Command, ...]:
             "plan <module>:<service>",
             "Shows what deploying a Python Service would change, and what needs a decision",
             "recipes.ctl.admin._plan.command:run",
+            flags=(Flag("renamed-from", "", "the service's previous name, to find the work that waits under it"),),
             long=_PLAN_LONG,
             group=APPLICATION,
         ),

@@ -40,6 +40,7 @@ class Leftovers(NamedTuple):
     """What waits for a task, and whether its queue has a consumer: a plain one, or a worker of an earlier release."""
 
     jobs: int
+    running: int
     schedules: int
     has_consumer: bool
 
@@ -106,7 +107,7 @@ async def read_leftovers(client: Client, name: str) -> Leftovers:
     """Count the waiting jobs and the stored schedules of a task."""
     counts = await read_counts(QueueStore(client, name))
     schedules = await client.range(schedules_base(name) + NAMED, prefix=True, count_only=True)
-    return Leftovers(counts.unclaimed, schedules.count, bool(counts.running or counts.idle_consumers))
+    return Leftovers(counts.unclaimed, counts.running, schedules.count, bool(counts.running or counts.idle_consumers))
 
 
 async def _report(client: Client, service: str, name: str) -> None:

@@ -11,6 +11,7 @@ from recipes._base.loggers import for_recipe, get_logger
 from recipes.errors import ClientError
 from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
 from recipes.service.handlers.declaration_record import Declaration
+from recipes.service.topics._group_kinds import EVERY_KIND
 from recipes.service.topics._kinds import KindHandler, KindRouter
 from recipes.service.topics.subscription import MessageParser
 
@@ -45,10 +46,10 @@ class Subscription(Declaration):
     def describe(self) -> dict[str, object]:
         """Add the kinds, so that a plan can tell a kind that a release drops from one that was always ignored."""
         fields = Declaration.describe(self)
-        if self.router is not None:
-            # A process does not need valid annotations for the handlers that it leaves to other pools.
-            with suppress(TypeError, ValueError):
-                fields["kinds"] = self.router().kinds.encode()
+        # A process does not need valid annotations for the handlers that it leaves to other pools.
+        with suppress(TypeError, ValueError):
+            kinds = EVERY_KIND if self.router is None else self.router().kinds
+            fields["kinds"] = kinds.encode()
         return fields
 
 

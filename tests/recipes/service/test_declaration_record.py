@@ -77,7 +77,13 @@ def test_describe_handlers_returns_one_record_per_declared_handler(svc):
         {"kind": "cron", "name": "shop.work", "concurrency": 1, "schedule": "0 3 * * *", "zone": "Europe/Berlin"},
         {"kind": "cron", "name": "sweep", "concurrency": None, "schedule": 60, "zone": "UTC"},
         {"kind": "leader", "name": "leaders/shop/janitor", "concurrency": 1},
-        {"kind": "subscription", "name": "events", "concurrency": 1, "group": "audit"},
+        {
+            "kind": "subscription",
+            "name": "events",
+            "concurrency": 1,
+            "group": "audit",
+            "kinds": '{"match": [], "kinds": []}',
+        },
         {"kind": "task", "name": "mail", "concurrency": 4},
     ]
 

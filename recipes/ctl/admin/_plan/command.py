@@ -55,7 +55,10 @@ def _load(target: str) -> BaseService[Any]:
     module, _, name = target.partition(":")
     if not module or not name or module.startswith("."):
         raise bad_args("plan takes a module and the Service in it: kvctl plan shop.orders:svc")
-    service: BaseService[Any] = load_service(module, name, accepts_backend=True)
+    try:
+        service: BaseService[Any] = load_service(module, name, accepts_backend=True)
+    except SystemExit as error:  # Its code must not pass for the result of a plan.
+        raise bad_args(f"importing {module} raised {error!r}; name a module that only declares the service") from None
     if service._runtime.loop is not None:
         raise bad_args(f"importing {module} starts the service; name a module that only declares it")
     try:
@@ -75,7 +78,7 @@ def _read_plan(invocation: Invocation, service: BaseService[Any], target: str) -
 
     async def read() -> Plan:
         async with runtime.client:
-            return await make_plan(service, target)
+            return await make_plan(service, target, invocation.flags.text("renamed-from"))
 
     try:
         return bridge.run(read()) if runtime.is_blocking else asyncio.run(read())
@@ -100,5 +103,8 @@ def _lines(service: str, plan: Plan) -> Iterator[str]:
         yield from (f"  {one.subject}: {one.reason}" for one in plan.unchecked)
     if decisions:
         yield f"Service {service}: {many(len(decisions), 'finding needs', 'findings need')} a decision."
+    elif plan.unchecked:
+        incomplete = many(len(plan.unchecked), "check is", "checks are")
+        yield f"Service {service}: no finding needs a decision, but {incomplete} incomplete."
     else:
         yield f"Service {service}: {'no finding needs a decision' if changes else 'no changes found'}."

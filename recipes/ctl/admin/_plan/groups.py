@@ -21,6 +21,8 @@ from recipes.pubsub.subscriber import to_message
 from recipes.service.topics._group_kinds import EVERY_KIND, Kinds
 from recipes.service.topics._subscription_record import Subscription
 
+KINDS_SHOWN_MAX = 10
+
 
 async def waiting_messages(client: Client, keys: TopicKeys, shards: Sequence[ShardProgress]) -> AsyncIterator[KeyValue]:
     """Yield the keys of the messages that a group has not handled, given its progress."""
@@ -74,11 +76,12 @@ class GroupCheck:
         is_decided = self._subscription.options.replay is not DEFAULT_REPLAY
         self._plan.add(Finding("group_replays", self._subject, effect, "" if is_decided else remedy, count=count))
 
-    async def _check_messages(self, progress: Sequence[ShardProgress], before: Sequence[Kinds]) -> None:
+    async def _check_messages(self, progress: Sequence[ShardProgress], before: Sequence[Kinds | None]) -> None:
         """Parse the waiting messages. A kind without a handler matters only if the group handled it ``before``."""
         subscription = self._subscription
         router = None if subscription.router is None else subscription.router()
         dropped: list[str] = []
+        unknown: set[str] = set()
 
         def validate(item: KeyValue) -> None:
             message = to_message(self._keys, item)
@@ -86,8 +89,12 @@ class GroupCheck:
                 subscription.parser.parse(message)
             elif (parser := router.parser_for(message)) is not None:
                 parser.parse(message)
-            elif any(kinds.accepts(message) for kinds in before):
-                dropped.append(f"{router.kinds.kind_of(message)!r:.80}")
+            else:
+                kind = f"{router.kinds.kind_of(message)!r:.80}"
+                if any(kinds is not None and kinds.accepts(message) for kinds in before):
+                    dropped.append(kind)
+                elif None in before:
+                    unknown.add(kind)
 
         waiting = waiting_messages(self._client, self._keys, progress)
         sample = await check_sample(self._plan, self._client, f"the messages of {self._subject}", waiting, validate)
@@ -101,3 +108,9 @@ class GroupCheck:
             effect = f"it would ignore {len(dropped):,} of {checked}, with kinds such as {min(dropped)}"
             remedy = "Keep a handler for each of their kinds until the group has caught up."
             self._plan.add(Finding("messages_ignored", self._subject, effect, remedy, count=len(dropped)))
+        if unknown:
+            self._plan.skip(
+                f"the kinds of {self._subject}",
+                f"it would ignore waiting kinds such as {', '.join(sorted(unknown)[:KINDS_SHOWN_MAX])}, and the "
+                "deployed release has not recorded whether it handles them",
+            )

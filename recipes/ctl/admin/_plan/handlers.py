@@ -12,11 +12,22 @@ from recipes.client.types import KeyValue
 from recipes.ctl.admin._plan.findings import Finding, Plan
 from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.keys import digest_in, handler_lists_prefix, processes_prefix
-from recipes.service.topics._group_kinds import EVERY_KIND, Kinds
+from recipes.service.topics._group_kinds import Kinds
 from recipes.service.worker_info import ELSEWHERE, decode_declared
 
 Described: TypeAlias = Mapping[str, Any]
 """The result of ``Declaration.describe``."""
+
+_PREVIOUS = "the previous release"
+
+_AFTER_REMOVAL = {
+    "task": ", so this service will not run the jobs that are still enqueued for it",
+    "subscription": ", so this service will not handle the messages that still arrive for it",
+    "cron": "; if it was renamed, one scheduled time can run under both names",
+    "leader": "; if it was renamed, both leaders run until the old release has stopped",
+    "relay": ", so this service will not send the rows that are left in its table",
+}
+"""By kind: the risk that remains even if no work is waiting at the time of the plan."""
 
 
 class HandlerId(NamedTuple):
@@ -41,7 +52,7 @@ Deployed: TypeAlias = Mapping[HandlerId, Sequence[Described]]
 """How each handler is deployed. During a rolling deploy it has several descriptions."""
 
 
-async def read_deployed(client: Client, service: str) -> Deployed:
+async def read_deployed(plan: Plan, client: Client, service: str) -> Deployed:
     """Return what the running workers declare, or if there are none, the last release that was new."""
     lists = list(await client.range(handler_lists_prefix(service), prefix=True, sort_by="mod"))
     in_use = []
@@ -49,6 +60,9 @@ async def read_deployed(client: Client, service: str) -> Deployed:
         workers = await client.range(processes_prefix(service, digest_in(item.key)), prefix=True, count_only=True)
         if workers.count:
             in_use.append(item)
+    # The pools of one release have a list each, with the same declarations.
+    if not in_use and len({_declared_in(item) for item in lists}) > 1:
+        plan.skip(_PREVIOUS, "no worker is running, so the plan assumes that the newest release was not rolled back")
     deployed: dict[HandlerId, list[Described]] = {}
     for item in in_use or lists[-1:]:
         for handler in _handlers_in(item):
@@ -65,29 +79,40 @@ def _handlers_in(item: KeyValue) -> list[Described]:
     return handlers if len(valid) == len(handlers) else [*handlers, *handlers[0][ELSEWHERE]]
 
 
-def kinds_of(subscription: Described) -> Kinds:
-    """Return the kinds that a subscription handles. Releases before 0.9.0 did not record them."""
-    return Kinds.decode(str(subscription["kinds"]).encode()) if "kinds" in subscription else EVERY_KIND
+def _declared_in(item: KeyValue) -> frozenset[tuple[HandlerId, Kinds | None]]:
+    return frozenset((HandlerId.of(handler), kinds_of(handler)) for handler in _handlers_in(item))
+
+
+def kinds_of(subscription: Described) -> Kinds | None:
+    """Return the kinds that a subscription handles, or None for a release before 0.9.0, which did not record them."""
+    return Kinds.decode(str(subscription["kinds"]).encode()) if "kinds" in subscription else None
 
 
 def compare_handlers(plan: Plan, declarations: Iterable[Declaration], deployed: Deployed) -> None:
     """Add the handlers that are new or removed, and the changes of schedules and kinds."""
     declared = {HandlerId.of(handler): handler for handler in (one.describe() for one in declarations)}
-    stores_list = any(one.kind != "broadcast" for one in declared)
+    removed = sorted(deployed.keys() - declared.keys())
+    if all(one.kind == "broadcast" for one in declared):
+        # A release without workers never replaces the last list, so the removals may be long past.
+        if removed:
+            plan.skip(
+                _PREVIOUS, f"this release needs no worker, but the last workers ran {', '.join(map(str, removed))}"
+            )
+        return
+    if not deployed:
+        plan.skip(_PREVIOUS, "none has this name in this namespace; after a rename, pass --renamed-from OLD_NAME")
     for handler_id, handler in declared.items():
         subject = str(handler_id)
         if handler_id not in deployed:
-            if stores_list:
-                schedule = f", with the schedule {_schedule(handler)}" if handler_id.kind == "cron" else ""
-                plan.add(Finding("handler_added", subject, f"its handler is new{schedule}"))
+            schedule = f", with the schedule {_schedule(handler)}" if handler_id.kind == "cron" else ""
+            plan.add(Finding("handler_added", subject, f"its handler is new{schedule}"))
         elif handler_id.kind == "cron":
             _compare_schedules(plan, subject, handler, deployed[handler_id])
-        elif handler_id.kind == "subscription":
-            _compare_kinds(plan, subject, kinds_of(handler), [kinds_of(one) for one in deployed[handler_id]])
-    # A release without workers never replaces the last list, so its removals would be reported forever.
-    if stores_list:
-        for handler_id in sorted(deployed.keys() - declared.keys()):
-            plan.add(Finding("handler_removed", str(handler_id), "its handler is removed"))
+        elif (kinds := kinds_of(handler)) is not None:
+            _compare_kinds(plan, subject, kinds, [kinds_of(one) for one in deployed[handler_id]])
+    for handler_id in removed:
+        effect = "its handler is removed" + _AFTER_REMOVAL.get(handler_id.kind, "")
+        plan.add(Finding("handler_removed", str(handler_id), effect))
 
 
 def _schedule(job: Described) -> str:
@@ -100,9 +125,9 @@ def _compare_schedules(plan: Plan, subject: str, job: Described, before: Sequenc
         plan.add(Finding("schedule_changed", subject, f"its schedule changes from {min(others)} to {_schedule(job)}"))
 
 
-def _compare_kinds(plan: Plan, subject: str, kinds: Kinds, before: Sequence[Kinds]) -> None:
+def _compare_kinds(plan: Plan, subject: str, kinds: Kinds, before: Sequence[Kinds | None]) -> None:
     def listed(one: Kinds) -> str:
         return ", ".join(sorted(map(repr, one.values))) or "all"
 
-    if others := {listed(one) for one in before if one != EVERY_KIND} - {listed(kinds)}:
+    if others := {listed(one) for one in before if one is not None} - {listed(kinds)}:
         plan.add(Finding("kinds_changed", subject, f"its kinds change from {min(others)} to {listed(kinds)}"))

@@ -39,23 +39,26 @@ async def _check_topic(plan: Plan, client: Client, name: str, declared: TopicDec
     policy = replace(declared.policy, prefix=declared.name if declared.is_prefix else "")
     if not state.messages or policy.yields_to(state.policy):
         return
+    present = state.policy if state.policy.is_declared else DEFAULT_POLICY
     for option, count in (await _surplus(client, state, policy)).items():
-        if count > 0:
-            effect = f"its {option}= would delete about {count:,} of {many(state.messages, 'message')}"
+        effect = f"its {option}= would delete about {count:,} of {many(state.messages, 'message')}"
+        if count > 0 and _is_tighter(getattr(policy, option), getattr(present, option)):
             remedy = f"Raise {option}=, or deploy once no group needs the oldest messages."
             plan.add(Finding("messages_deleted", f"topic {name!r}", effect, remedy, count=count))
+        elif count > state.messages / 2:  # A smaller surplus is usual between two trims.
+            reason = f"{effect}; the recorded limit is at least as tight, but its release may have been rolled back"
+            plan.skip(f"the limits of topic {name!r}", reason)
 
 
 async def _surplus(client: Client, state: RetentionState, policy: RetentionPolicy) -> dict[str, int]:
-    """Return how many messages exceed each tighter limit. Between two trims, a topic also exceeds its present ones."""
-    present = state.policy if state.policy.is_declared else DEFAULT_POLICY
+    """Return how many messages exceed each limit."""
     surplus = {}
-    if policy.keep_messages is not None and _is_tighter(policy.keep_messages, present.keep_messages):
+    if policy.keep_messages is not None:
         surplus["keep_messages"] = state.messages - policy.keep_messages
-    if policy.keep_bytes is not None and _is_tighter(policy.keep_bytes, present.keep_bytes):
+    if policy.keep_bytes is not None:
         through, _ = split(await measure(client, state, (), policy.keep_bytes), policy.keep_bytes, at_most=False)
         surplus["keep_bytes"] = await _count_through(client, state.keys, through)
-    if policy.keep_seconds is not None and _is_tighter(policy.keep_seconds, present.keep_seconds):
+    if policy.keep_seconds is not None:
         through = await OverdueMessages(client, state.keys, policy.keep_seconds).through()
         surplus["keep_seconds"] = await _count_through(client, state.keys, through)
     return surplus

@@ -5,6 +5,7 @@ A task or a group belongs to the service if the deployed release declares it, or
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from functools import partial
 
 from recipes._base._kvctl_command import kvctl_command
@@ -26,20 +27,25 @@ from recipes.service.worker_info import read_workers
 SCHEDULES_SHOWN_MAX = 10
 
 
-async def check_stranded(plan: Plan, runtime: Runtime, deployed: Deployed) -> None:
-    """Add the jobs, stored schedules and messages that nothing would handle."""
+async def check_stranded(plan: Plan, runtime: Runtime, deployed: Deployed, names: Collection[str]) -> None:
+    """Add the jobs, stored schedules and messages that nothing would handle, under any of the service's names."""
     client = runtime.client
-    owned = {*deployed, *await _named_after(client, runtime.name)}
+    owned = set(deployed)
+    for name in names:
+        owned.update(await _named_after(client, name))
     undeclared = owned - {HandlerId.of(one.describe()) for one in runtime.declarations}
     if not undeclared:
         return
-    others = [one for one in await if_permitted(read_workers(client), []) if one.service != runtime.name]
+    workers = await if_permitted(read_workers(client), None)
+    others = [one for one in workers or () if one.service not in names]
     moved = {HandlerId(one.kind, one.name, one.group or "") for worker in others for one in worker.handlers}
     for handler in sorted(undeclared - moved):
         # The consumers of a deployed handler end with the deploy. Any others belong to another program, and stay.
         with plan.checking(f"the work that waits for {handler}"):
             if handler.kind == "task":
-                await _check_task(plan, client, handler, is_deployed=handler in deployed)
+                await _check_task(
+                    plan, client, handler, is_deployed=handler in deployed, sees_others=workers is not None
+                )
             elif handler.kind == "subscription":
                 await _check_group(plan, client, handler, is_deployed=handler in deployed)
 
@@ -65,16 +71,21 @@ async def _named_after(client: Client, service: str) -> list[HandlerId]:
     return named
 
 
-async def _check_task(plan: Plan, client: Client, task: HandlerId, *, is_deployed: bool) -> None:
+async def _check_task(plan: Plan, client: Client, task: HandlerId, *, is_deployed: bool, sees_others: bool) -> None:
     left = await read_leftovers(client, task.name)
     if not is_deployed and not left.is_stranded:
         return
+    jobs = left.jobs + left.running  # The deploy may interrupt a running job.
+    if left.has_consumer and not sees_others and (jobs or left.schedules):
+        plan.skip(str(task), "it has a consumer, and this user may not read whether another service declares it")
+        if not is_deployed:
+            return
     command = partial(kvctl_command, namespace=client.namespace)
-    keep = f"Keep declaring it; a renamed function needs @svc.task(name={task.name!r})."
-    if left.jobs:
-        effect = f"it is no longer declared, and has {many(left.jobs, 'waiting job')}"
+    keep = f"Keep declaring it; a renamed function or service needs @svc.task(name={task.name!r})."
+    if jobs:
+        effect = f"it is no longer declared, and has {many(jobs, 'unfinished job')}"
         remedy = f"{keep} Or delete its jobs, once its workers have stopped:"
-        plan.add(Finding("jobs_stranded", str(task), effect, remedy, (command("queue delete", task.name),), left.jobs))
+        plan.add(Finding("jobs_stranded", str(task), effect, remedy, (command("queue delete", task.name),), jobs))
     if left.schedules:
         prefix = schedules_base(task.name) + NAMED
         first = await client.range(prefix, prefix=True, keys_only=True, limit=SCHEDULES_SHOWN_MAX)

@@ -10,7 +10,7 @@ from recipes.client.client import Client
 from recipes.client.types import KeyValue
 from recipes.ctl.admin._plan.findings import Finding, Plan
 from recipes.ctl.admin._plan.sample import check_sample
-from recipes.jobs.queue.keys import CLAIMS, DELAYED, READY, id_in, is_parked, queue_base
+from recipes.jobs.queue.keys import DELAYED, READY, queue_base
 from recipes.jobs.schedules.keys import NAMED, schedules_base
 from recipes.jobs.schedules.record import Record
 
@@ -18,11 +18,11 @@ _ACCEPT = "Keep accepting the old calls, for example with a default for each new
 
 
 async def check_jobs(plan: Plan, client: Client, task: str, decode: Callable[[bytes], object]) -> None:
-    """Add the queued and delayed jobs that a worker could not pass to the task."""
-    jobs = _waiting_jobs(client, task)
+    """Add the jobs that a worker could not pass to the task. A running one counts: the deploy may interrupt it."""
+    jobs = _unfinished_jobs(client, task)
     sample = await check_sample(plan, client, f"the jobs of task {task!r}", jobs, lambda item: decode(item.value))
     if sample.invalid:
-        share = f"{sample.invalid:,} of {sample.counted('waiting job')}"
+        share = f"{sample.invalid:,} of {sample.counted('unfinished job')}"
         effect = f"it cannot run {share} ({sample.error}), and would eventually dead-letter them"
         remedy = f"{_ACCEPT}, or let the old release finish them. To list the jobs:"
         command = kvctl_command("queue jobs", task, namespace=client.namespace)
@@ -45,10 +45,8 @@ async def check_schedules(plan: Plan, client: Client, task: str, decode: Callabl
         plan.add(Finding("schedules_invalid", f"task {task!r}", effect, remedy, (command,), sample.invalid))
 
 
-async def _waiting_jobs(client: Client, task: str) -> AsyncIterator[KeyValue]:
+async def _unfinished_jobs(client: Client, task: str) -> AsyncIterator[KeyValue]:
     base = queue_base(task)
-    running = {id_in(claim.key) async for claim in live_scan(client, base + CLAIMS, None) if not is_parked(claim)}
     for segment in (READY, DELAYED):
         async for item in live_scan(client, base + segment, None, keys_only=True):
-            if id_in(item.key) not in running:
-                yield item
+            yield item

@@ -102,7 +102,7 @@ async def test_calls_that_do_not_fit_the_signature_are_dead_lettered(site):
     await Queue(site.kv, "shop.mail").put({"to": "cat", "subject": "fits"}, id="fitting")
     svc = worker(site, mail_with_subject)
     findings = await site.plan(svc, code=7)
-    assert "2 of 3 waiting jobs (subject: Field required)" in findings["jobs_invalid"]["effect"]
+    assert "2 of 3 unfinished jobs (subject: Field required)" in findings["jobs_invalid"]["effect"]
     assert "fitting" in await site.follow(findings["jobs_invalid"])
     assert "leap day" in await site.follow(findings["schedules_invalid"])
     async with site.running(svc):
@@ -115,7 +115,7 @@ async def test_large_backlog_is_sampled_beyond_its_head(site, monkeypatch):
     assert 0 < (await site.plan(worker(site), code=7))["jobs_invalid"]["count"] < 25
     _, text, _ = await site.kvctl("plan", TARGET)
     assert "only a sample of 25 of 80 was read" in text
-    assert "of a sample of 25 waiting jobs" in text
+    assert "of a sample of 25 unfinished jobs" in text
     assert "[2J" in text
     assert "\x1b" not in text
 
@@ -138,6 +138,69 @@ async def test_task_of_the_running_release_is_stranded_unless_another_service_ru
         assert "jobs_stranded" in await site.plan(worker(site), code=7)
         async with site.running(worker(site, task="letters", name="post")):
             await site.plan(worker(site), code=0)
+
+
+async def test_renamed_service_is_compared_with_its_old_name(site):
+    await site.deploy(full_service(site))
+    await store_calls(site)
+    renamed = worker(site, task="store.mail", name="store")
+    await site.plan(renamed, code=0)
+    assert "--renamed-from" in site.unchecked["the previous release"]
+    assert (await site.kvctl("plan", TARGET))[1].endswith("but 1 check is incomplete.\n")
+    findings = await site.plan(renamed, "--renamed-from=shop", code=7)
+    assert (findings["jobs_stranded"]["count"], findings["schedules_stranded"]["count"]) == (2, 1)
+    assert "name='shop.mail'" in findings["jobs_stranded"]["remedy"]
+
+    code, _, error = await site.kvctl("plan", TARGET, "--renamed-from=shpo")
+    assert code == 128
+    assert "'shpo'" in error
+
+    remedied = worker(site, name="store")
+    await site.plan(remedied, "--renamed-from=shop", code=0)
+    async with site.running(remedied):
+        await site.wait_for_count("queues/shop.mail/ready/", 0)
+
+
+async def test_running_job_counts_because_the_deploy_may_interrupt_it(kv, endpoint):
+    site = Site(kv, endpoint, is_blocking=False)
+    await site.deploy(worker(site))
+    removed = (await site.plan(worker(site, task="shop.send"), code=0))["handler_removed"]
+    assert "jobs that are still enqueued" in removed["effect"]
+    queue = Queue(site.kv, "shop.mail")
+    await queue.put({"to": "ann"})
+    started = asyncio.Event()
+    finish = asyncio.Event()
+
+    async def slow_mail(to: str) -> None:
+        started.set()
+        await finish.wait()
+
+    async with worker(site, slow_mail):
+        await eventually(started.is_set)
+        assert (await site.plan(worker(site, mail_with_subject), code=7))["jobs_invalid"]["count"] == 1
+        assert (await site.plan(worker(site, task="shop.send"), code=7))["jobs_stranded"]["count"] == 1
+        finish.set()
+
+
+async def test_service_that_has_lost_all_handlers_is_not_called_unchanged(site):
+    await site.deploy(worker(site))
+    await site.plan(site.service(), code=0)
+    assert "task 'shop.mail'" in site.unchecked["the previous release"]
+
+
+async def test_module_that_exits_does_not_pass_for_an_empty_plan(site, tmp_path, monkeypatch):
+    (tmp_path / "exiting_app.py").write_text("raise SystemExit(0)")
+    monkeypatch.syspath_prepend(tmp_path)
+    code, _, error = await site.kvctl("plan", "exiting_app:svc")
+    assert code == 128
+    assert "SystemExit(0)" in error
+
+
+async def test_plan_says_that_it_cannot_see_a_rollback_without_workers(site):
+    async with site.running(worker(site, task="letters")), site.running(worker(site)):
+        await site.wait_for_count("services.handlers/", 2)
+    await site.plan(worker(site), code=0)
+    assert "rolled back" in site.unchecked["the previous release"]
 
 
 @pytest.mark.parametrize("kind", ["config_missing", "config_invalid"])
@@ -239,7 +302,7 @@ async def test_plan_works_with_the_role_and_finds_what_it_lacks(cluster, caplog)
         await root.follow(finding)
         await Topic(kv, "sales").publish("sold")
         assert (await site.plan(svc, code=7)).keys() == {"handler_added", "group_replays"}
-        assert site.unchecked.keys() == {"the other groups of topic 'sales'"}
+        assert site.unchecked.keys() == {"the other groups of topic 'sales'", "the previous release"}
         await site.deploy(svc)
         assert "its role may not read whether another group" in caplog.text
         assert (await site.plan(svc, code=0), site.unchecked) == ({}, {})
@@ -251,6 +314,17 @@ async def test_plan_works_with_the_role_and_finds_what_it_lacks(cluster, caplog)
         async with site.running(renamed):
             await eventually(lambda: "may not read all keys that begin with app/queues/shop.send/" in caplog.text)
         assert (await site.plan(renamed, code=7)).keys() >= {"jobs_stranded", "messages_stranded"}
+
+        assert "as root" in (await site.kvctl("plan", TARGET, "--renamed-from=post"))[2]
+
+        post = worker(root, name="post")
+        await root.plan(post, code=0)
+        async with root.running(post):
+            await post.tasks["shop.mail"].schedule("leap day", "0 3 29 2 *", args=["eve"])
+            await root.wait_for_count("queues/shop.mail/ready/", 0)
+            await eventually(lambda: kv.range("queues/shop.mail/waiting/", prefix=True))
+            assert "schedules_stranded" not in await site.plan(renamed, code=7)
+            assert "another service" in site.unchecked["task 'shop.mail'"]
 
 
 @pytest.mark.processes

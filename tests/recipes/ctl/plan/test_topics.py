@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from typing import Literal
 
@@ -142,6 +143,42 @@ async def test_dropped_kind_needs_a_decision_unlike_one_that_was_always_ignored(
     assert (await site.plan(both, code=0))["kinds_changed"]["effect"].endswith("from 'placed' to 'paid', 'placed'")
     await publish(site, "paid")
     await handle(site, both, 1)
+
+
+async def test_kinds_are_unchecked_only_if_the_deployed_release_did_not_record_them(site):
+    await site.deploy(subscriber(site))
+    await publish(site, "paid")
+    svc = subscriber(site, Placed, match="kind")
+    assert (await site.plan(svc, code=7)).keys() == {"kinds_changed", "messages_ignored"}
+
+    [stored] = await site.kv.range("services.handlers/", prefix=True)
+    [handler] = json.loads(stored.value)
+    del handler["kinds"]
+    await site.kv.put(stored.key, json.dumps([handler]))
+    assert await site.plan(svc, code=0) == {}
+    assert "'paid'" in site.unchecked["the kinds of group 'shop' of topic 'sales'"]
+
+
+async def test_renamed_service_without_replay_strands_the_old_backlog(site):
+    await site.deploy(subscriber(site, name="pricing"))
+    await publish(site, "a")
+    findings = await site.plan(subscriber(site, replay=False), "--renamed-from=pricing", code=7)
+    assert "group='pricing'" in findings["messages_stranded"]["remedy"]
+    remedied = subscriber(site, group="pricing")
+    assert await site.plan(remedied, "--renamed-from=pricing", code=0) == {}
+    await handle(site, remedied, 1)
+
+
+async def test_limit_that_was_rolled_back_is_not_passed_in_silence(site):
+    svc = site.service()
+    svc.topic("sales", keep_messages=2)
+    async with site.running(svc):
+        await eventually(lambda: site.kv.get(KEYS.policy))
+    await publish(site, *"abc")
+    assert (await site.plan(svc, code=0), site.unchecked) == ({}, {})
+    await publish(site, *"de")
+    await site.plan(svc, code=0)
+    assert "3 of 5 messages" in site.unchecked["the limits of topic 'sales'"]
 
 
 async def test_shards_change_as_planned(site):
