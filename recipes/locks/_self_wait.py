@@ -17,13 +17,13 @@ from contextvars import ContextVar
 from typing import NamedTuple
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.owner import blocking_caller, context_mark, is_running
 from recipes._core.pooled_caller import pooled_caller_of
 from recipes.locks._blocked_loop import task_of
 from recipes.locks.contender import Contender
 
-logger = get_logger("recipes.locks")
+logger = for_recipe(get_logger("recipes.service.nested_locks"), "locks")  # Applications know it by this name.
 
 
 class _Hold(NamedTuple):
