@@ -24,6 +24,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from itertools import islice
 
 from kvserver.proto import rpc_pb2
 from kvserver.wire.client import GrpcConnection, GrpcError, UnaryFuture
@@ -122,7 +123,7 @@ class ServerHealthCheck:
         if is_arriving:
             return
         if self._connect_elsewhere is None:
-            for read in filter(self._can_hedge, calls):
+            for read in islice(filter(self._can_hedge, calls), HEDGED_READS_MAX):
                 read.give_up(_FAILED_OVER)  # The channel retries it on its next connection.
         else:
             self._start_hedging(connection, calls)
@@ -186,10 +187,13 @@ class ServerHealthCheck:
     def _examine(self, connection: GrpcConnection, overdue: Sequence[UnaryFuture], *, is_silent: bool) -> None:
         """Find out by the next check whether a server that keeps the client waiting is at fault."""
         awaits_event = is_silent and self._is_suspected
+        can_hedge = self._connect_elsewhere is not None
+        if awaits_event and not can_hedge:
+            connection.probe()  # The connection reports a missed ping by itself, after a longer time than one check.
+            awaits_event = False
         if is_silent and (overdue or awaits_event):
             self._pinged = connection.probe()
-        can_hedge = self._connect_elsewhere is not None
-        if (awaits_event and can_hedge) or any(call.resend_at is not None for call in overdue):
+        if awaits_event or any(call.resend_at is not None for call in overdue):
             self._start_test_read(connection)
         if can_hedge:
             self._start_hedging(connection, overdue)
