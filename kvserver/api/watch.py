@@ -176,6 +176,9 @@ class WatchCall(StreamCall):
         if self._watches.cancel(watch_id):
             self._forget(watch_id)
             self._control(WatchResponse(watch_id=watch_id, canceled=True))
+            if self._room is not None and not self._id_fields:  # No watcher is left to use the awaited memory.
+                self._release_room()
+                self.on_drained()
 
     def _forget(self, watch_id: int) -> None:
         self._id_fields.pop(watch_id, None)

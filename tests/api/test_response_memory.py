@@ -182,6 +182,16 @@ async def test_call_cancelled_while_waiting_for_response_memory_leaves_the_wait_
     assert (await node.kv.range("k/", prefix=True)).count == KEYS
 
 
+async def test_cancelled_watch_stops_waiting_for_memory_and_its_stream_serves_the_next_one(node: Node) -> None:
+    node.exhaust()
+    async with node.kv.watch("k/", prefix=True, start_revision=1):
+        await eventually(lambda: node.budget.waiting)
+    await eventually(lambda: not node.budget.waiting)
+    async with node.kv.watch("small") as watch:
+        await node.kv.put("small", "1")
+        assert (await anext(watch)).key == "small"
+
+
 @pytest.mark.parametrize("write", [[], [Put("x", "1")]])
 async def test_txn_whose_response_exceeds_the_memory_budget_is_rejected(node: Node, write: list[Put]) -> None:
     with pytest.raises(ClientError, match="the response would take 28 MiB, but the memory budget allows 9 MiB"):
