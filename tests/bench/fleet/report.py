@@ -21,6 +21,7 @@ FAILURE_LABELS = {
 }
 
 RECOVERY_LABELS = {
+    "ready": "the restarted members are ready",
     "works": "the fleet works",
     "resumed": "every watch has resumed",
     "cpu": "the server's CPU time",

@@ -55,6 +55,7 @@ class Recovery:
     """What one server failure costs.
 
     Attributes:
+        ready: Seconds until a restarted member has answered a readiness probe, which queues behind the clients.
         works: Seconds until the fleet works again.
         resumed: Seconds until every instance has also resumed all its watches.
         cpu: The CPU seconds of all members until the views have checked their keys, including the members' start.
@@ -62,6 +63,7 @@ class Recovery:
         lost: The number of leases lost.
     """
 
+    ready: float
     works: float
     resumed: float
     cpu: float
@@ -130,12 +132,14 @@ class Scenario(ABC):
         client_cpu_before = self._client_cpu_seconds()
         began = time.monotonic()
         with failure(self._cluster):
+            ready = time.monotonic()
             works = self._wait_until_working(probe)
             resumed = self._watchers_at_start * RESUMED_SHARE
             wait_for_each(["the fleet"], lambda _: self._watchers() >= resumed, "lacks watches", POLL_SECONDS)
             resumed_at = time.monotonic()
             time.sleep(RECHECK_SECONDS_MAX)  # Views check their keys after a random delay, which is part of the cost.
             return Recovery(
+                ready - began,
                 works - began,
                 resumed_at - began,
                 cluster_cpu_seconds(self._cluster) - cpu_before,
