@@ -16,7 +16,8 @@ time, so it adds no cost to them.
   client that only waits for events relies on the connection's periodic pings.
 
 A single endpoint may be a load balancer, so it is checked too. It may also be one overloaded server, which must not get
-more work. So nothing is hedged, and a server that is only suspected gets a ping but no test read.
+more work. So nothing is hedged, and mere silence after a call causes only a ping. The test read asks whether the member
+has a leader, and is not repeated if the cluster has no other member.
 """
 
 from __future__ import annotations
@@ -48,6 +49,9 @@ TEST_READ_SECONDS = 5.0
 
 _TEST_READ = (b"/etcdserverpb.Cluster/MemberList", rpc_pb2.MemberListRequest(linearizable=True).SerializeToString())
 """A small linearizable read that every user may make."""
+
+_LEADER_CHECK = (_TEST_READ[0], rpc_pb2.MemberListRequest().SerializeToString())
+"""Its local form never hangs, so it is rejected in the first check after the member has lost its leader."""
 
 _FAILED_OVER = "the client failed over before the server responded"
 
@@ -85,6 +89,8 @@ class ServerHealthCheck:
         self._bytes_received = 0
         self._pinged = False
         self._is_suspected = False
+        self._has_lost_renewals = False
+        self._is_sole_member = False
         self._included: dict[UnaryFuture, bool] = {}  # whether the call was pending at the last check
         self._response_bytes: dict[UnaryFuture, int] = {}  # of the overdue calls, at the last check
         self._hedges: dict[UnaryFuture, UnaryFuture] = {}  # each hedged read's copy
@@ -108,6 +114,7 @@ class ServerHealthCheck:
     def suspect(self) -> None:
         """Test the server even without a pending call, until it responds. Safe on any thread."""
         self._is_suspected = True
+        self._has_lost_renewals = True
 
     def on_failover(self) -> None:
         """Stop monitoring, and move the calls in flight away from the server that the channel has left."""
@@ -135,6 +142,8 @@ class ServerHealthCheck:
     def stop(self) -> None:
         """Stop monitoring."""
         self._is_suspected = False
+        self._has_lost_renewals = False
+        self._is_sole_member = False
         self._included = {}
         self._response_bytes = {}
         self._connection = None
@@ -172,6 +181,8 @@ class ServerHealthCheck:
         elif is_silent and was_pinged and (overdue or self._is_suspected):
             self._leave_silent(connection)
             return
+        elif self._connect_elsewhere is None:
+            self._examine_only_endpoint(connection, overdue, is_silent=is_silent)
         else:
             self._examine(connection, overdue, is_silent=is_silent)
         self._last_call = connection.last_call
@@ -187,29 +198,40 @@ class ServerHealthCheck:
     def _examine(self, connection: GrpcConnection, overdue: Sequence[UnaryFuture], *, is_silent: bool) -> None:
         """Find out by the next check whether a server that keeps the client waiting is at fault."""
         awaits_event = is_silent and self._is_suspected
-        can_hedge = self._connect_elsewhere is not None
-        if awaits_event and not can_hedge:
-            connection.probe()  # The connection reports a missed ping by itself, after a longer time than one check.
-            awaits_event = False
         if is_silent and (overdue or awaits_event):
             self._pinged = connection.probe()
         if awaits_event or any(call.resend_at is not None for call in overdue):
-            self._start_test_read(connection)
-        if can_hedge:
-            self._start_hedging(connection, overdue)
+            self._start_test_read(connection, _TEST_READ)
+        self._start_hedging(connection, overdue)
 
-    def _start_test_read(self, connection: GrpcConnection) -> None:
-        """Send a read that needs the quorum. If it hangs, it is hedged like any other."""
+    def _examine_only_endpoint(
+        self, connection: GrpcConnection, overdue: Sequence[UnaryFuture], *, is_silent: bool
+    ) -> None:
+        if is_silent and overdue:
+            self._pinged = connection.probe()
+        elif is_silent and self._is_suspected:
+            connection.probe()  # The connection reports a missed ping by itself, after a longer time than one check.
+        may_be_cut_off = self._has_lost_renewals or any(call.resend_at is not None for call in overdue)
+        self._has_lost_renewals = False
+        if may_be_cut_off and not self._is_sole_member:
+            self._start_test_read(connection, _LEADER_CHECK)
+
+    def _start_test_read(self, connection: GrpcConnection, request: tuple[bytes, bytes]) -> None:
+        """Send a read that needs a leader. If it hangs, it is hedged like any other."""
         if self._test_read is not None and self._test_read.connection is connection and not self._test_read.done():
             return
-        read = connection.unary(*_TEST_READ, timeout_seconds=TEST_READ_SECONDS, metadata=self._metadata())
-        read.request = _TEST_READ
+        read = connection.unary(*request, timeout_seconds=TEST_READ_SECONDS, metadata=self._metadata())
+        read.request = request
         read.add_done_callback(partial(self._end_test_read, connection))
         self._test_read = read
 
     def _end_test_read(self, connection: GrpcConnection, read: asyncio.Future[bytes]) -> None:
-        error = None if read.cancelled() else read.exception()
-        if isinstance(error, GrpcError) and needs_failover(error.message):
+        if read.cancelled():
+            return
+        error = read.exception()
+        if error is None and self._connect_elsewhere is None:
+            self._is_sole_member = len(rpc_pb2.MemberListResponse.FromString(read.result()).members) == 1
+        elif isinstance(error, GrpcError) and needs_failover(error.message):
             self._leave(connection, error.message)
 
     def _cancel_slower_hedges(self) -> None:

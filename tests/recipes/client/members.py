@@ -33,14 +33,20 @@ async def listen(grpc: GrpcServer) -> asyncio.Server:
 
 
 class FakeMember:
-    """A server with Range and Put; every key has its member's name as value."""
+    """A server with Range, Put and MemberList; every key has its member's name as value."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.mood: Mood = "answer"
         self.calls = 0
+        self.cluster_size = 3
+        self.member_lists = 0
         self._grpc = GrpcServer(
-            {b"/etcdserverpb.KV/Range": UnaryMethod(self._range), b"/etcdserverpb.KV/Put": UnaryMethod(self._put)}
+            {
+                b"/etcdserverpb.KV/Range": UnaryMethod(self._range),
+                b"/etcdserverpb.KV/Put": UnaryMethod(self._put),
+                b"/etcdserverpb.Cluster/MemberList": UnaryMethod(self._member_list),
+            }
         )
         self._server: asyncio.Server | None = None
 
@@ -56,6 +62,14 @@ class FakeMember:
 
     def _put(self, connection: Responder, stream_id: int, head: RequestHead, body: bytes) -> None:
         self._answer(connection, stream_id, rpc_pb2.PutResponse().SerializeToString())
+
+    def _member_list(self, connection: Responder, stream_id: int, head: RequestHead, body: bytes) -> None:
+        self.member_lists += 1
+        if self.mood == "no leader":
+            connection.fail(stream_id, Code.UNAVAILABLE, "etcdserver: no leader")
+        elif self.mood == "answer" or not rpc_pb2.MemberListRequest.FromString(body).linearizable:
+            members = [rpc_pb2.Member()] * self.cluster_size
+            connection.respond(stream_id, rpc_pb2.MemberListResponse(members=members).SerializeToString())
 
     def _answer(self, connection: Responder, stream_id: int, answer: bytes) -> None:
         self.calls += 1

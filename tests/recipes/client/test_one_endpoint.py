@@ -9,8 +9,10 @@ import pytest
 import pytest_asyncio
 
 from recipes import Cache, Client, Registry, Session, Topic, sync
+from recipes.client.retry import AttemptTimeout
 from recipes.client.transport import _repeat_log, _silence, channel, connection_pool, health_check
 from recipes.discovery import removal_grace
+from recipes.errors import OutcomeUnknownError
 from recipes.testing import FaultProxy
 from tests.recipes.client.members import FakeMember
 from tests.recipes.conftest import not_through_proxy
@@ -190,3 +192,30 @@ async def test_publish_to_a_stalled_server_stays_on_its_connection(
     link.restore()
     await publish
     assert client._core.channel.open_connection is stalled
+
+
+async def test_waiting_write_is_given_up_as_soon_as_its_member_has_no_leader(monkeypatch) -> None:
+    monkeypatch.setattr(_silence, "LAST_CHANCE_SECONDS", NEVER)
+    monkeypatch.setattr(health_check, "CHECK_SECONDS", 0.05)
+    async with FakeMember("a") as member, Client(member.endpoint) as client:
+        member.mood = "hang"
+        write = asyncio.ensure_future(client.put("k", "v", timeout=AttemptTimeout(SECONDS_MAX)))
+        await eventually(lambda: member.member_lists >= 2)
+        assert not write.done()
+        member.mood = "no leader"
+        with pytest.raises(OutcomeUnknownError, match="failed over"):
+            await write
+
+
+@pytest.mark.parametrize(("cluster_size", "checks"), [(1, 1), (3, 4)])
+async def test_sole_member_is_asked_for_its_leader_only_once(monkeypatch, cluster_size: int, checks: int) -> None:
+    monkeypatch.setattr(health_check, "CHECK_SECONDS", NEVER)
+    async with FakeMember("a") as member, Client(member.endpoint, timeout=SECONDS_MAX) as client:
+        member.cluster_size = cluster_size
+        await client.get("k")
+        health = client._core.channel._health_check
+        for _ in range(4):
+            health.suspect()
+            health._check()
+            await client.get("k")
+        assert member.member_lists == checks
