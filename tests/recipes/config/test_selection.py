@@ -134,7 +134,7 @@ async def test_start_error_names_the_version_at_fault(
     with pytest.raises(ConfigInvalidError) as caught:
         await pool_config(network, base="common", default=None).open()
     assert caught.value.mod_revision == versions[blamed]
-    assert f" {blamed}`" in caught.value.__notes__[0]
+    assert f"`kvctl config history {blamed} " in caught.value.__notes__[0]
 
 
 @pytest.mark.parametrize(
