@@ -218,7 +218,13 @@ class PubSub(Simulation):
             self._loss_warnings.append(record.getMessage())
 
     def reserved_for_owners(self, changes: list[Change]) -> list[Change]:
-        """Only the owner of a shard may store its offsets and its dead letters."""
+        """Only the owner of a shard may store its offsets and its dead letters.
+
+        A change of the number of shards needs no lease. It requires that no shard is claimed and no offset has moved.
+        """
+        counts = {KEYS.shard_count(group.name) for group in self._groups}
+        if any(change.key in counts for change in changes):
+            return []
         offsets = [KEYS.group(group.name) + SHARDS for group in self._groups]
         letters = [KEYS.dead_letters(group.name)[0] for group in self._groups]
         return [change for change in changes if change.key.startswith((*offsets, *letters))]
