@@ -67,7 +67,8 @@ class LongCalls:
         """Learn the duration of a successful call."""
         self._successes += 1
         self._expects_long_call = seconds >= function_monitor.HUNG_SECONDS / CHECKS
-        self._longest_seconds = max(self._longest_seconds, seconds)
+        if seconds > self._longest_seconds:  # This runs for every message, and max() costs more.
+            self._longest_seconds = seconds
 
     def ended(self, call: Call) -> None:
         """Forget a call. If the problem names it, the problem ends or moves on to the next overdue call."""

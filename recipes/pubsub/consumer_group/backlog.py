@@ -72,6 +72,7 @@ class Backlog:
 
     Attributes:
         shards: The group's number of shards.
+        window: How far deliveries may run ahead of the committed record. Callers only read it.
         may_deliver: False if nothing has changed since :meth:`take` returned None.
         in_flight: The messages being processed, by id.
         dead: Messages to be dead-lettered. Call :meth:`dead_lettered` after removing one.
@@ -88,7 +89,7 @@ class Backlog:
         self.ended: deque[Message] = deque()
         self.shards = progress.shards
         self._buffer = ReadBuffer(PREFETCH_BYTES // shares, progress.offset)
-        self._window = DeliveryWindow(batch)
+        self.window = DeliveryWindow(batch)
         self._queues = KeyQueues(progress.due, WAITING_BYTES // shares)
         self._attempts = AttemptCounts(progress, tries_max)
         self._suspects = CrashSuspects(progress, self._attempts)
@@ -211,7 +212,7 @@ class Backlog:
     @property
     def may_prefetch(self) -> bool:
         """Whether the handler is quick, no message is in flight, and the next one could be returned without harm."""
-        is_quick = self._window.size > self._window.size_min
+        is_quick = self.window.size > self.window.size_min
         return is_quick and not self.in_flight and not self._skips and self._is_calm
 
     @property
@@ -270,7 +271,7 @@ class Backlog:
                 continue
             # Admitting messages costs less in bulk. Only a fast handler widens the window, so a slow one gets them one
             # by one. So does a failing one, to pause at exactly FAILING_MAX.
-            if not self._admit_next(1 if self._queues.retries else self._window.size // self._window.size_min):
+            if not self._admit_next(1 if self._queues.retries else self.window.size // self.window.size_min):
                 return None
 
     def _admit_next(self, wanted: int = 1) -> bool:
@@ -283,7 +284,7 @@ class Backlog:
         if not read:
             return False
         self._offsets.forget_before(read[0][0].offset)
-        window = self._window.room
+        window = self.window.room
         if self.is_stopped or window <= 0:
             return False
         is_inherited = self._suspects.expects_more or read[0][0].offset <= self._offsets.inherited_through
@@ -305,7 +306,7 @@ class Backlog:
     @property
     def must_be_stored(self) -> bool:
         """Whether messages are waiting for a commit."""
-        return self._window.is_half_used or self._suspects.must_be_stored or self.has_more
+        return self.window.is_half_used or self._suspects.must_be_stored or self.has_more
 
     @property
     def has_more(self) -> bool:
@@ -321,7 +322,7 @@ class Backlog:
     @property
     def admitted(self) -> int:
         """How many messages have left the read buffer."""
-        return self._window.admitted
+        return self.window.admitted
 
     @property
     def failing(self) -> int:
@@ -355,7 +356,7 @@ class Backlog:
     def _track(self, revisions: list[list[Message]], messages: list[Message]) -> None:
         """Record consecutive revisions as pending. ``messages`` has all their messages."""
         self._offsets.track(revisions)
-        self._window.admitted += len(messages)
+        self.window.admitted += len(messages)
         self._attempts.see(messages)
 
     def _queue_suspect(self, message: Message, *, is_revived: bool) -> None:
@@ -541,7 +542,7 @@ class Backlog:
             owner: The fencing token of the shard's owner, or 0 when releasing the shard.
         """
         self._skip_to_position()
-        ahead = self._window.next_size()
+        ahead = self.window.next_size()
         tries, split = self._suspects.record(releases=not owner)
         due = {message_id: time for message_id, time in self._queues.due.items() if message_id in tries}
         return replace(
@@ -563,7 +564,7 @@ class Backlog:
     def stored(self) -> None:
         """Record that the last result of :meth:`progress` was committed."""
         self._suspects.stored()
-        self._window.stored()
+        self.window.stored()
         self._offsets.stored()
         self.may_deliver = True
 

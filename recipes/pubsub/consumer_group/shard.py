@@ -296,9 +296,9 @@ class Shard:
         if not self._may_deliver:
             return None
         backlog = self._backlog
-        admitted = backlog.admitted
+        admitted = backlog.window.admitted
         message = backlog.take(self._admit)
-        if message is None or backlog.admitted != admitted or backlog.failing:
+        if message is None or backlog.window.admitted != admitted or backlog.failing:
             self._after_take(is_empty=message is None)
         return message
 
