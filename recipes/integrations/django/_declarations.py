@@ -20,6 +20,8 @@ def declared_service(candidate: object) -> Service | None:
         ValueError: The backend does not list its queues.
     """
     alias = getattr(candidate, "alias", None)  # Django's default_task_backend is a proxy.
+    if not isinstance(alias, str):
+        return None  # Django may have no settings, and a mistyped name must not be reported as that.
     backend = backends[alias] if alias in backends.settings else None
     if not isinstance(backend, TaskBackend):
         return None

@@ -5,7 +5,11 @@ from __future__ import annotations
 import asyncio
 import importlib
 import json
+import os
+import subprocess
+import sys
 from contextlib import AsyncExitStack
+from pathlib import Path
 
 import pytest
 
@@ -17,7 +21,7 @@ from tests.recipes.inventory import granted_services as app
 from tests.recipes.inventory.guarded_cluster import GuardedCluster, cluster  # noqa: F401
 from tests.recipes.inventory.test_commands import kvctl
 from tests.support.processes import refusing_port
-from tests.support.waiting import eventually
+from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.processes
 
@@ -66,6 +70,16 @@ def test_service_role_grant_warns_about_and_skips_a_lock_whose_name_has_no_fixed
 )
 def test_service_role_grant_command_exits_with_a_usage_error_on_invalid_arguments(words: str, problem: str) -> None:
     assert problem in kvctl(NO_CLUSTER, "role", "grant-service", "--dry-run", *words.split(), code=128)[1]
+
+
+def test_mistyped_service_is_reported_although_django_tasks_is_imported_without_settings(tmp_path) -> None:
+    pytest.importorskip("django")
+    source = f"import recipes.integrations.django.tasks_api\nfrom {MODULE} import orders\n"
+    (tmp_path / "shop.py").write_text(source)
+    environment = os.environ | {"DJANGO_SETTINGS_MODULE": "", "PYTHONPATH": str(Path(__file__).parents[3])}
+    command = [sys.executable, "-m", "recipes.ctl", "role", "grant-service", "--dry-run", "r", "shop:order"]
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=SECONDS_MAX)
+    assert "did you mean shop:orders?" in done.stderr
 
 
 def test_service_role_grant_is_idempotent_and_never_removes_permissions(cluster: GuardedCluster) -> None:  # noqa: F811
