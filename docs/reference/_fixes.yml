@@ -1359,6 +1359,11 @@
         A `put` with `ttl` or `if_absent` met an outage. Only after the last may the key have been written. Then a value
         that is unique to the caller proves that the write was its own.
     - messages:
+        - put of … was resent without a fence
+      fix: |
+        The result of `put(if_absent=True)` is correct, but a frozen member may still hold its first request. Run the command in
+        the message, so that the client can [fence such requests](client.md#writes-with-an-unknown-outcome) in future.
+    - messages:
         - "topic …: this process may have missed broadcasts: …"
         - "…: … failed, and is not retried"
       fix: |

@@ -341,7 +341,7 @@ class Client:
             lease: A lease ID or session to attach the key to. Without it or ``ttl``, the key does not expire.
             ttl: Seconds from this call until the key expires. Keys share leases, so it may expire up to 15% plus four
                 seconds late, and later still after a change of the cluster's leader. It never expires early.
-            if_absent: Write only if the key does not exist.
+            if_absent: Write only if the key does not exist. If the response is lost, the write is retried.
             previous: Also return the previous key-value.
             timeout: Deadline in seconds.
 
@@ -350,8 +350,8 @@ class Client:
 
         Raises:
             LeaseNotFoundError: the lease does not exist.
-            OutcomeUnknownError: the response was lost; the write may have been applied. With ``if_absent``: it could
-                not be resent safely; or there is no ``ttl``, and the key has the same value, possibly another client's.
+            OutcomeUnknownError: the response was lost; the write may have been applied. With ``if_absent``: the retries
+                failed too; or there is no ``ttl``, and they found the same value, which another client may have put.
         """
         raw = self._prefix + to_bytes(key)
         if not raw:

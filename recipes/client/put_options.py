@@ -2,9 +2,10 @@
 
 An attempt whose response is lost could still arrive after the key has been deleted, and create it again. So a create is
 resent only after that attempt has been fenced: it requires the absence of a unique key, which the client now puts.
-A client without access to the fences does not resend.
+A client without access to the fences resends too, as earlier releases did, and warns. It has no other fence: revoking
+the attempt's lease would delete the keys that share it, and a key within its role would appear among its own data.
 
-Before a resend, the client reads the key. Its value cannot show who put it, since competing clients often put the same
+The retry of a create may find the key. Its value cannot show who put it, since competing clients often put the same
 one. So creates use leases that only this client knows, and the key is the call's own if it was created
 
 - on such a lease;
@@ -19,10 +20,11 @@ from __future__ import annotations
 import asyncio
 import math
 import secrets
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, TypeVar
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from kvserver.errors import Code
@@ -34,7 +36,7 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.retry import AttemptTimeout, Retry
 from recipes.client.shared_lease import KEEP_SECONDS_MAX, LeaseClient, SharedLease
-from recipes.client.txn import Compare, CreateRevision, Operation, Put
+from recipes.client.txn import Compare, CreateRevision, Get, Operation, Put
 from recipes.client.types import KeyValue, PutResult, TxnResult, lease_id_of
 from recipes.errors import (
     ClientError,
@@ -50,6 +52,8 @@ if TYPE_CHECKING:
     from recipes.client.core import Core
 
 logger = get_logger(__name__)
+
+T = TypeVar("T")
 
 FENCES = b"puts.voided/"
 """The prefix of the fences. It is outside the namespace, where an application may expect only its own keys."""
@@ -87,13 +91,15 @@ class _Creates:
     """What one client knows about its own creates.
 
     Attributes:
-        may_fence: Whether the client is expected to have access to :data:`FENCES`.
+        may_fence: False once the server has denied access to :data:`FENCES`.
+        has_warned: Whether a resend without a fence has been logged.
         scope: Selects the client's private leases.
         revision: That of its latest create.
         turns: A lock for each key that is being created.
     """
 
-    may_fence: bool
+    may_fence: bool = True
+    has_warned: bool = False
     scope: str = field(default_factory=secrets.token_hex)
     revision: int = 0
     turns: WeakValueDictionary[bytes, asyncio.Lock] = field(default_factory=WeakValueDictionary)
@@ -106,7 +112,7 @@ _creates: WeakKeyDictionary[Core, _Creates] = WeakKeyDictionary()
 def _creates_of(core: Core) -> _Creates:
     creates = _creates.get(core)
     if creates is None or creates.loop is not asyncio.get_running_loop():  # a forked child has another loop
-        creates = _Creates(may_fence=core.config.user in (None, "root"))
+        creates = _Creates()
         _creates[core] = creates
     return creates
 
@@ -125,6 +131,14 @@ async def put_with_options(
     return await (call.create() if if_absent else call.overwrite())
 
 
+@dataclass(frozen=True, slots=True)
+class _Fence:
+    """The key that voids an attempt, and that attempt's lease."""
+
+    key: bytes
+    lease_id: int
+
+
 class _PutCall:
     """One call, with all its attempts."""
 
@@ -134,9 +148,11 @@ class _PutCall:
         self._ttl = ttl
         self._retry = Retry(logger, f"put of {put.key!r}", on=is_outage, seconds=seconds)
         self._deadline = now() + seconds
-        self._lease_id = 0  # of the latest attempt
-        self._fence = b""  # the key that voids the latest attempt, if there is one
-        self._may_have_written = False
+        self._leases_used: set[int] = set()
+        self._doubt: ClientError | None = None  # the error of an attempt that may have been applied
+        self._is_in_flight = False
+        self._open_attempts = 0  # those without a response that could still arrive
+        self._due_fence: _Fence | None = None
 
     @property
     def _timeout(self) -> float:
@@ -144,7 +160,7 @@ class _PutCall:
 
     async def overwrite(self) -> PutResult:
         """Put the key. A retry could undo a later write of another client, so a lost response is an error."""
-        return _put_result(await self._commit([], scope=""))
+        return _put_result(await self._commit(lambda put: self._send([], put), scope=""))
 
     async def create(self) -> PutResult | None:
         """Put the key unless it exists."""
@@ -158,86 +174,117 @@ class _PutCall:
         try:
             result = await self._create(creates)
         except BaseException:
-            if self._may_have_written:
+            if self._doubt is not None or self._is_in_flight:
                 creates.scope = secrets.token_hex()  # a later call must not take this call's key for its own
             raise
         finally:
             turn.release()
         if result is not None:
             creates.revision = max(creates.revision, result.revision)
+        if self._open_attempts and not creates.has_warned:
+            creates.has_warned = True
+            logger.warning(
+                "put of %r was resent without a fence: if its first request arrives after the key is deleted, it "
+                "creates the key again; to prevent that, run `kvctl role grant-permission ROLE readwrite puts.voided/ "
+                "--prefix` and restart this process",
+                self._put.key,
+            )
         return result
 
     async def _create(self, creates: _Creates) -> PutResult | None:
         scope = creates.scope
         after = creates.revision
-        while True:
-            when = [CreateRevision(self._put.key) == 0]
-            self._fence = b""
-            if creates.may_fence:
-                self._fence = FENCES + secrets.token_hex(8).encode()
-                when.append(replace(CreateRevision(self._fence) == 0, absolute=True))
-            try:
-                result = await self._commit(when, scope)
-            except ClientError as error:
-                if self._fence and error.code == Code.PERMISSION_DENIED:  # A token or a certificate names the user.
-                    creates.may_fence = False
-                    continue
-                if isinstance(error, OutcomeUnknownError) and (own := await self._resolve(error, after=after)):
-                    return own
-                await self._retry.after(error)
-                if self._retry.remaining <= 0:
-                    raise
-            else:
-                return _put_result(result) if result.succeeded else None
 
-    async def _resolve(self, doubt: OutcomeUnknownError, *, after: int) -> PutResult | None:
-        """Return the result of an attempt whose response was lost, or None if it is void. Otherwise raise ``doubt``."""
+        async def attempt() -> TxnResult:
+            await self._fence_lost_attempt()
+            return await self._commit(lambda put: self._send_create(put, creates), scope)
+
         try:
-            is_fenced = bool(self._fence) and await self._retry.call(lambda: self._put_fence(after))
-            created = await self._retry.call(self._first_version)
+            result = await self._retry.call(attempt)
+            if result.succeeded:
+                return _put_result(result)
+            if self._doubt is None:
+                return None
+            created = await self._as_created(result.range(0)[0])
         except ClientError as error:
-            raise doubt from error
-        own = (self._put.value, self._lease_id)
-        if created is not None and created.create_revision > after and (created.value, created.lease_id) == own:
-            if self._ttl is None:
-                raise OutcomeUnknownError(
-                    Code.UNAVAILABLE,
-                    f"{self._put.key!r} has the value that was put, but the response was lost, so another client may "
-                    "have put it; pass ttl= to tell them apart",
-                ) from doubt
-            header = rpc_pb2.ResponseHeader(revision=created.create_revision)
-            return PutResult(rpc_pb2.PutResponse(header=header), 0)
-        if not is_fenced:
-            raise doubt
-        return None
-
-    async def _put_fence(self, after: int) -> bool:
-        """Void the latest attempt. Return False if that failed, or if revisions prove nothing in a replaced store."""
-        request = rpc_pb2.PutRequest(key=self._fence, lease=self._lease_id)
+            if isinstance(self._doubt, OutcomeUnknownError) and error is not self._doubt:
+                raise self._doubt from error
+            raise
+        if created is None or created.value != self._put.value or created.lease_id not in self._leases_used:
+            return None
         if self._ttl is None:
-            request.lease = await self._lease(SharedLease(self._client, FENCE_SECONDS, FENCES.decode()))
-        try:
-            response = await self._client._core.rpc.kv.put(request, timeout=AttemptTimeout(self._timeout))
-        except LeaseNotFoundError:
-            return request.lease == self._lease_id  # The attempt cannot succeed without its lease.
-        return response.header.revision > after
+            raise OutcomeUnknownError(
+                Code.UNAVAILABLE,
+                f"{self._put.key!r} has the value that was put, but the response was lost, so another client may have "
+                "put it; pass ttl= to tell them apart",
+            ) from self._doubt
+        if after > result.revision:  # the store was replaced, so revisions prove nothing
+            raise self._doubt
+        if created.create_revision <= after:
+            return None
+        self._open_attempts = max(0, self._open_attempts - 1)  # One of them has arrived.
+        header = rpc_pb2.ResponseHeader(revision=created.create_revision)
+        return PutResult(rpc_pb2.PutResponse(header=header), 0)
 
-    async def _first_version(self) -> KeyValue | None:
-        """Return the key as it was created, if it exists."""
-        item = await self._client.get(self._put.key, revision=0, timeout=self._timeout)
-        if item is None or item.version == 1:
+    async def _as_created(self, item: KeyValue) -> KeyValue | None:
+        """Return the first version of a key."""
+        if item.version == 1:
             return item
         return await self._client.get(self._put.key, revision=item.create_revision, timeout=self._timeout)
 
-    async def _commit(self, when: Sequence[Compare], scope: str) -> TxnResult:
-        """Send the put, and again with another lease if the shared one is unusable."""
+    async def _send_create(self, put: Put, creates: _Creates) -> TxnResult:
+        """Send one attempt, which depends on a fence if the client may read the fences."""
+        is_absent = CreateRevision(put.key) == 0
+        if creates.may_fence:
+            fence_key = FENCES + secrets.token_hex(8).encode()
+            try:
+                return await self._send([is_absent, replace(CreateRevision(fence_key) == 0, absolute=True)], put)
+            except ClientError as error:
+                if may_have_written(error):
+                    self._due_fence = _Fence(fence_key, lease_id_of(put.lease))
+                if error.code != Code.PERMISSION_DENIED:
+                    raise
+        result = await self._send([is_absent], put)
+        creates.may_fence = False  # Only now is it certain that the fence was denied, and not the key or its lease.
+        return result
+
+    async def _fence_lost_attempt(self) -> None:
+        """Void the latest attempt if its response was lost. It stays open if the client may not write its fence."""
+        if (fence := self._due_fence) is None:
+            return
+        try:
+            await self._put_fence(fence)
+        except ClientError as error:
+            if error.code != Code.PERMISSION_DENIED:
+                raise
+        else:
+            self._open_attempts -= 1
+        self._due_fence = None
+
+    async def _put_fence(self, fence: _Fence) -> None:
+        async def send(lease_id: int) -> None:
+            request = rpc_pb2.PutRequest(key=fence.key, lease=lease_id)
+            await self._client._core.rpc.kv.put(request, timeout=AttemptTimeout(self._timeout))
+
         if self._ttl is None:
-            return await self._send(when, self._put)
+            await self._with_lease(SharedLease(self._client, FENCE_SECONDS, FENCES.decode()), send)
+        else:
+            with suppress(LeaseNotFoundError):  # The attempt cannot succeed without its lease.
+                await send(fence.lease_id)
+
+    async def _commit(self, send: Callable[[Put], Awaitable[TxnResult]], scope: str) -> TxnResult:
+        """Send the put, with a shared lease if it has a TTL."""
+        if self._ttl is None:
+            return await send(self._put)
         shared = SharedLease(self._client, self._ttl, scope)
+        return await self._with_lease(shared, lambda lease_id: send(replace(self._put, lease=lease_id)))
+
+    async def _with_lease(self, shared: SharedLease, send: Callable[[int], Awaitable[T]]) -> T:
+        """Send a write, and again with another lease if the shared one is unusable."""
         while True:
             lease_id = await self._lease(shared)
             try:
-                return await self._send(when, replace(self._put, lease=lease_id))
+                return await send(lease_id)
             except ClientError as error:
                 if not await shared.replace(lease_id, error):
                     raise
@@ -249,15 +296,21 @@ class _PutCall:
             raise UnavailableError(f"no lease was granted: {error.message}") from error
 
     async def _send(self, when: Sequence[Compare], put: Put) -> TxnResult:
-        self._lease_id = lease_id_of(put.lease)
-        self._may_have_written = True
-        is_resolvable = bool(self._fence) and self._ttl is not None  # Only a lease marks a key as this call's own.
+        self._leases_used.add(lease_id_of(put.lease))
+        reads = [Get(put.key, keys_only=self._doubt is None)] if when else []
+        is_resolvable = bool(when) and self._ttl is not None  # only a lease tells this call's key from another's
         timeout = AttemptTimeout(self._timeout) if is_resolvable else self._timeout
+        self._is_in_flight = True
         try:
-            return await self._client.txn(when, [put], [], timeout=timeout)
+            result = await self._client.txn(when, [put], reads, timeout=timeout)
         except ClientError as error:
-            self._may_have_written = may_have_written(error)
+            self._is_in_flight = False
+            if may_have_written(error):
+                self._doubt = self._doubt or error
+                self._open_attempts += 1
             raise
+        self._is_in_flight = False
+        return result
 
 
 def _put_result(result: TxnResult) -> PutResult:

@@ -5,18 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta
-from typing import Any
 
 import pytest
 import pytest_asyncio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvserver.errors import Code
 from recipes import Client, ClientError, OutcomeUnknownError, sync
 from recipes.client.lease_clock import now
 from recipes.client.put_options import rounded_ttl
-from recipes.client.transport.channel import Channel
 from recipes.errors import is_outage
 from tests.recipes.conftest import Connect
 from tests.recipes.unreliable import Deliver, lose_response
@@ -149,27 +146,6 @@ async def test_late_first_attempt_of_put_if_absent_does_not_create_a_deleted_key
     await kv.delete("seen")
     await lost[0]()
     assert not list(await kv.range("", prefix=True))
-
-
-@pytest.mark.asyncio
-async def test_put_if_absent_without_access_to_the_fences_is_confirmed_but_not_resent(
-    kv: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    original = Channel.unary
-
-    async def deny_fences(self: Channel, path: bytes, message: bytes, *args: Any, **options: Any) -> bytes:
-        if b"puts.voided/" in message:
-            raise ClientError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
-        return await original(self, path, message, *args, **options)
-
-    monkeypatch.setattr(Channel, "unary", deny_fences)
-    assert await kv.put("first", "1", ttl=HOUR, if_absent=True)
-    lose_response(monkeypatch, b"delivered", lambda deliver: deliver())
-    assert await kv.put("delivered", "1", ttl=HOUR, if_absent=True)
-    lose_response(monkeypatch, b"delayed", lambda _: asyncio.sleep(0))
-    with pytest.raises(OutcomeUnknownError):
-        await kv.put("delayed", "1", ttl=HOUR, if_absent=True)
-    assert await kv.get("delayed") is None
 
 
 @pytest.mark.asyncio
