@@ -29,6 +29,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
+from kvserver.proto.conventions import prefix_end
 from recipes._base.arguments import duration, in_seconds
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.loop_bypass import to_loop
@@ -36,6 +37,8 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.retry import AttemptTimeout, Retry
 from recipes.client.shared_lease import KEEP_SECONDS_MAX, LeaseClient, SharedLease
+from recipes.client.transport.permission_advice import Need
+from recipes.client.transport.permission_errors import is_granted
 from recipes.client.txn import Compare, CreateRevision, Get, Operation, Put
 from recipes.client.types import KeyValue, PutResult, TxnResult, lease_id_of
 from recipes.errors import (
@@ -60,6 +63,9 @@ FENCES = b"puts.voided/"
 
 FENCE_SECONDS = 7 * 86_400
 """How long a create without a TTL stays fenced. One with a TTL needs its lease, so its fence expires with that."""
+
+ROLES_SECONDS_MAX = 1.0
+"""How long a client's first create waits for each read of its user's roles."""
 
 TTL_BITS = 6
 """A TTL is rounded up to this many significant bits, or by at most 3.2%, so that computed TTLs share leases too."""
@@ -91,14 +97,14 @@ class _Creates:
     """What one client knows about its own creates.
 
     Attributes:
-        may_fence: False once the server has denied access to :data:`FENCES`.
+        may_fence: Whether the client is expected to have access to :data:`FENCES`. None before its first create.
         has_warned: Whether a resend without a fence has been logged.
         scope: Selects the client's private leases.
         revision: That of its latest create.
         turns: A lock for each key that is being created.
     """
 
-    may_fence: bool = True
+    may_fence: bool | None = None
     has_warned: bool = False
     scope: str = field(default_factory=secrets.token_hex)
     revision: int = 0
@@ -115,6 +121,24 @@ def _creates_of(core: Core) -> _Creates:
         creates = _Creates()
         _creates[core] = creates
     return creates
+
+
+async def _may_fence(core: Core, seconds: float) -> bool:
+    """Return False if the user's roles do not cover the fences. That avoids a denial, which servers count and log."""
+    user = core.config.user
+    if user is None or user == "root":  # If a token or a certificate names the user, only a denial tells.
+        return True
+    auth = core.rpc.auth
+    try:
+        names = (await auth.user_get(rpc_pb2.AuthUserGetRequest(name=user), timeout=seconds)).roles
+        if "root" in names:
+            return True
+        reads = [auth.role_get(rpc_pb2.AuthRoleGetRequest(role=name), timeout=seconds) for name in names]
+        granted = [permission for role in await asyncio.gather(*reads) for permission in role.perm]
+    except ClientError as error:
+        logger.debug("the roles of user %s are unknown: %s", user, error)
+        return True
+    return is_granted(Need("read", FENCES, prefix_end(FENCES)), granted)
 
 
 async def put_with_options(
@@ -235,6 +259,8 @@ class _PutCall:
     async def _send_create(self, put: Put, creates: _Creates) -> TxnResult:
         """Send one attempt, which depends on a fence if the client may read the fences."""
         is_absent = CreateRevision(put.key) == 0
+        if creates.may_fence is None:
+            creates.may_fence = await _may_fence(self._client._core, min(self._timeout / 4, ROLES_SECONDS_MAX))
         if creates.may_fence:
             fence_key = FENCES + secrets.token_hex(8).encode()
             try:

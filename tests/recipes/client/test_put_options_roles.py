@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
 
 from recipes import Client, ClientError, sync
+from recipes.client import put_options
 from tests.recipes.unreliable import lose_response
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess
@@ -66,7 +68,10 @@ async def test_role_that_may_not_fence_is_not_warned_if_its_first_attempt_has_ar
 
 
 @pytest.mark.parametrize("user", ["none"])
-async def test_client_is_denied_the_fences_only_once(app: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_client_that_cannot_read_its_roles_is_denied_only_once(
+    app: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(put_options, "_may_fence", AsyncMock(return_value=True))
     assert await app.put("app/first", "1", if_absent=True)
     fenced_requests = lose_response(monkeypatch, b"puts.voided/", lambda deliver: deliver())
     assert await app.put("app/second", "1", if_absent=True)
