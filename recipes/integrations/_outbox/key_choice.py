@@ -4,6 +4,9 @@ All processes have to use the same keys, or they would elect two relays. They us
 But release 0.8.0 used the name as it was spelled, and granted roles only the keys for that. So a process that names the
 schema keeps the keys of its own spelling if it may not use the others, or if only those keys have been used so far.
 
+On MariaDB, 0.8.0 also derived the identity from the connection's database, even if the table was in another one. Those
+keys are kept too if they are the only ones in use. Otherwise 0.8.0 had several relays, which must now become one.
+
 If processes still disagree, the record of :mod:`.ownership` lets only one of their relays work, because each spelling
 has its own id for the store.
 """
@@ -17,7 +20,7 @@ from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.client.txn import Delete, Get
 from recipes.errors import ClientError
-from recipes.integrations._outbox.keys import OutboxKeys
+from recipes.integrations._outbox.keys import OutboxKeys, outbox_base
 from recipes.integrations._outbox.tables import OutboxTable
 
 REUSE_SECONDS = 10.0
@@ -25,7 +28,7 @@ REUSE_SECONDS = 10.0
 
 
 class KeyChoice:
-    """The keys of one outbox in one process. For a name without a schema, it sends no request.
+    """The keys of one outbox in one process. For a table without a schema, it sends no request.
 
     Args:
         name: The table's name, as the application spells it.
@@ -42,7 +45,8 @@ class KeyChoice:
         """Return the keys for the table with this identity."""
         own = OutboxKeys.of(self._name, identity)
         common = OutboxKeys.of(self._table.shortest_name, identity)
-        self._last = own if own == common else await self._choose(own, common)
+        preferred = own if own == common else await self._choose(own, common)
+        self._last = await self._released_keys(preferred) or preferred
         self._chosen_at = now()
         return self._last
 
@@ -52,9 +56,25 @@ class KeyChoice:
             return self._last
         return await self.current(identity)
 
+    async def _released_keys(self, preferred: OutboxKeys) -> OutboxKeys | None:
+        """Return the keys for the identity that 0.8.0 computes, if the table's relays have used no others."""
+        if (released_identity := self._table.released_identity) is None:
+            return None
+        released = OutboxKeys.of(self._name, released_identity)
+        reads = [_count_relay_keys(released), _count_relay_keys(preferred)]
+        if "." in self._name:  # Without a schema in the name, other identities belong to the tables of other tenants.
+            base = f"{outbox_base(self._name)}/"
+            # An identity is hexadecimal, so the store's id sorts after all of them.
+            reads += [
+                Get(base, range_end=released.election, count_only=True),
+                Get(f"{base}{released_identity}0", range_end=released.store_id, count_only=True),
+            ]
+        found = await self._client.txn(then=reads)
+        own_keys, *other_keys = (found.range(index).count for index in range(len(reads)))
+        return released._replace(identity=preferred.identity) if own_keys and not any(other_keys) else None
+
     async def _choose(self, own: OutboxKeys, common: OutboxKeys) -> OutboxKeys:
-        # These ranges contain what relays write: the election and the key ``stored``.
-        reads = [Get(keys.election, range_end=keys.wake, count_only=True) for keys in (own, common)]
+        reads = [_count_relay_keys(own), _count_relay_keys(common)]
         try:
             # The second branch never runs, but the server checks the permission for it.
             found = await self._client.txn([], reads, [Delete(common.wake)])
@@ -63,3 +83,8 @@ class KeyChoice:
                 raise
             return own
         return own if found.range(0).count and not found.range(1).count else common
+
+
+def _count_relay_keys(keys: OutboxKeys) -> Get:
+    """Count what relays write: the election and the key ``stored``."""
+    return Get(keys.election, range_end=keys.wake, count_only=True)

@@ -102,9 +102,11 @@ class OutboxTable(Protocol):
 
     Attributes:
         shortest_name: The table's name, without a schema that can be omitted. Reading the identity determines that.
+        released_identity: The identity that release 0.8.0 computes, if that differs. It is determined in the same way.
     """
 
     shortest_name: str
+    released_identity: str | None
 
     def check_exists(self) -> None:
         """Raise ``MissingTableError`` unless this table and that of its id exist. Write nothing."""

@@ -88,6 +88,7 @@ class OutboxTables:
             Column("id", String(ID_CHARS_MAX), nullable=False),
         )
         self.shortest_name = self.table.fullname
+        self.released_identity: str | None = None
         columns = self.table.c
         self._inserts = {
             kind: self.table.insert().inline().values(created_ms=literal_column(now_ms))
@@ -130,6 +131,8 @@ class OutboxTables:
         needs_schema = not is_database and schema not in (None, connection.dialect.default_schema_name)
         self.shortest_name = self.table.fullname if needs_schema else self.table.name
         identity = identity_of(random_id, kind, schema if is_database and schema else database_name)
+        is_in_other_database = is_database and schema not in (None, database_name)
+        self.released_identity = identity_of(random_id, kind, database_name) if is_in_other_database else None
         return IdRows(random_id, identity, [row.slot for row in found], int(now_ms))
 
     # On connections of their own.

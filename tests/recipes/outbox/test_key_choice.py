@@ -2,20 +2,37 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 
 import pytest
-from sqlalchemy import MetaData, create_engine, inspect
+from sqlalchemy import MetaData, create_engine, inspect, make_url
 
 from recipes.integrations._outbox import ownership
 from recipes.integrations._outbox.keys import OutboxKeys
+from recipes.integrations._outbox.tables import identity_of
 from recipes.integrations.sqlalchemy import Outbox
 from recipes.sync import Service
 from tests.recipes.inventory.guarded_cluster import cluster  # noqa: F401
+from tests.released.checkout import EIGHTH, checkout
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("frequent_checks")
+
+RELEASED_RELAY = """
+import sys
+from sqlalchemy import MetaData, create_engine
+from recipes.integrations.sqlalchemy import Outbox
+from recipes.sync import Service
+
+endpoint, namespace, url, schema = sys.argv[1:]
+svc = Service("billing", ttl=60, endpoints=endpoint, namespace=namespace)
+Outbox(svc, create_engine(url), metadata=MetaData(schema=schema))
+with svc:
+    sys.stdin.read()
+"""
 
 
 @pytest.fixture
@@ -61,6 +78,37 @@ def test_tenants_that_name_a_shared_database_share_an_election(open_shop, mariad
     for _ in range(2):
         name_schema(mariadb.create_database(), shop.engine.url.database).start()
     assert elections(shop.svc, 2) == {shop.keys().election}
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_table_in_another_database_keeps_the_election_of_0_8_0(open_shop, mariadb, name_schema, node, namespace):
+    shop = open_shop(mariadb.create_database())
+    url = mariadb.create_database()
+    schema = shop.engine.url.database
+    command = [sys.executable, "-c", RELEASED_RELAY, node.endpoint, namespace, url, schema]
+    with subprocess.Popen(command, cwd=checkout(EIGHTH), stdin=subprocess.PIPE):
+        released = elections(shop.svc, 1)
+        name_schema(url, schema).start()
+        assert elections(shop.svc, 2) == released
+    shop.publish_without_wakeup("1")
+    assert shop.drained() == ["1"]
+
+
+@pytest.mark.slow
+def test_tenants_that_had_an_election_each_in_0_8_0_share_one(open_shop, mariadb, name_schema):
+    shop = open_shop(mariadb.create_database())
+    schema = shop.engine.url.database
+    common = shop.keys()
+    with shop.engine.connect() as connection:
+        random_id = connection.exec_driver_sql("SELECT id FROM recipes_outbox_id").scalar()
+    urls = [mariadb.create_database() for _ in range(2)]
+    for url in urls:
+        identity = identity_of(random_id, shop.engine.dialect.name, make_url(url).database)
+        shop.svc.client.put(OutboxKeys.of(f"{schema}.recipes_outbox", identity).stored, "[]")
+    for url in urls:
+        name_schema(url, schema).start()
+    assert elections(shop.svc, 2) == {common.election}
 
 
 @pytest.mark.slow

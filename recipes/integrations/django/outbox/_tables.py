@@ -85,6 +85,7 @@ class OutboxTables:
 
     def __init__(self, using: str) -> None:
         self.shortest_name = OUTBOX_TABLE
+        self.released_identity: str | None = None
         self._using = using
 
     # In the caller's transaction.
