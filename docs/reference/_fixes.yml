@@ -1308,7 +1308,6 @@
         - the call has ended
         - the client was closed
         - … was closed before the condition was met
-        - configuration … is closed
         - the watch was closed before it had started
         - the subscription was closed before it had started
         - registration of … stopped because its client was closed

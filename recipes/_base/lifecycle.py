@@ -126,12 +126,14 @@ class Condition:
 
     Attributes:
         error: The error passed to :meth:`end`, or None before that.
+        closed_subject: The subject passed to :meth:`close`, or "" before that.
     """
 
-    __slots__ = ("_crowded", "_process", "_waiters", "error")
+    __slots__ = ("_crowded", "_process", "_waiters", "closed_subject", "error")
 
     def __init__(self, crowded: str = "") -> None:
         self._crowded = crowded
+        self.closed_subject = ""
         self.error: Exception | None = None
         self._process = os.getpid()
         self._waiters: set[asyncio.Future[None]] = set()
@@ -166,10 +168,13 @@ class Condition:
 
         Raises:
             WaitTimeoutError: the timeout expired.
+            RuntimeError: there is no timeout, and :meth:`close` was called.
             Exception: the error passed to :meth:`end`.
         """
         async with TimeLimit(timeout, sentence):
             while not condition():
+                if self.closed_subject and timeout is None:
+                    raise self.error or RuntimeError(f"{self.closed_subject} was closed before the condition was met")
                 await self.wait()
 
     def notify_all(self) -> None:
@@ -192,9 +197,13 @@ class Condition:
         self.error = error
         self.notify_all()
 
-    def close(self, view: object) -> None:
-        """Fail the waiters of a view that will not change again. An earlier error is kept, since it names the cause."""
-        self.end(self.error or RuntimeError(f"{view!r} was closed before the condition was met"))
+    def close(self, subject: str) -> None:
+        """Fail the calls of :meth:`wait_for` that would wait forever, because ``subject`` will not change again.
+
+        A call with a timeout still waits for it: a polling loop expects ``TimeoutError``, and must not spin.
+        """
+        self.closed_subject = subject
+        self.notify_all()
 
     def resume(self) -> None:
         """Undo :meth:`end` for future waiters."""

@@ -181,7 +181,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
         Raises:
             TimeoutError: The condition was not met in time.
-            RuntimeError: The configuration was closed before the condition was met.
+            RuntimeError: The configuration was closed before the condition was met, and there is no timeout.
         """
         await self._wait(lambda: call_inline(condition, self.current), timeout)
         return self.current
@@ -191,7 +191,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
         Raises:
             TimeoutError: Too few were rejected in time.
-            RuntimeError: The configuration was closed first.
+            RuntimeError: The configuration was closed first, and there is no timeout.
         """
         await self._wait(lambda: self.refused >= count and self.last_error is not None, timeout)
         assert self.last_error is not None

@@ -340,7 +340,7 @@ class Reloader(Openable, Generic[Model]):
         await shielded(self._stop())
 
     async def _stop(self) -> None:
-        self._condition.end(RuntimeError(f"configuration {self.store.key} is closed"))
+        self._condition.close(f"configuration {self.store.key}")
         await self._trigger.close()
         for layer in self._layers:
             await layer.watched.close()

@@ -312,7 +312,7 @@ class Discovery(Openable):
 
         Raises:
             TimeoutError: The condition was not met in time.
-            RuntimeError: The view was closed before the condition was met.
+            RuntimeError: The view was closed before the condition was met, and there is no timeout.
         """
         if (loop := self._loop) is not None and loop is not asyncio.get_running_loop():
             return await run_on_loop(self.wait_for(condition, timeout=timeout), loop)
@@ -429,7 +429,7 @@ class Discovery(Openable):
         self._loop = None
         self._listeners.close()
         self._grace.close()
-        self._condition.close(self)
+        self._condition.close(repr(self))
         await self._mirror.close()
         if self._cache is not None:
             await self._cache.close()

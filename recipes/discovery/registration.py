@@ -228,11 +228,17 @@ class Registration(Openable):
             ForkedError: The registration was opened before a fork.
         """
         self._check_process()
-        async with TimeLimit(timeout, lambda time: f"{self!r} was not stored in {time}"):
-            while not self._is_synced():
-                if self._task is None or self._task.done():
-                    raise RuntimeError("the registration is not open: enter it as a context manager, or call open()")
-                await self._condition.wait()
+        was_closed = bool(self._condition.closed_subject)
+
+        def is_stored() -> bool:
+            if self._is_synced():
+                return True
+            is_closed_meanwhile = bool(self._condition.closed_subject) and not was_closed
+            if (self._task is None or self._task.done()) and not is_closed_meanwhile:
+                raise RuntimeError("the registration is not open: enter it as a context manager, or call open()")
+            return False
+
+        await self._condition.wait_for(is_stored, timeout, lambda time: f"{self!r} was not stored in {time}")
 
     def _check_process(self) -> None:
         if self._origin is not None:
@@ -513,7 +519,7 @@ class Registration(Openable):
         await self._stop_maintaining()
         session = self._session
         self._session = None
-        self._condition.notify_all()  # Callers of registered() would otherwise wait forever.
+        self._condition.close(repr(self))
         if session is not None:
             # Revoking the lease deletes the key only if it is still ours. Another process may have taken over the ID.
             await session.close()

@@ -196,7 +196,7 @@ class Cache(Openable):
     def changes(self) -> Changes:
         """Return an async iterator of future changes. Each reader needs its own; closing it is optional."""
         reader = Changes(self)
-        if isinstance(self._condition.error, ClientError):
+        if self._condition.error is not None:
             reader._condition.end(self._condition.error)
         self._readers.add(ref(reader, self._readers.discard))
         return reader
@@ -213,7 +213,7 @@ class Cache(Openable):
         Raises:
             TimeoutError: the condition was not met within the timeout.
             ClientError: the server rejected the watch.
-            RuntimeError: the cache was closed before the condition was met.
+            RuntimeError: the cache was closed before the condition was met, and there is no timeout.
         """
         self._mirror.wake()
         await self._condition.wait_for(
@@ -281,7 +281,7 @@ class Cache(Openable):
         """Stop watching and end all change iterators. The cached keys stay readable."""
         for reader in self._present_readers():
             reader.close()
-        self._condition.close(self)
+        self._condition.close(repr(self))
         await self._mirror.close()
 
     def __repr__(self) -> str:

@@ -157,7 +157,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
         Raises:
             TimeoutError: The condition was not met in time.
-            RuntimeError: The configuration was closed before the condition was met.
+            RuntimeError: The configuration was closed before the condition was met, and there is no timeout.
         """
         return run(self._inner.wait_for(as_inline(condition), timeout=timeout))
 
@@ -166,7 +166,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
 
         Raises:
             TimeoutError: Too few were rejected in time.
-            RuntimeError: The configuration was closed first.
+            RuntimeError: The configuration was closed first, and there is no timeout.
         """
         return run(self._inner.wait_refused(count, timeout=timeout))
 

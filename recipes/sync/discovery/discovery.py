@@ -176,7 +176,7 @@ class Discovery(Openable):
 
         Raises:
             TimeoutError: The condition was not met in time.
-            RuntimeError: The view was closed before the condition was met.
+            RuntimeError: The view was closed before the condition was met, and there is no timeout.
         """
         return cast(
             "Discovery",

@@ -128,7 +128,7 @@ class Cache(Openable):
         Raises:
             TimeoutError: the condition was not met within the timeout.
             ClientError: the server rejected the watch.
-            RuntimeError: the cache was closed before the condition was met.
+            RuntimeError: the cache was closed before the condition was met, and there is no timeout.
         """
         return cast("Cache", self._wrap(run(self._inner.wait_for(as_inline(condition), timeout=timeout))))
 

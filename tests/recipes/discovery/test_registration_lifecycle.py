@@ -175,10 +175,12 @@ async def test_warning_about_an_unopened_registration_points_to_the_application(
 async def test_close_fails_a_caller_that_waits_for_the_record(client: Client) -> None:
     async with register(client, check=fails) as registration:
         waiting = asyncio.create_task(registration.registered())
+        with_timeout = asyncio.create_task(registration.registered(timeout=NEVER))
         await asyncio.sleep(0)
     await round_trips(client)
+    assert with_timeout.cancel(), "it must end with its TimeoutError, as in earlier releases"
     assert waiting.done()
-    with pytest.raises(RuntimeError, match="not open"):
+    with pytest.raises(RuntimeError, match="was closed before"):
         await waiting
 
 

@@ -397,10 +397,18 @@ async def test_forked_child_ends_the_grace_period_on_its_own_timer(
 @pytest.mark.parametrize("kind", [Discovery, Cache])
 async def test_close_fails_the_waiters_whose_condition_is_not_met(client: Client, kind: Any) -> None:
     async with kind(client, "web") as view:
-        waiting = asyncio.ensure_future(view.wait_for(lambda _: False, timeout=SECONDS_MAX))
+        waiting = asyncio.ensure_future(view.wait_for(lambda _: False))
         await asyncio.sleep(0)
     with pytest.raises(RuntimeError, match="was closed before"):
         await waiting
     with pytest.raises(RuntimeError, match="was closed before"):
-        await view.wait_for(lambda _: False, timeout=SECONDS_MAX)
+        await view.wait_for(lambda _: False)
     assert await view.wait_for(lambda _: True) is view
+
+
+@pytest.mark.parametrize("kind", [Discovery, Cache])
+async def test_wait_with_a_timeout_still_times_out_on_a_closed_view(client: Client, kind: Any) -> None:
+    view = await kind(client, "web").open()
+    await view.close()
+    with pytest.raises(TimeoutError):
+        await view.wait_for(lambda _: False, timeout=0.001)
