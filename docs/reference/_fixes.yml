@@ -1130,6 +1130,7 @@
         outage.
   self_explanatory:
     - "warning: some processes use the canary version"
+    - "warning: the canary version differs from the document"
     - "… was deleted: publish it again"
     - configuration … was deleted
     - this instance uses the canary rollout … of …

@@ -322,7 +322,7 @@ def _diff_file(invocation: Invocation) -> None:
 
     async def compare(store: CommandStore) -> tuple[int, list[str], list[str]]:
         old = await store.snapshot()
-        canary = await differing_canary(store, document)
+        canary = await _drifting_canary(invocation, store, document)
         in_canary = [] if canary is None else await changed_fields(store, canary, document)
         return 0 if old is None else old.version, await changed_fields(store, old, document), in_canary
 
@@ -356,9 +356,12 @@ def publish(invocation: Invocation) -> None:
         await _print_changes(invocation, store, old, document)
         return version
 
+    if invocation.flags.on("no-canary") and not invocation.flags.on("if-changed"):
+        raise bad_args("--no-canary needs --if-changed")
+
     async def change_unless_equal(store: CommandStore) -> None:
         old = await store.snapshot()
-        canary = await differing_canary(store, document)
+        canary = await _drifting_canary(invocation, store, document)
         if old is not None and is_equal(store, old, document):
             await _warn_of_rejection(invocation, store)
             _done(invocation, "unchanged", old.version)
@@ -373,6 +376,15 @@ def publish(invocation: Invocation) -> None:
         _with_store(invocation, change_unless_equal)
     else:
         _change(invocation, "published", change, document)
+
+
+async def _drifting_canary(invocation: Invocation, store: CommandStore, document: str) -> ConfigVersion | None:
+    """Return a canary version that must fail the command. Without ``--no-canary``, scripts rely on the exit code."""
+    canary = await differing_canary(store, document)
+    if canary is None or invocation.flags.on("no-canary"):
+        return canary
+    invocation.eprint("warning: the canary version differs from the document; to fail in that case, pass --no-canary")
+    return None
 
 
 async def _warn_of_rejection(invocation: Invocation, store: ConfigStore) -> None:

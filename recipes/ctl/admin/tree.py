@@ -44,8 +44,7 @@ $ kvctl config status config/app --wait 30s"""
 
 _CONFIG_DIFF_LONG = """With versions, prints a unified diff; the second version defaults to the active one. With a
 file, or - for standard input, prints the fields that publishing it would change, and exits with 6
-if there are any, or if a canary version differs from it. Order, formatting and comments are ignored.
-Write a file named 128 as ./128.
+if there are any. Order, formatting and comments are ignored. Write a file named 128 as ./128.
 
 $ kvctl config diff config/app 128
 $ kvctl config diff config/app settings.json"""
@@ -572,6 +571,7 @@ def _config() -> Command:
                 "diff <key> <version|file> [version]",
                 "Compares two versions, or the active version with a file",
                 "recipes.ctl.admin.config:diff",
+                flags=(Flag("no-canary", False, "with a file, also exit with 6 if a canary version differs from it"),),
                 long=_CONFIG_DIFF_LONG,
             ),
             Command(
@@ -583,6 +583,7 @@ def _config() -> Command:
                     _WHO,
                     Flag("expect", -1, "fail unless this is the active version"),
                     Flag("if-changed", False, "store nothing if the active version has the same fields and values"),
+                    Flag("no-canary", False, "with --if-changed, exit with 6 if a canary version differs"),
                     _UNCHECKED,
                     _WAIT,
                     dry_run,

@@ -125,23 +125,30 @@ async def test_pipeline_fails_while_a_canary_runs_another_value(kv: Client, conf
     await store.publish(document)
 
     async def pipeline_succeeds() -> None:
-        await config("diff", "common", "-", stdin=document)
-        await config("publish", "common", "--if-changed", stdin=document)
+        await config("diff", "common", "-", "--no-canary", stdin=document)
+        await config("publish", "common", "--if-changed", "--no-canary", stdin=document)
         await config("status", "c", "--wait=60s", "--no-canary")
 
     async with declare("shop", Settings(), base="common", labels={"zone": "a"})[0]:
         await store.stage({"size": 6}, labels={"zone": "a"})
         await wait_for_states(kv, "c", "canary")
         assert "in the canary version, changed size: 6 -> 5" in await config(
-            "diff", "common", "-", stdin=document, code=6
+            "diff", "common", "-", "--no-canary", stdin=document, code=6
         )
-        assert "abort or promote" in await config("publish", "common", "--if-changed", stdin=document, code=6)
+        assert "abort or promote" in await config(
+            "publish", "common", "--if-changed", "--no-canary", stdin=document, code=6
+        )
         assert "promote or abort" in await config("status", "c", "--wait=1ms", "--no-canary", code=75)
+        assert "pass --no-canary" in await config("diff", "common", "-", stdin=document)
+        assert "pass --no-canary" in await config("publish", "common", "--if-changed", stdin=document)
+        assert "needs --if-changed" in await config("publish", "common", "--no-canary", stdin=document, code=128)
         assert "pass --no-canary" in await config("status", "c", "--wait=60s")
         await store.stage({"size": 5}, labels={"zone": "a"})
         await pipeline_succeeds()
         document = '{"size": 7}'
-        assert "published" in await config("publish", "common", "--if-changed", "--wait=0", stdin=document, code=6)
+        assert "published" in await config(
+            "publish", "common", "--if-changed", "--no-canary", "--wait=0", stdin=document, code=6
+        )
         await store.abort()
         await pipeline_succeeds()
 
