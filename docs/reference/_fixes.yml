@@ -1130,6 +1130,7 @@
         outage.
   self_explanatory:
     - "warning: some processes use the canary version"
+    - "warning: the canary version differs from the document"
     - "… was deleted: publish it again"
     - configuration … was deleted
     - this instance uses the canary rollout … of …
@@ -1308,7 +1309,6 @@
         - the call has ended
         - the client was closed
         - … was closed before the condition was met
-        - configuration … is closed
         - the watch was closed before it had started
         - the subscription was closed before it had started
         - registration of … stopped because its client was closed
@@ -1358,6 +1358,11 @@
       fix: |
         A `put` with `ttl` or `if_absent` met an outage. Only after the last may the key have been written. Then a value
         that is unique to the caller proves that the write was its own.
+    - messages:
+        - put of … was resent without a fence
+      fix: |
+        The result of `put(if_absent=True)` is correct, but a frozen member may still hold its first request. Run the command in
+        the message, so that the client can [fence such requests](client.md#writes-with-an-unknown-outcome) in future.
     - messages:
         - "topic …: this process may have missed broadcasts: …"
         - "…: … failed, and is not retried"
