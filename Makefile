@@ -209,6 +209,9 @@ $(VENV)/.bench: $(VENV)/.dev
 	$(INSTALL) -e '.[bench]'
 	touch $@
 
+bench-cluster: $(VENV)/.dev ## the five recipes beside etcd, on one member and through the leader and a follower of three; takes 3 minutes (ONLY=publish)
+	$(BIN)/python -m tests.bench.cluster --rounds $(ROUNDS)$(if $(ONLY), --only "$(ONLY)")
+
 bench-peers: $(VENV)/.bench ## tasks and locks beside Dramatiq, Celery, Huey and redis-py; takes 6 minutes (ONLY=enqueue)
 	$(BIN)/python -m tests.bench.peers --rounds $(ROUNDS)$(if $(ONLY), --only "$(ONLY)")
 
@@ -271,7 +274,7 @@ bench:
 	@$(call choose,$(BENCHMARKS),bench-)
 else
 
-bench: bench-coordination bench-peers bench-outbox bench-imports bench-transport bench-tasks bench-releases bench-reads bench-flags bench-limits bench-recipes bench-round-trips bench-fleet bench-diagnosis bench-schedules bench-dns ## all benchmarks, for over an hour (ROUNDS=3); one of them: make bench NAME=peers; NAME=list shows all
+bench: bench-cluster bench-coordination bench-peers bench-outbox bench-imports bench-transport bench-tasks bench-releases bench-reads bench-flags bench-limits bench-recipes bench-round-trips bench-fleet bench-diagnosis bench-schedules bench-dns ## all benchmarks, for over an hour (ROUNDS=3); one of them: make bench NAME=peers; NAME=list shows all
 	$(BIN)/python -m tests.bench --rounds $(ROUNDS) --json bench-1.json
 	$(BIN)/python -m tests.bench --rounds $(ROUNDS) --members 3 --json bench-3.json
 
@@ -302,4 +305,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-mutation test-storage-soak test-embedded test-calls test-frameworks test-outbox test-wagtail test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-outbox bench-recipes bench-server-cpu bench-round-trips bench-fleet bench-embedded bench-imports bench-diagnosis bench-schedules bench-tasks bench-releases bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-mutation test-storage-soak test-embedded test-calls test-frameworks test-outbox test-wagtail test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-cluster bench-coordination bench-peers bench-outbox bench-recipes bench-server-cpu bench-round-trips bench-fleet bench-embedded bench-imports bench-diagnosis bench-schedules bench-tasks bench-releases bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces

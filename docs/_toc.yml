@@ -34,7 +34,6 @@ subtrees:
           - file: reference/permissions
           - file: reference/server
           - file: reference/alerts
-          - file: reference/server-benchmarks
       - file: glossary
   - caption: Tutorials
     entries:

@@ -34,6 +34,16 @@ FAILURES = (LoadError, grpc.RpcError, ProcessFailedError, SubprocessError, OSErr
 REST_SECONDS = 0.3
 """Between two runs: write-back and collections of the one should not cost the other."""
 
+FURTHER_MEASUREMENTS = """
+
+further measurements, besides those of `make bench NAME=list`:
+  python -m tests.bench.versions COMMIT   the server's six loads beside another version
+  python -m tests.bench.clients           the client's CPU time per call beside aetcd and grpcio
+  python -m tests.bench.outbox.release    the outbox's relay beside the last release
+  python -m tests.bench.in_flight         the server's peak memory under load
+  python -m tests.recipes.console.large   the console's pages with 100,000 keys, 5,000 locks and 2,000 instances
+"""
+
 
 def start(kind: str, directory: Path, members: int, case: Case) -> BenchServer:
     """Start one of the two, alone or as a cluster."""
@@ -81,7 +91,8 @@ def _parser() -> argparse.ArgumentParser:
         prog="python -m tests.bench",
         description="kvserver beside genuine etcd",
         epilog="parts, with the minutes that they take with the usual rounds on two cores:\n"
-        + "\n".join(f"  {name:<8}{text}" for name, text in PARTS.items()),
+        + "\n".join(f"  {name:<8}{text}" for name, text in PARTS.items())
+        + FURTHER_MEASUREMENTS,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--rounds", type=int, default=5, help="runs of each case on each server")

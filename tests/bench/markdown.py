@@ -8,6 +8,8 @@ from typing import Any
 
 Line = Sequence[str]
 
+RULE = "---"
+
 
 def number(value: float | None, digits: int = 0) -> str:
     """Format a figure for a table. A missing one is an empty cell.
@@ -26,20 +28,26 @@ def table(head: Line, lines: Iterable[Line]) -> str:
     |---|--:|
     | b | 1 |
     """
-    rule = "|---" + "|--:" * (len(head) - 1) + "|"
-    return "\n".join([_line(head), rule, *map(_line, lines)])
+    rule = [RULE, *["--:"] * (len(head) - 1)]
+    return "\n".join(map(row, [head, rule, *lines]))
 
 
-def _line(cells: Line) -> str:
-    return "|" + "|".join(f" {cell} " if cell else " " for cell in cells) + "|"
+def row(line: Line) -> str:
+    """Return one line of a table."""
+    padding = "" if line[0] == RULE else " "
+    return "|" + "|".join(f"{padding}{cell}{padding}" if cell else " " for cell in line) + "|"
 
 
-def machine(run: dict[str, Any], *more: dict[str, Any]) -> str:
-    """Describe the hardware and software of the first run, and the number of rounds of all."""
+def cells(text: str) -> list[str]:
+    """Return the cells of a table's line. Other lines have none."""
+    return [cell.strip() for cell in text.split("|")[1:-1]]
+
+
+def machine(run: dict[str, Any]) -> str:
+    """Describe the hardware and software of a run, and its number of rounds."""
     facts = run["environment"]
     others = facts.get("others") or f"etcd {facts['etcd']}"
-    rounds = sorted({each["rounds"] for each in (run, *more)})
-    runs = "One run" if rounds == [1] else f"Medians of {' or '.join(map(str, rounds))} runs"
+    runs = "One run" if run["rounds"] == 1 else f"Medians of {run['rounds']} runs"
     text = (
         f"Measured on {facts['date'].split()[0]}: kvserver {facts['kvserver']} on Python {facts['python']}, "
         f"{others}; {facts['cpu']}, {facts['cores']} cores, Linux {facts['kernel']}; the disk writes "

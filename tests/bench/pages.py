@@ -1,10 +1,9 @@
 """``python -m tests.bench.pages RUN.json ...``: write the figures of runs into the documentation.
 
-A run is a file written by ``python -m tests.bench --json``. The default run, those with ``--members 3`` and
-``--large``, and those of ``tests.bench.workloads``, ``tests.bench.peers``, ``tests.bench.coordination``,
-``tests.bench.outbox`` and ``tests.bench.round_trips`` complement each other. Each table replaces the text between
-``<!-- bench NAME -->`` and ``<!-- end -->``; tables that no run covers are left unchanged.
-``--print`` shows the tables and writes nothing.
+A run is the file that a benchmark writes with ``--json``. Pass the runs of ``python -m tests.bench`` for one and for
+three members together, because they share a table. Each table replaces the text between ``<!-- bench NAME -->`` and
+``<!-- end -->``; tables that no run covers are left unchanged. A run with a ``scope`` has measured only some rows or
+columns. It replaces only those figures, and the page then describes both runs.
 """
 
 from __future__ import annotations
@@ -13,11 +12,12 @@ import argparse
 import json
 import re
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from tests.bench.cases import ENCRYPTED, SIX
+from tests.bench.cluster import tables as cluster
 from tests.bench.coordination import tables as coordination
 from tests.bench.drawing import draw
 from tests.bench.figures import geometric_mean
@@ -25,6 +25,7 @@ from tests.bench.fixed import PERCENTILES
 from tests.bench.markdown import Line, machine, number, table
 from tests.bench.outbox import tables as outbox
 from tests.bench.peers import tables as peers
+from tests.bench.publishing import excerpt, merge_figures, merge_machines
 from tests.bench.round_trips import tables as round_trips
 from tests.bench.servers import TLS, TLS_ALONE
 from tests.bench.workloads import tables as workloads
@@ -40,17 +41,26 @@ UNITS = {"us": "microseconds", "B": "bytes"}
 
 Run = dict[str, Any]
 
+BENCHMARKS: dict[str, Callable[[Run], dict[str, str]]] = {
+    "cluster": cluster.tables,
+    "coordination": coordination.tables,
+    "outbox": outbox.tables,
+    "peers": peers.tables,
+    "round_trips": round_trips.tables,
+    "workloads": workloads.tables,
+}
+"""The function that builds a run's tables, by the key that holds its figures."""
+
+HEADLINES = ("headlines", "etcd-headlines")
+"""Several benchmarks share each of the README's tables, so each row names its version."""
+
 
 class Runs:
     """The rows of some runs, by name. A later run overrides the rows of an earlier one."""
 
     def __init__(self, runs: Sequence[Run]) -> None:
         self.runs = [run for run in runs if "rows" in run]
-        self.workloads = [run for run in runs if "workloads" in run]
-        self.peers = [run for run in runs if "peers" in run]
-        self.coordination = [run for run in runs if "coordination" in run]
-        self.outbox = [run for run in runs if "outbox" in run]
-        self.round_trips = [run for run in runs if "round_trips" in run]
+        self.others = [run for run in runs if "rows" not in run]
         self.rows = {(run["environment"]["members"], row["name"]): row for run in self.runs for row in run["rows"]}
 
     def median(self, name: str, server: str, members: int = 1) -> float | None:
@@ -88,10 +98,9 @@ def _mean(ratios: Iterable[float | None]) -> float | None:
     return geometric_mean(found) if len(found) == len(every) else None
 
 
-def against_etcd(text: str) -> str:
-    """Return one member's geometric mean, extracted from the table of :func:`calls` so that it needs no new run."""
-    line = next(line for line in text.splitlines() if line.startswith(f"| {MEAN} |"))
-    return line.split("|")[4].strip()
+def _six_means(runs: Runs) -> list[str]:
+    """Return the mean ratio of the six loads for one member and for three."""
+    return [number(_mean(runs.ratio(case.name, members) for case in SIX), 2) for members in (1, 3)]
 
 
 def calls(runs: Runs) -> str:
@@ -106,7 +115,7 @@ def calls(runs: Runs) -> str:
             line += [number(runs.median(name, server, members), 1 if in_ms else 0) for server in (OURS, THEIRS)]
             line.append(number(runs.ratio(name, members), 2))
         lines.append(line)
-    means = [number(_mean(runs.ratio(name, members) for name in six), 2) for members in (1, 3)]
+    means = _six_means(runs)
     lines.insert(len(six), [MEAN, "", "", means[0], "", "", means[1]])
     return table(["ops/s", *_both("1 member", "3 members", ratio=True)], lines)
 
@@ -246,7 +255,35 @@ def tables(runs: Runs) -> dict[str, str]:
         is_large = any(row["part"] == "size" for row in run["rows"])
         found.setdefault("size-machine" if is_large else "machine", machine(run))
     found |= {name: compose(runs) for name, (part, compose) in TABLES.items() if part in parts}
-    return found | workloads.tables(runs.workloads) if runs.workloads else found
+    if all(means := _six_means(runs)):
+        versions = ", ".join(dict.fromkeys(run["environment"]["kvserver"] for run in runs.runs))
+        line = ["puts and ranges, geometric mean of six loads", *means, "", versions]
+        found["etcd-headlines"] = table(cluster.HEADLINE_COLUMNS, [line])
+    return found
+
+
+def _measured(runs: Runs) -> Iterator[tuple[str, str, str]]:
+    """Yield the name and the text of each table, with the scope of its run."""
+    for name, text in tables(runs).items():
+        yield name, text, ""
+    for run in runs.others:
+        for key in BENCHMARKS.keys() & run.keys():
+            for name, text in BENCHMARKS[key](run).items():
+                yield name, text, run.get("scope", "")
+
+
+def updated(places: dict[str, str], runs: Runs) -> dict[str, str]:
+    """Return the new text of each place that the runs cover, given the present texts."""
+    found: dict[str, str] = {}
+    for name, text, scope in _measured(runs):
+        old = found.get(name, places.get(name, ""))
+        new = excerpt(name, text)
+        if scope and name.endswith("machine"):
+            new = merge_machines(old, new, scope)
+        elif scope or name in HEADLINES:
+            new = merge_figures(old, new)
+        found[name] = new
+    return found
 
 
 def with_figures(text: str, found: dict[str, str]) -> str:
@@ -256,26 +293,13 @@ def with_figures(text: str, found: dict[str, str]) -> str:
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Write or print the tables."""
-    parser = argparse.ArgumentParser(prog="python -m tests.bench.pages", description="figures for the documentation")
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.pages", description=__doc__)
     parser.add_argument("runs", nargs="+", type=Path, metavar="RUN.json", help="what --json of tests.bench wrote")
-    parser.add_argument("--print", action="store_true", help="show the tables, write nothing")
+    parser.add_argument("--print", action="store_true", help="write nothing; also shows the tables that no page has")
     options = parser.parse_args(arguments)
     runs = Runs([json.loads(path.read_text()) for path in options.runs])
-    found = tables(runs)
     places = {place[2]: place[3] for page in pages() for place in PLACE.finditer(page.read_text())}
-    for run in runs.peers:
-        found |= peers.tables(run, against_etcd(found.get("calls") or places["calls"]))
-    for run in runs.outbox:
-        found |= outbox.tables(run)
-    for run in runs.round_trips:
-        found |= round_trips.tables(run)
-    recipe_headlines = places.get("headlines", "")
-    other_headlines = found.get("headlines", recipe_headlines)
-    for run in runs.coordination:
-        found |= coordination.tables(run)
-        recipe_headlines = found["headlines"]
-    if "headlines" in found:
-        found["headlines"] = coordination.merge_headlines(recipe_headlines, other_headlines)
+    found = updated(places, runs)
     if options.print:
         print("\n\n".join(f"{name}:\n\n{text}" for name, text in found.items()))
         return 0

@@ -22,7 +22,6 @@ def test_tables_show_each_peers_best_median_and_keep_the_other_headlines(
         "".join(f"<!-- bench {name} -->\n<!-- end -->\n" for name in ("coordination", "headlines", "calls"))
     )
     monkeypatch.setattr(pages, "pages", lambda: [page])
-    monkeypatch.setattr(pages, "against_etcd", lambda calls: "")
     nats = {"push": [[100, 1, 1], [200, 1, 1], [9000, 1, 1]], "pull": [[1000, 1, 0]]}
     results = {"kvserver": {"": [[500, 1, 0.5]]}, "NATS": nats}
     recipes = {
@@ -39,10 +38,10 @@ def test_tables_show_each_peers_best_median_and_keep_the_other_headlines(
 
     [other] = write(peers=tasks)["headlines"]
     written = write(coordination=recipes)
-    assert written["headlines"] == ["| pub/sub: replay | NATS | 0.50 |", other]
+    assert written["headlines"] == [other, "| pub/sub: replay | NATS | 0.50 | 1.0 |"]
     assert written["coordination"] == [
-        "| pub/sub: replay | NATS, pull | 500 | 1,000 | 0.50 | 1.00 + 0.50 | 1.00 + 0.00 |",
-        "| hot reload: change | NATS, pull | 2.00 ms | 1.00 ms | 0.50 | 1.00 + 0.50 | 1.00 + 0.00 |",
+        "| pub/sub: replay | NATS, pull | 500 | 1,000 | 0.50 |",
+        "| hot reload: change | NATS, pull | 2.00 ms | 1.00 ms | 0.50 |",
     ]
     assert write(peers=tasks) == write(coordination=recipes) == written
 

@@ -24,8 +24,8 @@ def test_tables_show_medians_and_keep_what_was_not_measured(tmp_path: Path, monk
     assert pages.main([str(run)]) == 0
     written = {place[2]: place[3].splitlines() for place in pages.PLACE.finditer(page.read_text())}
     assert written["outbox-drain"][2:] == [
-        "| ours | 3,000 | 1.00 | 1.00 + 0.50 + 0.10 |",
-        "| peer | 2,000 | 1.50 | 1.00 + 0.20 + 0.30 |",
+        "| ours | 3,000 | 1.00 |",
+        "| peer | 2,000 | 1.50 |",
     ]
     assert written["outbox-backlog"][2:] == ["| 1,000,000 | 80.0 MiB | 200 | 120 + 50 + 20 |"]
     assert written["outbox-idle"] == ["old"]

@@ -40,7 +40,6 @@ def test_benchmark_results_are_rendered_into_the_expected_markdown_table_rows() 
     assert "| put, 1 client | 3 | 2 | 1.50 | 3 | 2 | 1.50 |" in tables["calls"]
     assert "| txn (compare, put), 10 connections x 100 calls | 3 | 2 | 1.50 | | | |" in tables["calls"]
     assert "| geometric mean of these six | | | 1.50 | | | 1.50 |" in tables["calls"]
-    assert pages.against_etcd(tables["calls"]) == "1.50"
     assert "| range, 100 connections | 3 | 2 | 1.50 | 3 | 2 | 1.50 |" in tables["encrypted"]
     assert "| 500 clients connect at once | 3 | 2 | 1.50 | | | |" in tables["encrypted"]
     assert "| a range of 100,000 keys | 3.0 | 2.0 | 3.0 | 2.0 |" in tables["tails"]

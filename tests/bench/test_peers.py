@@ -12,6 +12,7 @@ from tests.bench import pages, redis_server
 from tests.bench.load import LoadError
 from tests.bench.peers import race
 from tests.bench.peers.entrants import AGAINST_RELEASE, ENTRANTS, HEADLINES, KVSERVER, ROWS
+from tests.bench.peers.tables import tables
 from tests.bench.test_pages import FACTS
 
 
@@ -45,15 +46,15 @@ def test_peer_tables_show_medians_ratios_and_cpu_use(tmp_path: Path, monkeypatch
     }
     run, page = tmp_path / "run.json", tmp_path / "page.md"
     run.write_text(json.dumps({"environment": FACTS, "rounds": 3, "peers": figures}))
-    places = {"calls": f"| {pages.MEAN} | | | 3.19 | | | 2.03 |\n", "peers": "", "headlines": "", "last-release": ""}
+    places = {"peers": "", "headlines": "", "last-release": ""}
     page.write_text("".join(f"<!-- bench {name} -->\n{text}<!-- end -->\n" for name, text in places.items()))
     monkeypatch.setattr(pages, "pages", lambda: [page])
     assert pages.main([str(run)]) == 0
     rows = {place[2]: place[3].splitlines()[2:] for place in pages.PLACE.finditer(page.read_text())}
     empty = "| empty tasks, two workers |"
-    assert rows["peers"][:-1] == [f"{empty} Dramatiq, tuned | 3,000 | 2,000 | 1.50 | 1.20 + 0.60 | 0.30 + 0.10 |"]
-    assert rows["headlines"][0] == f"{empty} Dramatiq, tuned | 1.50 |"
-    assert rows["headlines"][1].endswith("| etcd | 3.19 |")
+    assert rows["peers"] == [f"{empty} Dramatiq, tuned | 3,000 | 2,000 | 1.50 |"]
+    assert tables(json.loads(run.read_text()))["peers"].endswith("| 1.50 | 1.20 + 0.60 | 0.30 + 0.10 |")
+    assert rows["headlines"] == [f"{empty} Dramatiq, tuned | 1.50 | 1.0 |"]
     assert rows["last-release"] == [f"{empty} 400 | 800 | 0.50 | 2.00 |"]
 
 

@@ -48,7 +48,7 @@ def test_client_library_benchmark_fills_its_tables_and_leaves_unmeasured_cells_b
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     figures = {
-        rates.ASYNC_LOCK.name: {"kvserver-1": [900, 1000, 5000], "etcd-1": [500]},
+        rates.PUT.name: {"kvserver-1": [900, 1000, 5000], "etcd-1": [500]},
         rates.QUEUE_1.name: {"kvserver-3": [400]},
         rates.QUEUE_10.name: {"kvserver-3": [1000]},
         reads.PAST: {"etcd-3": [9.87]},
@@ -62,6 +62,6 @@ def test_client_library_benchmark_fills_its_tables_and_leaves_unmeasured_cells_b
     assert pages.main([str(run)]) == 0
     written = {place[2]: place[3] for place in pages.PLACE.finditer(page.read_text())}
     assert written.items() > kept.items()
-    assert "| `async with Lock(kv, name)` | 1,000 | 500 | | |" in written["recipes"]
+    assert "| put, 1 task | 1,000 | 500 | | |" in written["recipes"]
     assert "| queue, 1 process, empty handler | | | 400 | |" in written["recipes"]
     assert "keys, a revision ago | | | | 9.9 |" in written["past-reads"]

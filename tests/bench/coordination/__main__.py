@@ -66,7 +66,7 @@ def _add_round(run: dict[str, Any], rows: list[Row], running: dict[str, ServerPr
 def main(arguments: Sequence[str] | None = None) -> int:
     """Measure and print the table."""
     parser = _parser()
-    options = parse_options(parser, arguments, rounds=3, json="bench-coordination.json")
+    options = parse_options(parser, arguments, rounds=3, json="bench-coordination.json", merges=True)
     deadline = time.monotonic() + 60 * options.minutes
     if missing := servers.missing():
         print("The comparison of the five recipes is left out.", *missing, sep="\n  ", file=sys.stderr)
@@ -81,6 +81,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-", dir=options.dir.resolve())))
         facts = report.machine_facts(home) | {"others": servers.versions()}
         run = {"environment": facts, "rounds": 0, "coordination": {}}
+        if chosen != known:
+            run["scope"] = " and ".join(f'"{row.name}"' for row in chosen)
         running = {
             name: stack.enter_context(servers.SERVERS[name](data_dir=tempfile.mkdtemp(dir=home)))
             for name in {entrant.server for row in chosen for entrant in row.entrants}

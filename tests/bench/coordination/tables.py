@@ -9,9 +9,6 @@ from tests.bench.markdown import Line, machine, number, table
 from tests.bench.peers.race import Result
 from tests.bench.peers.tables import HEADLINE_COLUMNS, RATE_COLUMNS, cores
 
-RECIPES = ("discovery", "locks", "election", "pub/sub", "hot reload")
-"""Each row's name starts with one of these and a colon."""
-
 
 def tables(run: dict[str, Any]) -> dict[str, str]:
     """Return the tables by the name of their marker in the pages, given what ``--json`` writes."""
@@ -26,7 +23,7 @@ def tables(run: dict[str, Any]) -> dict[str, str]:
             peer = f"{product}, {variant}" if variant else product
             lines.append([name, peer, *figures, ratio, cores(ours), cores(theirs)])
             if product in row["headlines"]:
-                headlines.append([name, product, ratio])
+                headlines.append([name, product, ratio, run["environment"]["kvserver"]])
     return {
         "coordination-machine": machine(run),
         "coordination": table(["per second, or latency", *RATE_COLUMNS], lines),
@@ -36,11 +33,3 @@ def tables(run: dict[str, Any]) -> dict[str, str]:
 
 def _fastest(variants: dict[str, list[Result]]) -> tuple[Result, str]:
     return max((Result(*map(median, zip(*results, strict=True))), name) for name, results in variants.items())
-
-
-def merge_headlines(recipes: str, others: str) -> str:
-    """Return the README's table: the five recipes' rows of one table, and then the remaining rows of another."""
-    starts = tuple(f"| {recipe}: " for recipe in RECIPES)
-    first = [line for line in recipes.splitlines() if line.startswith(starts)]
-    rest = [line for line in others.splitlines()[2:] if not line.startswith(starts)]
-    return "\n".join([table(HEADLINE_COLUMNS, []), *first, *rest])

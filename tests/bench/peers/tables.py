@@ -10,16 +10,11 @@ from tests.bench.peers.entrants import AGAINST_RELEASE, HEADLINES, ROWS
 from tests.bench.peers.race import Result
 
 RATE_COLUMNS = ("peer", "kvserver", "the peer", "ratio", "cores, kvserver", "cores, the peer")
-HEADLINE_COLUMNS = ("workload", "compared with", "relative speed")
+HEADLINE_COLUMNS = ("workload", "compared with", "relative speed", "version")
 
 
-def tables(run: dict[str, Any], against_etcd: str = "") -> dict[str, str]:
-    """Return the tables by the name of their marker in the pages, with the rows whose two sides were measured.
-
-    Args:
-        run: What ``--json`` writes.
-        against_etcd: The server's throughput relative to etcd's, for the last row.
-    """
+def tables(run: dict[str, Any]) -> dict[str, str]:
+    """Return the tables by the name of their marker in the pages, with the rows whose two sides were measured."""
     runs = {name: [Result(*result) for result in results] for name, results in run["peers"].items()}
     medians = {name: Result(*map(median, zip(*results, strict=True))) for name, results in runs.items()}
     lines: list[Line] = []
@@ -31,11 +26,7 @@ def tables(run: dict[str, Any], against_etcd: str = "") -> dict[str, str]:
             rates = number(ours.rate), number(theirs.rate)
             lines.append([row.workload, row.peer, *rates, ratio, cores(ours), cores(theirs)])
             if row.theirs in HEADLINES:
-                headlines.setdefault(row.theirs, [row.workload, row.peer, ratio])
-    if against_etcd:
-        label = "puts and ranges, geometric mean of six loads"
-        lines.append([label, "etcd", "", "", against_etcd, "", ""])
-        headlines["etcd"] = [label, "etcd", against_etcd]
+                headlines.setdefault(row.theirs, [row.workload, row.peer, ratio, run["environment"]["kvserver"]])
     costs = []
     for label, name in AGAINST_RELEASE.items():
         if name in runs and f"{name}, released" in runs:

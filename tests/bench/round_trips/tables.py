@@ -26,4 +26,4 @@ def tables(run: dict[str, Any]) -> dict[str, str]:
         [label, *(number(median(counts[step] for counts in rounds), 1) for rounds in releases.values())]
         for step, label in LABELS.items()
     ]
-    return {"round-trips": table(["round trips", *releases], lines)}
+    return {"round-trips": table(["round trips", *(f"kvserver {version}" for version in releases)], lines)}

@@ -40,6 +40,16 @@ def measure(name: str, column: Column, directory: Path, seconds: float) -> dict[
         return {rate.name: rates.measure(rate, rate.program, server.endpoint, seconds)}
 
 
+def _scope(rows: Sequence[str], columns: Sequence[Column]) -> str:
+    """Describe which figures a run measures, or return an empty string if it measures all."""
+    parts = []
+    if len(rows) < len(ROWS):
+        parts.append(" and ".join(f'"{name}"' for name in rows))
+    if len(columns) < len(COLUMNS):
+        parts.append(" and ".join(f'"{column.head}"' for column in columns))
+    return " under ".join(parts)
+
+
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="python -m tests.bench.workloads", description="locks, queues and lists on kvserver and etcd"
@@ -70,6 +80,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         facts = report.environment(Path(directory))
     figures: Figures = {}
     run = {"environment": facts, "rounds": options.rounds, "seconds": options.seconds, "workloads": figures}
+    run["scope"] = _scope(rows, columns)
     code = 0
     for _, name, column in product(range(options.rounds), rows, columns):
         try:
@@ -84,7 +95,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             print(f"{time.monotonic() - began:4.0f} s  {row}, {column.name}: {figure:,.1f}", file=sys.stderr)
         if options.json:
             options.json.write_text(json.dumps(run, indent=1))
-    print(*tables([run]).values(), sep="\n\n")
+    print(*tables(run).values(), sep="\n\n")
     return code
 
 

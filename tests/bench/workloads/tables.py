@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from tests.bench.markdown import machine, number, table
@@ -33,16 +33,13 @@ COLUMNS = (
 )
 
 
-def tables(runs: Sequence[dict[str, Any]]) -> dict[str, str]:
-    """Return the tables by the name of their marker in the pages. A later run overrides an earlier one's figures."""
-    figures: Figures = {}
-    for run in runs:
-        for row, columns in run["workloads"].items():
-            figures.setdefault(row, {}).update(columns)
+def tables(run: dict[str, Any]) -> dict[str, str]:
+    """Return the tables by the name of their marker in the pages, given what ``--json`` writes."""
+    figures: Figures = run["workloads"]
     operations = _rows(figures, "ops/s", (*(rate.name for rate in rates.OPERATIONS), ONE_LOCK))
     queues = _rows(figures, "items/s", (rate.name for rate in rates.QUEUES))
     return {
-        "recipe-machine": machine(*runs),
+        "recipe-machine": machine(run),
         "recipes": f"{operations}\n\n{queues}",
         "past-reads": _rows(figures, "latency (ms)", (*READS, WAKE_UP, P99_WAIT), digits=1),
     }

@@ -1,0 +1,58 @@
+"""Which part of a benchmark's table the documentation shows, and how a run of some rows updates it."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from tests.bench.markdown import cells, row
+
+SHOWN_COLUMNS = {"coordination": 5, "peers": 5, "outbox-drain": 3, "round-trips": 2}
+"""The later columns of these tables hold CPU use or an earlier release. Only the benchmark itself prints them."""
+
+REPEATED_ROWS = {"one thread's `publish` loop", "`async with Lock(kv, name)`"}
+"""Another table on the page measures the same operation."""
+
+RATIO_ONLY_ROWS = {"`with Lock`, one thread"}
+"""Another table has kvserver's rate, but beside a different peer."""
+
+
+def excerpt(name: str, text: str) -> str:
+    """Return the part of a table that a page shows."""
+    width = SHOWN_COLUMNS.get(name)
+    lines = []
+    for line in text.splitlines():
+        shown = cells(line)[:width]
+        if not shown:
+            lines.append(line)
+        elif shown[0] in RATIO_ONLY_ROWS and name == "peers":
+            workload, peer, _, _, ratio = shown
+            lines.append(row([workload, peer, "", "", ratio]))
+        elif shown[0] not in REPEATED_ROWS:
+            lines.append(row(shown))
+    return "\n".join(lines)
+
+
+def _by_label(text: str) -> dict[tuple[str, int], list[str]]:
+    """Return each line's cells, by its first cell and by its place among the lines that share that cell."""
+    seen: Counter[str] = Counter()
+    found = {}
+    for line in map(cells, text.splitlines()):
+        label = line[0] if line else ""
+        found[label, seen[label]] = line
+        seen[label] += 1
+    return found
+
+
+def merge_figures(old: str, new: str) -> str:
+    """Return a table with the figures of ``new``, and with those of ``old`` where that has none."""
+    merged = _by_label(old)
+    for label, line in _by_label(new).items():
+        merged[label] = [cell or kept for cell, kept in zip(line, merged.get(label, line), strict=True)]
+    return "\n".join(row(line) if line else "" for line in merged.values())
+
+
+def merge_machines(old: str, new: str, scope: str) -> str:
+    """Add the description of a run that repeated only ``scope``, in place of an earlier run of the same scope."""
+    introduction = f"The figures for {scope} are from a later run."
+    kept = [paragraph for paragraph in old.strip().split("\n\n") if not paragraph.startswith(introduction)]
+    return "\n\n".join([*kept, f"{introduction}\n{new}"])

@@ -1,0 +1,40 @@
+"""The comparison of the five recipes with etcd runs its loads, and writes each ratio under its route."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.bench import pages
+from tests.bench.cases import CLUSTER
+from tests.bench.cluster.loads import LOADS, measure
+from tests.bench.cluster.tables import ROUTES
+from tests.bench.servers import BenchCluster
+from tests.bench.test_pages import EVERYTHING, FACTS, run_of
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_every_load_completes_its_operations(tmp_path: Path) -> None:
+    with closing(BenchCluster("kvserver", tmp_path, 1)) as server:
+        for load in LOADS.values():
+            assert asyncio.run(measure(load, server.url, server.url, seconds=0)) > 0
+
+
+def test_readme_shows_each_route_beside_the_server_loads_with_their_versions() -> None:
+    places = pages.updated({}, pages.Runs([run_of(EVERYTHING), run_of(CLUSTER, 3)]))
+    by_route = {
+        route.name: {"kvserver": [0.0001, seconds, 9], "etcd": [0.002]}
+        for route, seconds in zip(ROUTES, (0.001, 0.002, 0.004), strict=True)
+    }
+    run = {"environment": FACTS | {"kvserver": "2.0"}, "rounds": 3, "cluster": {"publish": by_route}}
+    places = pages.updated(places, pages.Runs([run]))
+    assert places["etcd-headlines"].splitlines()[2:] == [
+        "| puts and ranges, geometric mean of six loads | 1.50 | 1.50 | | 1.0 |",
+        "| publish | 2.00 | 1.00 | 0.50 | 2.0 |",
+    ]
+    assert "| publish | **2.00** (1.00, 2.00) | **1.00** (2.00, 2.00) | **0.50** (4.00, 2.00) |" in places["cluster"]
+    assert "kvserver 2.0" in places["cluster-machine"]
