@@ -36,6 +36,7 @@ reference/conventions: reference/index
 reference/flags: reference/server
 reference/kvctl: kvctl
 reference/recipes: reference/index
+reference/server-benchmarks: explanation/speed
 reference/sessions: reference/locks
 reference/sync: reference/index
 simulation: contributing
@@ -45,15 +46,23 @@ tutorials/index: index
 
 console#what-needs-attention: console#alerts
 contributing#a-flag-of-the-server: contributing#add-a-feature
+contributing#add-a-console-page: contributing#add-a-feature
 contributing#add-a-kvctl-command: contributing#add-a-feature
 contributing#add-a-recipe: contributing#add-a-feature
 contributing#add-a-server-flag: contributing#add-a-feature
 contributing#add-an-rpc: contributing#add-a-feature
+contributing#fuzzing: contributing#campaigns
 explanation/comparison#how-fast: explanation/speed
 explanation/comparison#libraries-and-the-servers-that-they-need: which-tool#feature-matrix
 explanation/comparison#servers-with-discovery-and-configuration: which-tool#consul-and-nacos
 explanation/comparison#what-is-missing-here: which-tool#limitations
 explanation/guarantees#in-a-failure: explanation/guarantees#failover-and-network-partitions
+explanation/speed#a-million-waiting-rows: explanation/speed#other-costs
+explanation/speed#draining-a-backlog: explanation/speed#the-outbox
+explanation/speed#import-time: explanation/speed#other-costs
+explanation/speed#latency-and-idle-cost: explanation/speed#the-outbox
+explanation/speed#method: explanation/speed#tasks-and-locks-on-redis
+explanation/speed#repeat-the-measurement: contributing#benchmarks
 getting-started#call-a-locked-function: tutorials/locks
 getting-started#discover-a-service: tutorials/discover-services
 getting-started#install-it-and-start-a-server: getting-started#install
@@ -188,6 +197,9 @@ reference/recipes#transactions-as-functions: reference/primitives#software-trans
 reference/recipes#waiting-for-each-other: reference/primitives#barriers-and-latches
 reference/recipes#what-they-have-in-common: reference/index#conventions
 reference/server#in-your-own-process: reference/server#embedding-the-server
+reference/server-benchmarks#dns: explanation/speed#other-costs
+reference/server-benchmarks#scalability: sizing
+reference/server-benchmarks#the-librarys-own-costs: explanation/speed#other-costs
 reference/service#broadcasts: reference/pubsub#broadcasts
 reference/service#health-and-workers: reference/service#worker-records
 reference/service#jobs: reference/jobs#tasks
@@ -238,6 +250,7 @@ troubleshooting-clusters#writes-are-rejected: troubleshooting#quota-full
 trust#docker: trust#kubernetes
 trust#etcds-checkers: trust#linearizability-tests
 trust#promises-and-their-evidence: trust#guarantees-and-evidence
+trust#repeat-the-campaigns: contributing#campaigns
 trust#what-nobody-has-tried: trust#not-tested
 tutorials/build-a-shop#fulfil-the-order-in-a-task: tutorials/build-a-shop#a-larger-example
 tutorials/build-a-shop#refund-a-failed-order: tutorials/build-a-shop#a-larger-example

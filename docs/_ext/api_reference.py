@@ -10,7 +10,7 @@ from itertools import pairwise
 from docutils import nodes
 from sphinx import addnodes
 from sphinx.application import Sphinx
-from sphinx.domains.python import PyMethod
+from sphinx.domains.python import PyAttribute, PyMethod
 from sphinx.environment import BuildEnvironment
 from sphinx.util.nodes import make_refnode
 from sphinx.util.typing import ExtensionMetadata, stringify_annotation
@@ -43,6 +43,15 @@ class Method(PyMethod):
 
     def get_signatures(self) -> list[str]:
         return [with_readable_types(signature) for signature in super().get_signatures()]
+
+
+class Attribute(PyAttribute):
+    """Gives an attribute a readable type. Autodoc passes that type as an option, and not in the signature."""
+
+    def run(self) -> list[nodes.Node]:
+        if "type" in self.options:
+            self.options["type"] = with_readable_types(self.options["type"])
+        return super().run()
 
 
 def skip_module_members(app: Sphinx, parent_kind: str, *details: object) -> bool | None:
@@ -152,6 +161,7 @@ def resolve_public_name(
 def setup(app: Sphinx) -> ExtensionMetadata:
     app.setup_extension("sphinx.ext.autodoc")
     app.add_directive_to_domain("py", "method", Method, override=True)
+    app.add_directive_to_domain("py", "attribute", Attribute, override=True)
     app.connect("autodoc-skip-member", skip_module_members)
     app.connect("autodoc-process-signature", tidy_signature)
     # These two run before Sphinx collects the table of contents.

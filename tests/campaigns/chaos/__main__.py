@@ -4,6 +4,12 @@ Async and blocking workers use three members through a proxy that drops response
 workers are killed and paused, leaders are killed, members are frozen, and history is compacted. Service processes are
 also terminated and lose their sessions. Other workers have their calls interrupted at random instants, under threads
 and under gevent.
+
+Every second round also freezes a member until its clients have given up on it. The member then resumes, and executes
+the requests that it holds. Besides the workers' requests, those include a ``put(if_absent=True)``, a call of a
+``Limit`` and a request for a lock with ``session=``. A call that has succeeded on another member must not take effect
+again, even after its caller has undone it. etcd executes such requests only some of the time, so the fault is a weaker
+test there.
 """
 
 from __future__ import annotations

@@ -1,1 +1,10 @@
-"""The recipes on a real network with delay and faults: ``make campaign NAME=network``."""
+"""The recipes on a real network with delay and faults: ``make campaign NAME=network``.
+
+Some faults are repeated while one of the applications has a single endpoint:
+
+- Haproxy in TCP mode: The same limits apply. The application starts on the affected member. haproxy checks ``/readyz``
+  every second, avoids a member after three failures, and leaves open connections alone.
+- A member that stays healthy: The same limits apply.
+- The affected member: The guarantees hold, the other applications recover during the fault, and this one recovers after
+  it. The limits do not apply, because the others may have to wait until its leases expire.
+"""

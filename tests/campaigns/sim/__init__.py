@@ -9,4 +9,7 @@ See docs/contributing.md. ``python -m tests.campaigns.sim --help`` runs many see
 - ``fault_injection`` what goes wrong, and when; ``options`` how much of it, drawn from the seed;
 - ``cluster`` a run: the storm, the calm after it, and the verdict;
 - ``mutants`` members with a known bug each, which the verdict has to find.
+
+Read a trace from the end. Adding ``print`` keeps the run the same, as long as nothing draws another random number. Then
+write the smallest test for the cause, without the seed, which the next change to the options invalidates.
 """

@@ -58,7 +58,12 @@ def update(campaigns: list[Campaign], only: list[str], run: Run, *, page: Path, 
 def main() -> None:
     """Run the command."""
     names = [campaign.name for campaign in CAMPAIGNS]
-    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.trust", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.campaigns.trust",
+        description=__doc__,
+        epilog="campaigns:\n" + "\n".join(f"  {campaign.name}: {campaign.command}" for campaign in CAMPAIGNS),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
     parser.add_argument(
         "--only", nargs="+", choices=names, default=names, metavar="NAME", help="repeat only some of: %(choices)s"
     )

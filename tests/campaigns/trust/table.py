@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import math
 import re
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -45,12 +44,10 @@ def save(path: Path, runs: list[Run]) -> None:
 
 
 def _origin(version: str, runs: list[Run]) -> str:
-    """Return the sentence that says which commits of a version were tested, when and where."""
-    commits = " and ".join(dict.fromkeys(f"commit {run.commit}" for run in runs))
+    """Return the sentence that says when and where a version was tested. The stored results name the commits."""
     dates = " and ".join(dict.fromkeys(run.date for run in runs))
     machines = " and on ".join(dict.fromkeys(run.machine for run in runs))
-    minutes = math.ceil(sum(run.seconds for run in runs) / 60)
-    return f"Version {version} ({commits}) was tested on {dates}, for {minutes} min on {machines}."
+    return f"Version {version} was tested on {dates}, on {machines}."
 
 
 def render(campaigns: list[Campaign], runs: list[Run]) -> str:
@@ -68,9 +65,9 @@ def render(campaigns: list[Campaign], runs: list[Run]) -> str:
         for command, result in run.results.items():
             text = result.text.replace("|", r"\|")
             cells[command] = (text if result.passed else f"**{text}**") + attribution
-    lines += ["| guarantee | command | result |", "|---|---|---|"]
+    lines += ["| guarantee | campaign | result |", "|---|---|---|"]
     for campaign in campaigns:
-        lines.append(f"| {campaign.guarantee} | `{campaign.command}` | {cells.get(campaign.command, '**not run**')} |")
+        lines.append(f"| {campaign.guarantee} | `{campaign.name}` | {cells.get(campaign.command, '**not run**')} |")
     return "\n".join(lines) + "\n\n"
 
 

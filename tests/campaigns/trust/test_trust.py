@@ -37,8 +37,8 @@ def test_a_partial_run_attributes_each_result_to_its_version(tmp_path: Path) -> 
     campaigns = [campaign("kept", "exit(1)"), campaign("new", "print('Summary:', 6 * 7, 'a|b'); print('noise')")]
     remaining, page = rerun(tmp_path, campaigns, campaigns, "new")
     assert remaining == []
-    assert "Version 1.0 (commit aaa) was tested on 2020-01-01, for 2 min on a laptop." in page
-    assert "Version 2.0 (commit bbb)" in page
+    assert "Version 1.0 was tested on 2020-01-01, on a laptop." in page
+    assert "Version 2.0 was tested on 2021-01-01" in page
     assert "| old figure (on 1.0) |\n| new |" in page
     assert page.endswith("| 42 a\\|b (on 2.0) |\n\n<!-- end -->\nafter\n")
     assert (tmp_path / "new/output.log").read_text() == "Summary: 42 a|b\nnoise\n"
@@ -51,7 +51,7 @@ def test_runs_of_one_version_are_described_together() -> None:
         for commit, each in zip(["aaa", "bbb"], campaigns, strict=True)
     ]
     table = render(campaigns, runs)
-    assert "Version 1.0 (commit aaa and commit bbb) was tested on 2020-01-01, for 3 min on a laptop." in table
+    assert "Version 1.0 was tested on 2020-01-01, on a laptop." in table
     assert table.count("| fine |") == 2
 
 

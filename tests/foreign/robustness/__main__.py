@@ -47,10 +47,11 @@ def main() -> int:
     clean = [result for result in results if result.verdict == "clean"]
     if len(clean) < options.runs:
         print(f"Only {len(clean)} of {options.runs} clean runs. If many are slow, take fewer jobs or an idle machine.")
+    uncounted = len(results) - len(clean) - len(failed)
     print_summary(
         f"{len(clean)} clean runs with {sum(sum(result.answered) for result in clean):,} requests and "
-        f"{sum(result.leaders - 1 for result in clean)} leader changes; {len(failed)} failed, and "
-        f"{len(results) - len(clean) - len(failed)} did not count"
+        f"{sum(result.leaders - 1 for result in clean)} leader changes; {len(failed)} failed"
+        + (f", and {uncounted} did not count" if uncounted else "")
     )
     return 1 if failed or len(clean) < options.runs else 0
 
