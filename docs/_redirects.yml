@@ -52,6 +52,17 @@ contributing#add-a-recipe: contributing#add-a-feature
 contributing#add-a-server-flag: contributing#add-a-feature
 contributing#add-an-rpc: contributing#add-a-feature
 contributing#fuzzing: contributing#campaigns
+examples/bare-recipes#consumergroup-py: examples/bare-recipes#other-programs
+examples/bare-recipes#cron-py: examples/bare-recipes#other-programs
+examples/bare-recipes#discovery-py: examples/bare-recipes#other-programs
+examples/bare-recipes#election-py: examples/bare-recipes#other-programs
+examples/bare-recipes#hotconfig-py: examples/bare-recipes#other-programs
+examples/bare-recipes#jobrunner-py: examples/bare-recipes#other-programs
+examples/bare-recipes#lock-py: examples/bare-recipes#other-programs
+examples/bare-recipes#pubsub-py: examples/bare-recipes#other-programs
+examples/bare-recipes#queue-py: examples/bare-recipes#other-programs
+examples/bare-recipes#semaphore-py: examples/bare-recipes#other-programs
+examples/bare-recipes#webservice-py: examples/bare-recipes#other-programs
 explanation/comparison#how-fast: explanation/speed
 explanation/comparison#libraries-and-the-servers-that-they-need: which-tool#feature-matrix
 explanation/comparison#servers-with-discovery-and-configuration: which-tool#consul-and-nacos

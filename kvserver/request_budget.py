@@ -23,6 +23,9 @@ proxy such as haproxy stops reading a client's whole connection while one stream
   request at a time, and only when the backlog shrinks: writes through other members must not starve this one.
 
 Waiters are admitted from a timer callback, never inside another request's call. Sans-I/O: it is given its timer.
+
+The buffer takes a sixteenth of the member's memory budget and at most 96 MiB. A sender stalls if it sends less than 256
+KiB in half a second.
 """
 
 from __future__ import annotations

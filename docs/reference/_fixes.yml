@@ -126,11 +126,6 @@
         The process has the endpoint from before [the move](../how-to/run-without-a-server.md#move-to-three-machines).
         Change it. To use the old data again, delete the file `moved`.
     - messages:
-        - its store is missing from
-        - … is a link to …
-      fix: |
-        The directory has had a store, or leads to a disk that is not mounted, so no empty one is created there.
-    - messages:
         - its file system cannot hold a Unix socket
         - its file system ignores permissions
       fix: |
@@ -155,6 +150,9 @@
         - did not send the embedded server's credential
       fix: |
         A program connected to the loopback port directly. Clients must use the `embedded:PATH` endpoint.
+  self_explanatory:
+    - its store is missing from
+    - … is a link to …
 
 - heading: "### TLS handshake fails"
   fixes:
@@ -287,14 +285,6 @@
         access and the command that grants it. For a `Service`, run
         [`role grant-service`](../how-to/secure-a-cluster.md#give-a-service-its-own-role) again.
     - messages:
-        - "warning: lock … is not granted"
-      fix: |
-        The name in `@svc.locked` starts with a placeholder, so only access to all keys would cover it.
-    - messages:
-        - "warning: access to … is read-only"
-      fix: |
-        `role grant-recipe` was given `config` and a [prefix](permissions.md#prefixes). The role can read the settings.
-    - messages:
         - "etcdserver: revision of auth store is old"
         - "etcdserver: invalid auth token"
         - "kvserver: authentication was enabled during the request; retry"
@@ -330,6 +320,9 @@
         - "--auth-token=jwt: …"
       fix: |
         Check the key files and the signing method. A member needs the private key to log users in.
+  self_explanatory:
+    - "warning: lock … is not granted"
+    - "warning: access to … is read-only"
 
 - heading: "## Writes are rejected"
 
@@ -525,11 +518,6 @@
       fix: |
         The timeout expired, or `--try` failed. `kvctl locks` shows the holder.
     - messages:
-        - "…: the caller is waiting for itself"
-      fix: |
-        Only the locks of a service [reenter each other](locks.md#nested-and-reentrant-locks). Remove the inner lock, or
-        replace the outer one with `svc.lock`. For a `MultiLock`, nest one block for each name, in sorted order.
-    - messages:
         - "…: the caller is waiting for …, held by the call"
       fix: |
         A lock is reentrant only within one task. Under a middleware or a dependency that holds it, remove the lock from
@@ -560,41 +548,10 @@
         `@svc.locked` releases its lock when the function returns, and a generator, context manager or future runs
         later. Put `with svc.lock(...)` into that code. This is harmless if it does not need the lock.
     - messages:
-        - … is async behind a plain wrapper
-      fix: |
-        A blocking service runs the coroutine on the handler's thread, where `await job.ack()` fails. Remove `async`
-        and `await` from the function, or use `recipes.Service`.
-    - messages:
-        - … is a plain function, but its parameter …
-      fix: |
-        Write `from recipes.sync import Job`, or `Leadership`, `Delivery` or `HeldLock`, also for an async service. Then
-        replace `svc.from_thread(job.ack())` with `job.ack()`, and pass a timeout directly: `revoked.wait(5)`.
-    - messages:
         - blocking … was used in async code
       fix: |
         No other request is served while it waits, and it raises if one of them holds the lock. Use `recipes.Service`
         with `async with svc.lock(...)`, or make the endpoint a plain `def`.
-    - messages:
-        - the request that entered
-      fix: |
-        A generator still holds a lock after its request, usually a cancelled download, and your code refers to it. Close
-        it, or [take the lock in a dependency](locks.md#locks-in-fastapi).
-    - messages:
-        - this version of AnyIO does not show
-      fix: |
-        A request may not be able to reenter or release its own lock.
-        [An async dependency](locks.md#locks-in-fastapi) works with every version.
-    - messages:
-        - … has a value with a slash or a percent sign
-        - svc.lock got no value for the placeholder in …
-      fix: |
-        Two places that look alike may take different locks. Pass the template and its values to both; see
-        [lock names](locks.md#locks).
-    - messages:
-        - … contains a memory address
-      fix: |
-        An argument is formatted with a default `repr`, so each process locks another name. Write `{order.id}` instead
-        of `{order}`.
     - messages:
         - AcquireUnavailableError
       fix: |
@@ -610,6 +567,15 @@
         - … is in use with size …
       fix: |
         Programs disagree on the number of permits, participants or [shards](pubsub.md#changing-the-number-of-shards).
+  self_explanatory:
+    - "…: the caller is waiting for itself"
+    - … is async behind a plain wrapper
+    - … is a plain function, but its parameter …
+    - the request that entered
+    - this version of AnyIO does not show
+    - … has a value with a slash or a percent sign
+    - svc.lock got no value for the placeholder in …
+    - … contains a memory address
 
 - heading: "## Jobs are not processed"
   introduction: |
@@ -679,12 +645,6 @@
       fix: |
         A reader was too slow and missed messages. Raise `keep_messages=`, `keep_bytes=` or `keep_seconds=`.
     - messages:
-        - the new group … replays the retained messages of topic …
-      fix: |
-        After a rename, stop the service and pass its old name as `group=`. Then remove the new group with
-        `kvctl topics delete TOPIC --group GROUP`. If the replay is intended, nothing is wrong. `replay=` has no effect
-        once the group exists, so [plan your deploys](../how-to/plan-a-deploy.md).
-    - messages:
         - group … of topic … is new
       fix: |
         The group starts with the oldest message that is left. To keep more for later groups,
@@ -729,19 +689,10 @@
     - "…=… is an async function and would never be awaited: …"
     - … is async, but its result is needed immediately
     - is a generator function
+    - the new group … replays the retained messages of topic …
 
 - heading: "## An outbox is not relayed"
   fixes:
-    - messages:
-        - "…: this store takes over the table from another store"
-      fix: |
-        That is expected after a store was replaced or wiped. Otherwise this process is taking the events of another
-        deployment: stop it, and give it a database of its own. See
-        [One store for each table](outbox.md#one-store-for-each-table).
-    - messages:
-        - "…: its relay cannot record which store it serves"
-      fix: |
-        The rows are still relayed. Grant the relay's database user `INSERT` and `DELETE` on the table in the message.
     - messages:
         - "…: the service stops with rows left in the table"
       fix: |
@@ -758,11 +709,6 @@
         The outbox or inbox has no engine in this process. Run the application's factory before you start the service, and
         with Flask, start it inside `with app.app_context()`. See [Application factories](outbox.md#application-factories).
     - messages:
-        - the running relay leaves … and its remaining rows
-      fix: |
-        The engine function has returned another database. That is harmless in a test that replaces its database. If the
-        application uses both, [create an outbox for each](outbox.md#application-factories).
-    - messages:
         - the database has not responded for … s
       fix: |
         The relay has resigned, and its rows wait in the table. Look for a lock on the outbox's table, an exhausted
@@ -778,6 +724,9 @@
     - the outbox's row for the … … is lost
     - autocommit is off on the SQLite database
     - the table was emptied or replaced
+    - "…: this store takes over the table from another store"
+    - "…: its relay cannot record which store it serves"
+    - the running relay leaves … and its remaining rows
 
 - heading: "## A job runs twice"
   introduction: |
@@ -887,10 +836,6 @@
       fix: |
         Correct the file, and send SIGHUP again.
     - messages:
-        - "cron expression …: … means once every …"
-      fix: |
-        A step such as `*/90` exceeds its field. Pass a `timedelta` as the schedule.
-    - messages:
         - "beat is paused until the cluster accepts its requests: …"
       fix: |
         The cluster is unreachable or full. Celery beat keeps retrying, and then sends each overdue entry once.
@@ -909,24 +854,11 @@
       fix: |
         Set [`outbox` or `on_commit`](../how-to/use-with-django.md#transactions) in the backend's `OPTIONS`.
     - messages:
-        - "TASKS[…]: jobs cannot wait for a commit while autocommit is off"
-      fix: |
-        The job was enqueued immediately, and a rollback does not drop it. Use `atomic()` with autocommit on. If you
-        enqueue only after your own `commit()`, `"on_commit": False` turns the warning off.
-    - messages:
         - … (job …) could not be enqueued after the commit
       fix: |
         The transaction is committed, but its job is probably lost. Fix the cause in the traceback. If `get_result`
         does not find the id, enqueue the task again. The [`outbox` option](../how-to/use-with-django.md#transactions)
         prevents this.
-    - messages:
-        - DATABASES[…] is SQLite, where concurrent transactions fail
-      fix: |
-        Set [`transaction_mode`](../how-to/use-with-django.md#sqlite). `kvworker` then runs eight jobs at a time.
-    - messages:
-        - "the result of … (job …) is not stored: …"
-      fix: |
-        The Django task runs anyway. Return a smaller value, or lower `keep_results` if the store is full.
     - messages:
         - … Check --backend and the TASKS setting.
         - set TASKS[…]["BACKEND"] to
@@ -953,6 +885,11 @@
       fix: |
         A process failed or died inside `Once` or `kvctl once run`. See `kvctl once`, and check how far it got before
         you repeat it.
+  self_explanatory:
+    - "cron expression …: … means once every …"
+    - "TASKS[…]: jobs cannot wait for a commit while autocommit is off"
+    - DATABASES[…] is SQLite, where concurrent transactions fail
+    - "the result of … (job …) is not stored: …"
 
 - heading: "## Settings do not change"
   fixes:
@@ -1026,28 +963,6 @@
         The edit was stored, but it does less or more than it says. See the
         [warnings about other layers](config.md#warnings-about-other-layers).
     - messages:
-        - … has no effect, because the field is stored as …
-      fix: |
-        The document now has two names for one field, and the model reads the other one. Set that name, and unset this one.
-    - messages:
-        - … is stored under its alias …
-      fix: |
-        Nothing was stored. Publish the document with the field renamed, or name the alias and pass `--unchecked`.
-    - messages:
-        - pydantic-settings 2.6.0 ignores the environment when it validates a document
-      fix: |
-        Nothing was stored. Upgrade pydantic-settings. Until then, use `kvctl config set`.
-    - messages:
-        - this change may not reach …, because of an earlier rejection
-      fix: |
-        Those processes [keep an older version](config.md#changes-after-a-rejection). Set the rejected field to a value
-        that all services accept.
-    - messages:
-        - no process accepts version … (…), and going back to …
-      fix: |
-        Nothing was stored. Set the rejected fields in the same command to keep the listed changes, or roll back to
-        discard them. See [changes after a rejection](config.md#changes-after-a-rejection).
-    - messages:
         - not fully applied, because …
         - "warning: … has not applied its settings: …"
         - … of … processes have not applied the active version of …
@@ -1064,10 +979,6 @@
         - … overrides …, so its readers do not get that change
       fix: |
         The base was changed, but a stronger document sets the same field. Run `kvctl config unset` on that document.
-    - messages:
-        - YAML aliases and merge keys become copies, and … will not follow this change
-      fix: |
-        Set the named fields too. To keep the aliases, edit the file and publish it.
     - messages:
         - …, so this change starts from …, which is in use
         - no process accepts version …, so this change also restores … from …
@@ -1137,6 +1048,12 @@
     - … would not be read back as given
     - … does not round-trip through JSON for …
     - "…: a … is read back as its base class …"
+    - … has no effect, because the field is stored as …
+    - … is stored under its alias …
+    - pydantic-settings 2.6.0 ignores the environment when it validates a document
+    - this change may not reach …, because of an earlier rejection
+    - no process accepts version … (…), and going back to …
+    - YAML aliases and merge keys become copies, and … will not follow this change
 
 - heading: "## A service is not found"
   fixes:
@@ -1186,19 +1103,9 @@
 - heading: "## A new Service does not work"
   fixes:
     - messages:
-        - service … starts without handlers
-        - "service …: the … was declared after the start and did not run until now"
-      fix: |
-        A handler exists only once its module is imported. Django imports views at the first request, so an idle site
-        would run nothing that only they import.
-    - messages:
         - "service …: the … runs without the decorators above …"
       fix: |
         A worker calls the function as it was declared. See [decorator order](service.md#declarations).
-    - messages:
-        - "…: in the argument …"
-      fix: |
-        Arguments travel as JSON, and only an annotation restores other types. Logged once per parameter.
     - messages:
         - service … was not started
       fix: |
@@ -1212,15 +1119,16 @@
         [Flask](../how-to/use-with-web-frameworks.md#flask), [Django](../how-to/use-with-django.md) or
         [gunicorn](../how-to/use-with-gunicorn.md#gunicorn).
     - messages:
-        - "service …: this process is not listed as a worker"
-      fix: |
-        The role cannot write the worker record, which only tools read. Run the command, and restart the process.
-    - messages:
         - "task … has no worker, and its jobs are queueing up"
         - "service … does not declare the task …, which still has waiting jobs"
       fix: |
         Enqueueing stores a job; only a started service that declares a task of that name runs it. The default name is
         `SERVICE.FUNCTION`. See [why a queue is not moving](../how-to/on-call.md#why-is-this-queue-not-moving).
+  self_explanatory:
+    - service … starts without handlers
+    - "service …: the … was declared after the start and did not run until now"
+    - "…: in the argument …"
+    - "service …: this process is not listed as a worker"
 
 - heading: "### A declaration or a variable is ignored"
   fixes:
@@ -1249,10 +1157,6 @@
         The service was started on another thread, before the server's event loop, or under a server that handles
         signals in native code, such as [uWSGI](../how-to/use-with-gunicorn.md#uwsgi).
     - messages:
-        - "service …: with …, a worker that reaches the limit serves no requests until its running handlers have finished"
-      fix: |
-        The server starts the replacement only after the old worker has exited.
-    - messages:
         - "service …: the … ignores cancellation"
       fix: |
         An async handler was still running several seconds after its drain period. Its job is redelivered. Let
@@ -1271,6 +1175,8 @@
         - the shutdown of … failed
       fix: |
         The traceback shows the cause. The other services still stop, and what this one held expires with its lease.
+  self_explanatory:
+    - "service …: with …, a worker that reaches the limit serves no requests until its running handlers have finished"
 
 - heading: "## A recipe stops working"
   fixes:
@@ -1377,15 +1283,6 @@
         Upgrade every member of the group before you publish a new [kind](pubsub.md#kinds). If the deploy adds no kind, or
         the member comes from `Topic.consume`, there is nothing to do.
     - messages:
-        - "topic …: replay=True has no effect on a broadcast"
-      fix: |
-        Remove `replay=True`. Load the process's initial state from its source, or read the retained messages with
-        `Topic.subscribe(replay=True)`.
-    - messages:
-        - topic names have no wildcards or placeholders
-      fix: |
-        Use [a prefix](pubsub.md#topic-prefixes). If the name has braces, check for a missing `f` before the string.
-    - messages:
         - "topic …: a message was dropped, because its id"
         - "queue …: an item was dropped, because its id"
       fix: |
@@ -1411,6 +1308,8 @@
     - a client is used before uWSGI forks
     - a Client cannot be pickled or deep-copied
     - "unclosed Client(…): use it as a context manager"
+    - "topic …: replay=True has no effect on a broadcast"
+    - topic names have no wildcards or placeholders
 
 - heading: "## A supervised program stops"
   introduction: |
@@ -1446,10 +1345,8 @@
         - … log lines were dropped
       fix: |
         Leases were not affected.
-    - messages:
-        - … is treated as the proposal
-      fix: |
-        To run a command, write `kvctl elect NAME PROPOSAL -- COMMAND`.
+  self_explanatory:
+    - … is treated as the proposal
 
 - heading: "## A file or DNS record is stale"
   fixes:
@@ -1941,14 +1838,6 @@
         The machine was replaced, removed or fenced, and becomes a spare. Delete the named directory when you no longer
         need it.
     - messages:
-        - this machine was removed before it received any data
-      fix: |
-        The members cannot connect to this spare. Open its peer port, or correct `--initial-advertise-peer-urls`.
-    - messages:
-        - this member is advertised at …
-      fix: |
-        Give the member [its network address](../how-to/cluster-membership.md#scale-from-one-member-to-three).
-    - messages:
         - "tokens or certificates need attention: …"
       fix: |
         The member serves, but cannot renew its certificates or rejoin.
@@ -1984,6 +1873,8 @@
   self_explanatory:
     - this member lacks the CA keys
     - … does not have the CA keys yet
+    - this machine was removed before it received any data
+    - this member is advertised at …
 
 - heading: "## A membership change fails"
 
@@ -2066,10 +1957,6 @@
       fix: |
         `snapshot save` skips unhealthy members.
     - messages:
-        - … backups with this member's name
-      fix: |
-        These backups are not rotated. Delete them once you have enough new ones.
-    - messages:
         - data-dir "…" not empty or could not be read
         - wal-dir "…" exists
       fix: |
@@ -2113,6 +2000,7 @@
     - "…: storage version …; this release reads up to …"
     - "…: in use by a running etcd"
     - "…: the database ends at entry …"
+    - … backups with this member's name
 
 - heading: "### Deleted keys are not recovered"
   fixes:

@@ -3,6 +3,10 @@
 Leaders, broadcast handlers, listeners, ``on_gap`` and hooks are called again and again. Such a function is a problem
 while its calls keep failing, or while one of them hangs. The problem names the function, and never its arguments or the
 text of its exception, which may be secret.
+
+A ``function_failing`` problem names the function. It ends with the function's next successful call, or 15 minutes after
+the last failure. For a leader function, it ends once there has been no failure for one minute plus twice the length of
+the last term.
 """
 
 from __future__ import annotations

@@ -8,6 +8,20 @@ The client never retries a write with an unknown outcome. :func:`commit_once` do
 marker key: an attempt that finds the key knows that an earlier attempt was applied. Once a response has been lost, no
 later failure proves that nothing was written. If other clients may delete the key, its absence proves nothing either,
 and the caller must pass ``verify``.
+
+A member that was frozen executes the requests that it holds when it resumes. The recipes resend a request only if they
+can deal with that:
+
+- An enqueue, a claim of a job, a change of a stored schedule, a call of a ``Limit``, ``put(if_absent=True)``: The
+  client has written a fence that makes it fail.
+- An acknowledgement, a release, a claim of a cron run, a change of a counter or of settings: It depends on a key or a
+  revision that has changed, so it has no effect.
+- A publish: It finds the stored message, and has no effect for as long as the topic keeps that.
+- A lease grant: At worst it creates an unused lease, which expires.
+- A request for a lock that has its own session: The release revokes the lease, so it fails.
+- A request for a lock with ``session=``: It adds a key to the lock's queue. The client watches for that key until the
+  session ends, and deletes it.
+- A registration: The process sees the outdated record and rewrites it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Keeps the value of a default factory, such as a random signing key, from one reload to the next."""
+"""Keeps the value of a default factory, such as a random signing key, from one reload to the next.
+
+If the value belongs to an item of a list, it stays with that item when the list is reordered. If you replace an item
+with another one at the same position, the new item inherits the generated value.
+"""
 
 from __future__ import annotations
 

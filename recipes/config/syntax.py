@@ -1,4 +1,9 @@
-"""Common JSON and YAML pitfalls: syntax error hints, ambiguous scalars and tags."""
+"""Common JSON and YAML pitfalls: syntax error hints, ambiguous scalars and tags.
+
+A ``!!set`` is read as a list, an ``!!omap`` as a mapping, and ``!!pairs`` as a list of pairs. A ``!!binary`` value
+gives a ``bytes`` field its bytes if they are valid UTF-8, and is rejected otherwise. For arbitrary bytes, omit the tag
+and declare ``pydantic.Base64Bytes``. The tags of other tools, such as ``!include``, are rejected.
+"""
 
 from __future__ import annotations
 

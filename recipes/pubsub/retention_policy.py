@@ -1,6 +1,9 @@
 """A topic's retention limits, as recorded for other publishers and for monitoring. No I/O.
 
 The record also holds the :mod:`~recipes.pubsub.size_index`.
+
+A publisher that declares no limits notices recorded ones with ``keep_messages=None`` at its next check, which comes
+within 1,000 messages. From then on, it follows a change of the recorded age within 5 seconds.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 After a change of such a file ``make pages`` brings the pages up to date; tests say when that was forgotten. Pages hold
 the code itself, not a directive, so that a git host shows it too.
+
+A marker is an HTML comment with ``generated NAME``, with a constant's name as in ``docs/reference/limits.md``, or with
+a file's name. ``make pages`` rewrites what follows it.
 """
 
 from __future__ import annotations

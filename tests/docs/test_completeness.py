@@ -41,8 +41,9 @@ def test_old_troubleshooting_page_links_to_the_current_error_message_reference()
     assert f"]({TROUBLESHOOTING.removeprefix('docs/')})" in (DOCS / "troubleshooting.md").read_text()
 
 
-def test_site_displays_every_example_program() -> None:
+def test_site_displays_or_lists_every_example_program() -> None:
     shown = {match[2] for page in pages() for match in TAKEN.finditer(page.read_text())}
+    shown.update(re.findall(r"^\| `(examples/\w+\.py)`", (DOCS / "examples/bare-recipes.md").read_text(), re.MULTILINE))
     programs = [*ROOT.glob("examples/[!_]*.py"), *ROOT.glob("examples/service/[!_]*.py")]
     assert {path.relative_to(ROOT).as_posix() for path in programs} - shown == {"examples/running.py"}
 

@@ -2,6 +2,10 @@
 
 Both leave a ping unanswered, but a stalled server does not answer on a new connection either. If its clients left their
 connections, it would have to create all their watches again just as it recovers.
+
+While a publish, an enqueue or a lock is waiting, the client asks its member for a leader every second, and resends the
+request after it has moved. kvserver acknowledges the progress of a large request every second, so a client does not
+mistake its own slow upload for a silent member.
 """
 
 from __future__ import annotations

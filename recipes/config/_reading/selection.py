@@ -10,6 +10,11 @@ ones. What it offers does not depend on the other layers. The choice is the vali
 
 Skipping one more version always makes the rank worse. A best-first search therefore finds the same combination as a
 brute-force search, and reads a layer's history only as far as it needs to.
+
+After 500 invalid combinations, the search steps back in one document at a time, and may miss the best combination. A
+starting process can also choose differently from a running one if several rejected changes have accumulated, or if a
+deleted base would make a rejected document valid. Both processes report ``config_rejected`` until you repair the
+documents.
 """
 
 from __future__ import annotations

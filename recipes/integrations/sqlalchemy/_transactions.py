@@ -1,4 +1,11 @@
-"""Finds the connection of the caller's transaction, and checks that a row on it commits only with that transaction."""
+"""Finds the connection of the caller's transaction, and checks that a row on it commits only with that transaction.
+
+A session with ``binds`` has a separate transaction for each engine, even if two engines are for one database. The
+outbox and the inbox use the session's engine for their database. If there are several, they use the one of the objects
+that you have changed, or else the one of the declarative base whose metadata has their table. If that does not decide
+it, they use the session's default engine and log a warning. If the session has no default engine, they use their own,
+with the same warning.
+"""
 
 from __future__ import annotations
 

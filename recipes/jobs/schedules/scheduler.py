@@ -6,6 +6,12 @@ process has one key and one watch, however many tasks and schedules there are.
 
 The list only saves requests. The txns of :mod:`recipes.jobs.schedules.enqueuer` alone make each time count once, so
 two releases may run side by side, and a process that may not join the list serves the schedules anyway.
+
+Three processes of a service watch its schedules. Between due times they only check the clock, and read the schedules
+again once an hour.
+
+After you correct the clock of the process that serves the stored schedules, they recover within a minute. They need up
+to ten minutes if the wrong clock was the servers', and up to an hour if it was another process's.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ Any message that the dead owner may have had in flight is a suspect. Its call ne
 
 Only a message that is alone in its call uses an attempt. For a batch, the record stores half its size instead, so each
 further crash halves the batch that has the poison message.
+
+Finding a poison message in a batch of 500 takes ten crashes, besides that message's own attempts.
 """
 
 from __future__ import annotations

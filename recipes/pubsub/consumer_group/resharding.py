@@ -3,6 +3,9 @@
 A new shard inherits what is pending in the old shards that it overlaps, with the attempt counts and due times. If those
 were at different offsets, the messages that the slower ones had not reached are listed as pending. A record holds at
 most :data:`~recipes.pubsub.consumer_group.offsets.LEFT_MAX` of them, and everything after these is delivered again.
+
+A conversion fails if the store is full, or if a member does not release its shards within a minute. The group then
+resumes with its stored number, reports ``resharding_blocked``, and tries again every five minutes.
 """
 
 from __future__ import annotations

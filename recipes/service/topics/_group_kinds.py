@@ -2,6 +2,8 @@
 
 Each member of a service stores its kinds as its partitioner's metadata, which exists for as long as its member key.
 Nothing watches these records. A member reads them at its start, and before it ignores a message.
+
+For a second, a member reuses such a read for all messages that were published before it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Runs each target under atheris, in a process of its own, and reports the inputs that crash or hang it."""
+"""Runs each target under atheris, in a process of its own, and reports the inputs that crash or hang it.
+
+It saves such an input in ``build/fuzz``, and prints the command that repeats it. The test suite runs the same targets
+on seeded mutations, without atheris.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,16 @@
-"""Follows a page of files and terminals. ``docs/contributing.md`` describes the notation."""
+"""Follows a page of files and terminals.
+
+The notation:
+
+- A comment with a file's name, first in a ``python`` block: save the file; with ``(blocking)`` or ``(asyncio)`` after
+  the name, the site shows tabs and both forms are tested
+- ``# Terminal 1``, first in a ``console`` block: where to type and read
+- ``^C``, ``^D``, ``^Z``, ``[Enter]``: press that key
+- ``...``: any text, or on a line of its own any lines
+- ``<!-- varies: 4101 -->`` above a block: these words differ between runs; later commands get the real value of one
+  with two or more characters
+- ``<!-- eventually -->`` above that: repeat the block's one query until it prints this output
+"""
 
 from __future__ import annotations
 
