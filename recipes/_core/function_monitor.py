@@ -4,7 +4,7 @@ Leaders, broadcast handlers, listeners, ``on_gap`` and hooks are called again an
 while its calls keep failing, or while one of them hangs. The problem names the function, and never its arguments or the
 text of its exception, which may be secret.
 
-A ``function_failing`` problem names the function. It ends with the function's next successful call, or 15 minutes after
+A ``function_failing`` problem ends with the function's next successful call, or 15 minutes after
 the last failure. For a leader function, it ends once there has been no failure for one minute plus twice the length of
 the last term.
 """

@@ -10,7 +10,7 @@ later failure proves that nothing was written. If other clients may delete the k
 and the caller must pass ``verify``.
 
 A member that was frozen executes the requests that it holds when it resumes. The recipes resend a request only if they
-can deal with that:
+can deal with that. This is what happens to the late first attempt of each:
 
 - An enqueue, a claim of a job, a change of a stored schedule, a call of a ``Limit``, ``put(if_absent=True)``: The
   client has written a fence that makes it fail.

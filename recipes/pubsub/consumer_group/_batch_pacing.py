@@ -3,10 +3,8 @@
 Splitting finds a bad message in a few calls. If more batches than that fail in a row, the cause lies elsewhere, as in
 an outage of the handler's database, and the member backs off until a call succeeds.
 
-- While every call fails, as in an outage of your database, the member backs off for up to four seconds between batches.
-  A ``retry_delay`` below one second shortens that in proportion. An exception that ``retry_on`` does not list causes no
-  backoff.
-- After a timeout, all of the member's batches are half as large, and they grow again as calls succeed.
+The backoff is at most four seconds, and a ``retry_delay`` below one second shortens it in proportion. An exception that
+``retry_on`` does not list causes none. After a timeout, batches are half as large, and grow again as calls succeed.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Finds the groups whose work a new consumer group would repeat, as it does after a service is renamed.
 
-Unless you pass ``replay=``, a service also logs a warning when it creates a group that replays messages which another
+Without ``replay=``, a service logs a warning when it creates a group that replays messages which another
 group has handled. A running group that has only replayed messages itself does not count, so new groups can start
 together. If the service's role may not read the other groups, any retained message causes the warning.
-``Topic.consume`` does not warn, since you name its group.
+``Topic.consume`` does not warn, since its caller names the group.
 """
 
 from __future__ import annotations
