@@ -10,7 +10,7 @@ from itertools import pairwise
 from docutils import nodes
 from sphinx import addnodes
 from sphinx.application import Sphinx
-from sphinx.domains.python import PyAttribute, PyMethod
+from sphinx.domains.python import PyMethod
 from sphinx.environment import BuildEnvironment
 from sphinx.util.nodes import make_refnode
 from sphinx.util.typing import ExtensionMetadata, stringify_annotation
@@ -45,15 +45,6 @@ class Method(PyMethod):
         return [with_readable_types(signature) for signature in super().get_signatures()]
 
 
-class Attribute(PyAttribute):
-    """Gives an attribute a readable type. Autodoc passes that type as an option, and not in the signature."""
-
-    def run(self) -> list[nodes.Node]:
-        if "type" in self.options:
-            self.options["type"] = with_readable_types(self.options["type"])
-        return super().run()
-
-
 def skip_module_members(app: Sphinx, parent_kind: str, *details: object) -> bool | None:
     """Limit ``automodule`` to the docstring, because pages list a module's classes under their public names."""
     return True if parent_kind == "module" else None
@@ -72,6 +63,11 @@ def tidy_signature(
     if kind == "method" and returns:
         returns = specialize(name, returns)
     return parameters, returns
+
+
+def tidy_attribute_types(app: Sphinx, kind: str, name: str, member: object, options: object, lines: list[str]) -> None:
+    """Give attributes readable types too. Napoleon writes those into the docstring of their class."""
+    lines[:] = [with_readable_types(line) if line.lstrip().startswith(":type:") else line for line in lines]
 
 
 def specialize(name: str, returns: str) -> str:
@@ -161,9 +157,9 @@ def resolve_public_name(
 def setup(app: Sphinx) -> ExtensionMetadata:
     app.setup_extension("sphinx.ext.autodoc")
     app.add_directive_to_domain("py", "method", Method, override=True)
-    app.add_directive_to_domain("py", "attribute", Attribute, override=True)
     app.connect("autodoc-skip-member", skip_module_members)
     app.connect("autodoc-process-signature", tidy_signature)
+    app.connect("autodoc-process-docstring", tidy_attribute_types, priority=600)  # after napoleon
     # These two run before Sphinx collects the table of contents.
     app.connect("doctree-read", merge_service_methods, priority=400)
     app.connect("doctree-read", shorten_contents, priority=400)

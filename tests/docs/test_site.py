@@ -145,6 +145,7 @@ def test_signatures_show_no_markup_private_types_or_duplicates(browser: Browser,
     signatures = browser.driver.execute_script("return [...document.querySelectorAll('.sig')].map(s => s.textContent)")
     assert signatures
     assert not [text for text in signatures if re.search(r"~|\b_[A-Z]|Job \| Delivery", text)]
+    assert not re.search("_Dataclass|_PydanticModel", browser.driver.page_source)
 
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
@@ -166,6 +167,7 @@ def test_commands_and_their_output_differ_in_colour(browser: Browser, site: str,
         ("how-to/job-queues.html#pause-a-queue", "reference/jobs.html#pause-a-queue"),
         ("troubleshooting.html#tls-handshake-fails", "reference/messages.html#tls-handshake-fails"),
         ("explanation/comparison.html#how-fast", "explanation/speed.html"),
+        ("reference/server-benchmarks.html#dns", "explanation/speed.html#other-costs"),
         ("reference/recipes.html", "reference/index.html"),
         ("reference/service.html#recipes.Service.locked", "reference/locks.html#recipes.Service.locked"),
         ("reference/service.html#recipes.Task.enqueue", "reference/jobs.html#recipes.Task.enqueue"),
