@@ -65,6 +65,11 @@ def tidy_signature(
     return parameters, returns
 
 
+def tidy_attribute_types(app: Sphinx, kind: str, name: str, member: object, options: object, lines: list[str]) -> None:
+    """Give attributes readable types too. Napoleon writes those into the docstring of their class."""
+    lines[:] = [with_readable_types(line) if line.lstrip().startswith(":type:") else line for line in lines]
+
+
 def specialize(name: str, returns: str) -> str:
     """Fill in the type variables of an inherited method's result, so that ``Lock.acquire`` returns ``HeldLock``."""
     owner = pkgutil.resolve_name(name.rpartition(".")[0])
@@ -154,6 +159,7 @@ def setup(app: Sphinx) -> ExtensionMetadata:
     app.add_directive_to_domain("py", "method", Method, override=True)
     app.connect("autodoc-skip-member", skip_module_members)
     app.connect("autodoc-process-signature", tidy_signature)
+    app.connect("autodoc-process-docstring", tidy_attribute_types, priority=600)  # after napoleon
     # These two run before Sphinx collects the table of contents.
     app.connect("doctree-read", merge_service_methods, priority=400)
     app.connect("doctree-read", shorten_contents, priority=400)

@@ -2,6 +2,9 @@
 
 Splitting finds a bad message in a few calls. If more batches than that fail in a row, the cause lies elsewhere, as in
 an outage of the handler's database, and the member backs off until a call succeeds.
+
+The backoff is at most four seconds, and a ``retry_delay`` below one second shortens it in proportion. An exception that
+``retry_on`` does not list causes none. After a timeout, batches are half as large, and grow again as calls succeed.
 """
 
 from __future__ import annotations
