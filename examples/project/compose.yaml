@@ -2,12 +2,20 @@ x-app: &app
   build: {context: ., dockerfile: Containerfile}
   environment:
     KVCTL_ENDPOINTS: store:2379
+    DATABASE_URL: postgresql+psycopg://shop:${DATABASE_PASSWORD:?}@database/shop
   depends_on:
+    migrate: {condition: service_completed_successfully}
     store: {condition: service_healthy}
   restart: unless-stopped
   stop_grace_period: 45s # running jobs finish first
 
 services:
+  migrate:
+    <<: *app
+    command: [alembic, upgrade, head]
+    depends_on:
+      database: {condition: service_healthy}
+    restart: "no"
   web:
     <<: *app
     command: [uvicorn, "shop.web:app", --host=0.0.0.0, --port=8000]
@@ -15,6 +23,22 @@ services:
   worker:
     <<: *app
     command: [kvctl, serve, "shop.service:svc"]
+  pricing:
+    <<: *app
+    command: [uvicorn, "pricing:app", --host=0.0.0.0, --port=8000]
+    environment:
+      KVCTL_ENDPOINTS: store:2379
+  database:
+    image: postgres:17
+    environment:
+      POSTGRES_USER: shop
+      POSTGRES_PASSWORD: ${DATABASE_PASSWORD:?}
+    volumes: ["database:/var/lib/postgresql/data"]
+    restart: unless-stopped
+    healthcheck:
+      test: [CMD, pg_isready, --host=127.0.0.1, --username=shop]
+      interval: 5s
+      start_period: 60s
   store:
     build: {context: ., dockerfile: Containerfile}
     command:
@@ -29,4 +53,5 @@ services:
       interval: 5s
 
 volumes:
+  database:
   store:

@@ -1,3 +1,41 @@
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: shop
+  labels: {step: prepare}
+data:
+  KVCTL_ENDPOINTS: >-
+    https://kvserver-0.kvserver-members:2379,
+    https://kvserver-1.kvserver-members:2379,
+    https://kvserver-2.kvserver-members:2379
+  KVCTL_CACERT: /certificate/members-ca.crt
+  KVCTL_CERT: /certificate/client.crt
+  KVCTL_KEY: /certificate/client.key
+---
+# Wait for this job before you apply the Deployments. It fails if the plan needs a decision.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: shop-prepare
+  labels: {step: prepare}
+spec:
+  backoffLimit: 0
+  template:
+    spec:
+      restartPolicy: Never
+      initContainers:
+        - name: migrate
+          image: registry.example.com/shop:1
+          command: [alembic, upgrade, head]
+          envFrom: [{secretRef: {name: shop-database}}]
+      containers:
+        - name: plan
+          image: registry.example.com/shop:1
+          command: [kvctl, plan, "shop.web:svc"]
+          envFrom: [{configMapRef: {name: shop}}, {secretRef: {name: shop-database}}]
+          volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
+      volumes: [{name: certificate, secret: {secretName: shop-kvserver}}]
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -15,7 +53,7 @@ spec:
         - name: web
           image: registry.example.com/shop:1
           command: [uvicorn, "shop.web:app", --host=0.0.0.0, --port=8000]
-          envFrom: [{configMapRef: {name: shop}}]
+          envFrom: [{configMapRef: {name: shop}}, {secretRef: {name: shop-database}}]
           volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
           readinessProbe:
             httpGet: {path: /ready, port: 8000}
@@ -38,19 +76,29 @@ spec:
         - name: worker
           image: registry.example.com/shop:1
           command: [kvctl, serve, "shop.service:svc"]
-          envFrom: [{configMapRef: {name: shop}}]
+          envFrom: [{configMapRef: {name: shop}}, {secretRef: {name: shop-database}}]
           volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
       volumes: [{name: certificate, secret: {secretName: shop-kvserver}}]
 ---
-apiVersion: v1
-kind: ConfigMap
+apiVersion: apps/v1
+kind: Deployment
 metadata:
-  name: shop
-data:
-  KVCTL_ENDPOINTS: >-
-    https://kvserver-0.kvserver-members:2379,
-    https://kvserver-1.kvserver-members:2379,
-    https://kvserver-2.kvserver-members:2379
-  KVCTL_CACERT: /certificate/members-ca.crt
-  KVCTL_CERT: /certificate/client.crt
-  KVCTL_KEY: /certificate/client.key
+  name: pricing
+spec:
+  replicas: 2
+  selector:
+    matchLabels: {app: pricing}
+  template:
+    metadata:
+      labels: {app: pricing}
+    spec:
+      terminationGracePeriodSeconds: 45
+      containers:
+        - name: pricing
+          image: registry.example.com/shop:1
+          command: [uvicorn, "pricing:app", --host=0.0.0.0, --port=8000]
+          envFrom: [{configMapRef: {name: shop}}]
+          volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
+          readinessProbe:
+            tcpSocket: {port: 8000}
+      volumes: [{name: certificate, secret: {secretName: shop-kvserver}}]

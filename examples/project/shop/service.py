@@ -2,13 +2,13 @@
 
 import os
 
-from pydantic import BaseModel
+from pydantic import BaseModel, PositiveInt
 
 from recipes import Service
 
 
 class Settings(BaseModel):
-    sender: str = "shop@example.com"
+    cents_per_point: PositiveInt = 100
 
 
 svc = Service(
@@ -18,3 +18,5 @@ svc = Service(
     workers=False,  # only `kvctl serve` runs them
 )
 settings = svc.config("config/shop", Settings, default=Settings())
+svc.topic("orders", keep_messages=100_000)
+svc.topic("bestsellers", keep_messages=10)
