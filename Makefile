@@ -183,6 +183,7 @@ lint: $(VENV)/.dev ## style, types, dependency rules
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
+	MYPYPATH=examples/project $(BIN)/mypy --explicit-package-bases examples/project
 	$(BIN)/lint-imports
 
 $(VENV)/.pyright: $(VENV)/.dev

@@ -49,6 +49,7 @@ contributing#add-a-kvctl-command: contributing#add-a-feature
 contributing#add-a-recipe: contributing#add-a-feature
 contributing#add-a-server-flag: contributing#add-a-feature
 contributing#add-an-rpc: contributing#add-a-feature
+examples/applications#one-file-with-fastapi: how-to/use-with-web-frameworks#fastapi
 explanation/comparison#how-fast: explanation/speed
 explanation/comparison#libraries-and-the-servers-that-they-need: which-tool#feature-matrix
 explanation/comparison#servers-with-discovery-and-configuration: which-tool#consul-and-nacos

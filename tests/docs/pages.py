@@ -6,6 +6,7 @@ the code itself, not a directive, so that a git host shows it too.
 
 from __future__ import annotations
 
+import ast
 import hashlib
 import io
 import pkgutil
@@ -28,7 +29,7 @@ D2_FLAGS = ["--layout=elk", "--elk-nodeNodeBetweenLayers=30", "--elk-edgeNodeBet
 DARK = "--dark-theme=200"
 CODE = re.compile(r"^```([^`\n]*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 TAKEN = re.compile(r"^(<!-- (\S+/\S+) -->\n+```\w*\n)(.*?)(^```$)", re.MULTILINE | re.DOTALL)
-"""A block of code below the name of the file that it comes from."""
+"""A block of code below the name of the file that it comes from; see :func:`source_of`."""
 GENERATED = re.compile(r"^(<!-- generated (\w+) -->\n).*?^<!-- end -->$", re.MULTILINE | re.DOTALL)
 """Generated text: the ``index`` of classes, or that of ``messages``."""
 AUTODOC = re.compile(r"^\.\. auto(?:class|exception|function|method|property):: ([\w.]+)", re.MULTILINE)
@@ -85,10 +86,25 @@ def amount(name: str) -> str:
     return f"{value / size:,.12g} {unit.removesuffix('s') if value == size else unit}".strip()
 
 
+def source_of(reference: str) -> str:
+    """Return the text of ``PATH``, or for ``PATH::first,second``, of those functions with their decorators."""
+    path, _, names = reference.partition("::")
+    text = (ROOT / path).read_text()
+    if not names:
+        return text
+    lines = text.splitlines(keepends=True)
+    functions = {}
+    for node in ast.parse(text).body:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            first = min(each.lineno for each in [node, *node.decorator_list])
+            functions[node.name] = "".join(lines[first - 1 : node.end_lineno])
+    return "\n\n".join(functions[name] for name in names.split(","))
+
+
 def with_code(text: str) -> str:
     """Return a page's text with the present code of the files that it names, and the present indexes."""
     text = CONSTANT.sub(lambda match: match[1] + amount(match[2]) + match[3], text)
-    text = TAKEN.sub(lambda match: match[1] + (ROOT / match[2]).read_text() + match[4], text)
+    text = TAKEN.sub(lambda match: match[1] + source_of(match[2]) + match[4], text)
     return GENERATED.sub(_generate, text)
 
 

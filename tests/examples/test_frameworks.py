@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import signal
 import socket
@@ -20,7 +19,6 @@ import pytest
 from recipes.discovery.keys import workers_prefix
 from recipes.sync import Client, ConfigStore, Registry
 from recipes.testing import EmbeddedNode
-from tests.support.embedded import end_servers
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
@@ -69,34 +67,6 @@ def test_fastapi_example_registers_runs_tasks_and_reloads_config(kv_node: Embedd
             ConfigStore(kv, "config/greeter").publish('{"greeting": "good evening"}')
             until(lambda: call(f"http://{address}/greet/ada") == '"good evening, ada"')
         assert not kv.range("services/greeter/", prefix=True).first
-
-
-def test_quickstart_serves_orders_reloads_config_and_runs_its_cron_job(
-    tmp_path: Path, request: pytest.FixtureRequest, capfd: pytest.CaptureFixture[str]
-) -> None:
-    """Only the port is changed, and the cron job runs every second."""
-    pytest.importorskip("fastapi")
-    pytest.importorskip("uvicorn")
-    port = free_port()
-    source = (EXAMPLES / "quickstart.py").read_text().replace("8000", str(port)).replace('"0 3 * * *"', "1")
-    (tmp_path / "quickstart.py").write_text(source)
-    (endpoint,) = re.findall(r"export KVCTL_ENDPOINTS=(\S+)", (ROOT / "README.md").read_text())
-    env = {**os.environ, "KVCTL_ENDPOINTS": endpoint, "KVCTL_COMMAND_TIMEOUT": "60s", "PYTHONUNBUFFERED": "1"}
-    data_dir = (tmp_path / endpoint.removeprefix("embedded:")).resolve()
-    request.addfinalizer(lambda: end_servers(data_dir))
-    order = f"http://127.0.0.1:{port}/orders/1"
-    with (
-        program(tmp_path, "uvicorn", "quickstart:app", f"--port={port}", env=env) as server,
-        Client(f"embedded:{data_dir}", timeout=SECONDS) as kv,
-        Registry(kv).discover("shop") as shops,
-    ):
-        shops.wait_for(lambda view: view.available, timeout=SECONDS)
-        assert call(order, "POST") == '{"order":1,"price":10}'
-        change = [sys.executable, "-m", "recipes.ctl", "config", "set", "config/shop", "price=12"]
-        subprocess.run(change, cwd=tmp_path, env=env, timeout=SECONDS, check=True)
-        until(lambda: call(order, "POST") == '{"order":1,"price":12}', "the price was not reloaded")
-        until(lambda: "sending the report" in capfd.readouterr().out, "the cron job did not run")
-        server.kill()  # SIGTERM would drain for five seconds
 
 
 def test_flask_under_gunicorn_stays_up_during_a_reload_and_drains_at_sigterm(

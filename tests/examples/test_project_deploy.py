@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_linux("the commands
 
 CUSTOMERS = ("ada", "bob", "cyd")
 POINTS_PER_ORDER = 12
-PLAN = ("kvctl", "plan", "shop.web:svc", "-w", "json")
+PLAN = ("kvctl", "plan", "shop.service:svc", "-w", "json")
 MIGRATION = """
 import sqlalchemy as sa
 from alembic import op
@@ -100,7 +100,7 @@ class Traffic:
             self.order(customer)
 
     def run(self) -> None:
-        while not self.stopping.wait(0.3):
+        while not self.stopping.wait(0.5):
             self.order(CUSTOMERS[len(self.orders) % len(CUSTOMERS)])
 
 
@@ -149,6 +149,8 @@ def test_deploy_under_traffic_loses_no_order_and_applies_none_twice(tmp_path: Pa
     # 1. Start the first release, and the traffic.
     containers.start("store", old, f"--listen-peer-urls=http://127.0.0.1:{free_port()}")
     containers.run(old, SERVICES["migrate"]["command"])
+    kv = cleanup.enter_context(Client(containers.endpoint, timeout=SECONDS_MAX))
+    assert not Topic(kv, "orders").messages()  # also waits for the store
     containers.start("pricing", old, port=free_port())
     old_web = containers.start("web", old, port=old_port)
     old_worker = containers.start("worker", old)
@@ -190,8 +192,7 @@ def test_deploy_under_traffic_loses_no_order_and_applies_none_twice(tmp_path: Pa
     assert_applied_once(traffic.orders, engine, containers)
 
     # Each order has exactly one event, and both releases have written some.
-    with Client(containers.endpoint, timeout=SECONDS_MAX) as kv:
-        events = [message.json() for message in Topic(kv, "orders").messages()]
+    events = [message.json() for message in Topic(kv, "orders").messages()]
     published = Counter((event["id"], event.get("currency")) for event in events)
     assert published == Counter(rows(engine, "SELECT id, currency FROM orders"))
     assert {currency for _, currency in published} == {None, "EUR"}

@@ -26,10 +26,9 @@ NOT_RUN = {
     "use-with-django",  # tests/docs/test_django_guide.py follows it without containers
     "push-to-browsers",  # tests/docs/walkthroughs does the same
     "publish-settings-from-git",  # as does its walkthrough
-    "environments#use-a-namespace",  # these three have walkthroughs too
+    "environments#use-a-namespace",  # these two have walkthroughs too
     "fastapi-with-a-database",
-    "structure-a-project#run-the-api-and-the-worker",
-    # These need a container engine. tests/examples/test_project.py runs the manifests' commands without one.
+    # These need a container engine. tests/examples/test_project_deploy.py runs the manifests' commands without one.
     "deploy-your-application#build-the-image",
     "deploy-your-application#run-the-application-with-docker-compose",
     "deploy-your-application#run-the-application-on-kubernetes",

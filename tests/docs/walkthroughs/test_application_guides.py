@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 from tests.docs.pages import CODE, ROOT
-from tests.docs.walkthroughs.walkthrough import MARKS, follow
+from tests.docs.walkthroughs.walkthrough import MARKS, Walkthrough, follow, with_free_ports
+from tests.examples.project import copy_project
 
 pytestmark = MARKS
 
 
 def test_guide_to_project_layout(tmp_path: Path) -> None:
-    shutil.copytree(ROOT / "examples/project/shop", tmp_path / "shop")
-    follow("how-to/structure-a-project.md", tmp_path)
+    copy_project(tmp_path)
+    script = tmp_path / "run.py"
+    page = ROOT / "docs/how-to/structure-a-project.md"
+    source, text = with_free_ports(f"{script.read_text()}\0{page.read_text()}").split("\0")  # the same ports in both
+    script.write_text(source)
+    with closing(Walkthrough(tmp_path)) as reader:
+        reader.read(text)
+        reader.finish()
 
 
 def test_guide_to_environments(tmp_path: Path) -> None:
@@ -24,6 +31,7 @@ def test_guide_to_environments(tmp_path: Path) -> None:
 
 
 def test_guide_to_fastapi_with_a_database(tmp_path: Path) -> None:
+    copy_project(tmp_path)
     follow("how-to/fastapi-with-a-database.md", tmp_path)
 
 
