@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
 import threading
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
+from itertools import cycle
 from pathlib import Path
 
 import httpx
@@ -63,7 +63,6 @@ class Traffic:
 
     def __init__(self, http: httpx.Client) -> None:
         self.orders: dict[str, str] = {}
-        self.stopping = threading.Event()
         self._http = http
         self._port = 0
         self._in_flight = threading.Lock()
@@ -99,9 +98,24 @@ class Traffic:
         for customer in CUSTOMERS:
             self.order(customer)
 
-    def run(self) -> None:
-        while not self.stopping.wait(0.5):
-            self.order(CUSTOMERS[len(self.orders) % len(CUSTOMERS)])
+    @contextmanager
+    def flowing(self) -> Iterator[None]:
+        """Place orders in the background. They become rarer, so that a slow machine does not get more work."""
+        stopping = threading.Event()
+
+        def run() -> None:
+            for number, customer in enumerate(cycle(CUSTOMERS)):
+                self.order(customer)
+                if stopping.wait(0.05 * number):
+                    return
+
+        with ThreadPoolExecutor(1) as executor:
+            background = executor.submit(run)
+            try:
+                yield
+            finally:
+                stopping.set()
+            background.result()
 
 
 @pytest.fixture
@@ -113,11 +127,6 @@ def cleanup() -> Iterator[ExitStack]:
 def rows(engine: Engine, query: str) -> list[tuple[object, ...]]:
     with engine.connect() as connection:
         return [tuple(row) for row in connection.execute(text(query))]
-
-
-def stop_worker(worker: subprocess.Popen[bytes]) -> None:
-    worker.terminate()
-    assert worker.wait(SECONDS_MAX) == 0
 
 
 def assert_applied_once(orders: dict[str, str], engine: Engine, containers: Containers) -> None:
@@ -146,7 +155,7 @@ def test_deploy_under_traffic_loses_no_order_and_applies_none_twice(tmp_path: Pa
     traffic = Traffic(cleanup.enter_context(http))
     old_port, new_port = free_port(), free_port()
 
-    # 1. Start the first release, and the traffic.
+    # 1. Start the first release.
     containers.start("store", old, f"--listen-peer-urls=http://127.0.0.1:{free_port()}")
     containers.run(old, SERVICES["migrate"]["command"])
     kv = cleanup.enter_context(Client(containers.endpoint, timeout=SECONDS_MAX))
@@ -157,11 +166,10 @@ def test_deploy_under_traffic_loses_no_order_and_applies_none_twice(tmp_path: Pa
     traffic.route_to(old_port)
     traffic.order_for_everyone()
     assert_applied_once(traffic.orders, engine, containers)
-    background = cleanup.enter_context(ThreadPoolExecutor(1)).submit(traffic.run)
-    cleanup.callback(traffic.stopping.set)
 
     # 2. Migrate, and plan. The table's lock blocks the subscriber, so both plans meet waiting events.
-    containers.run(new, SERVICES["migrate"]["command"])
+    with traffic.flowing():
+        containers.run(new, SERVICES["migrate"]["command"])
     with engine.begin() as connection:
         connection.execute(text("LOCK TABLE accounts"))
         traffic.order_for_everyone()
@@ -172,22 +180,15 @@ def test_deploy_under_traffic_loses_no_order_and_applies_none_twice(tmp_path: Pa
         assert json.loads(containers.run(new, PLAN))["findings"] == []
 
     # 3. Replace the API and the worker.
-    new_worker = containers.start("worker", new)
-    containers.start("web", new, port=new_port)
-    traffic.route_to(new_port)
-    traffic.order_for_everyone()
-    old_web.terminate()
-    stop_worker(old_worker)
-    old_web.wait(SECONDS_MAX)
-    traffic.order_for_everyone()
-    traffic.stopping.set()
-    background.result()
-    assert_applied_once(traffic.orders, engine, containers)
-
-    # 4. A graceful deploy redelivers nothing, so replay all events. Each customer's last order comes after them.
-    stop_worker(new_worker)
-    containers.run(new, ["kvctl", "topics", "seek", "orders", "points", "oldest"])
-    containers.start("worker", new)
+    with traffic.flowing():
+        containers.start("worker", new)
+        containers.start("web", new, port=new_port)
+        traffic.route_to(new_port)
+    with traffic.flowing():
+        old_web.terminate()
+        old_worker.terminate()
+        assert old_worker.wait(SECONDS_MAX) == 0
+        old_web.wait(SECONDS_MAX)
     traffic.order_for_everyone()
     assert_applied_once(traffic.orders, engine, containers)
 

@@ -1,5 +1,7 @@
 """The shop's tests, which use a real store and a migrated database."""
 
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -10,7 +12,7 @@ from alembic.config import Config
 from fastapi.testclient import TestClient
 
 import pricing
-from recipes.sync import Client, Lock, Topic
+from recipes.sync import Client, Lock, Message, Topic
 from recipes.testing import ServiceHarness
 from shop.database import engine, sessions
 from shop.models import Order
@@ -18,6 +20,7 @@ from shop.service import settings, svc
 from shop.web import app
 
 ALEMBIC = Config(toml_file=Path(__file__).parents[1] / "pyproject.toml")
+KVCTL = [sys.executable, "-m", "recipes.ctl"]  # it connects to the test's store
 BOOK = {"customer": "ada", "item": "book"}
 
 
@@ -63,6 +66,15 @@ def test_repeated_order_counts_once(
 
 
 @pytest.mark.usefixtures("pricing_service")
+def test_redelivered_event_awards_no_more_points(web: TestClient, harness: ServiceHarness) -> None:
+    web.put("/orders/7", json=BOOK).raise_for_status()
+    harness.run_until_idle()
+    subprocess.run([*KVCTL, "topics", "seek", "orders", "points", "oldest"], check=True)
+    harness.run_until_idle()
+    assert web.get("/statements/ada").json()["points"] == 12
+
+
+@pytest.mark.usefixtures("pricing_service")
 def test_points_follow_the_settings(web: TestClient, harness: ServiceHarness) -> None:
     svc.from_thread(settings.update(cents_per_point=50))
     svc.from_thread(settings.wait_for(lambda current: current.cents_per_point == 50, timeout=30))
@@ -101,7 +113,9 @@ def test_leader_announces_the_bestseller(
             session.add(Order(id=str(number), customer="ada", item=item, cents=100))
     kv_service(svc, workers=True)
     with Topic(sync_kv, "bestsellers").subscribe() as bestsellers, TestClient(app):
-        assert bestsellers.next(timeout=30).text == "pen"
+        message = bestsellers.next(timeout=30)
+    assert isinstance(message, Message)
+    assert message.text == "pen"
 
 
 def test_migrations_match_the_models() -> None:
