@@ -1,4 +1,7 @@
-"""A second service, which the shop calls by name. Its prices change without a restart."""
+"""A second service, which the shop calls by name. Its prices change without a restart:
+
+kvctl config set config/pricing cents='{"book": 1500, "pen": 300}'
+"""
 
 import os
 
