@@ -4,6 +4,8 @@ FastAPI enters a plain dependency, runs the endpoint and leaves the dependency i
 that pool. In between, those threads serve other requests. So the request's task owns their locks, not the thread.
 
 AnyIO has no API for this. If its internals change, no task is found: the thread is the owner, and a warning says so.
+Up to AnyIO 4.16, the task awaits the call's future, and cancels it if it stops waiting. Since 4.17, the task waits
+through ``asyncio.wait``, so only the future's callbacks show whether it is still waiting.
 """
 
 from __future__ import annotations
@@ -12,8 +14,9 @@ import asyncio
 import sys
 import threading
 import time
+from collections.abc import Callable
 from functools import cache
-from types import FrameType
+from types import FrameType, FunctionType
 from typing import Any
 from weakref import WeakKeyDictionary, ref
 
@@ -42,7 +45,10 @@ class PooledCaller(threading.Thread):
     @property
     def is_abandoned(self) -> bool:
         """Whether the task stopped waiting for its latest call, which may still be running."""
-        return (call := self.call()) is not None and call.cancelled()
+        if (call := self.call()) is None:
+            return False
+        is_awaited = bool(_waiting_callbacks(call))  # read first, because a future drops its callbacks when it is done
+        return call.cancelled() if call.done() else not is_awaited
 
     def is_alive(self) -> bool:
         return (task := self.task()) is not None and not task.done()
@@ -58,7 +64,7 @@ def pooled_caller(thread: threading.Thread) -> PooledCaller | None:
         return None
     if call not in _callers:
         if (task := _awaiting_task(call)) is None:
-            if not call.done():  # otherwise the task has stopped waiting
+            if _waiting_callbacks(call):  # otherwise the task has stopped waiting
                 _warn_of_unknown_pool()
             return None
         caller = pooled_caller_of(task) or PooledCaller(task, call)
@@ -78,7 +84,9 @@ def _current_call(thread: threading.Thread) -> asyncio.Future[Any] | None:
     """Return the future that receives the result of the function that the thread is running."""
     frame = _worker_frame(thread)
     if frame is None or _FUTURE_VARIABLE not in frame.f_code.co_varnames:
-        _warn_of_unknown_pool()
+        is_between_calls = frame is not None and frame.f_code.co_name == "run" and hasattr(thread, "_run_job")
+        if not is_between_calls:
+            _warn_of_unknown_pool()
         return None
     variables = frame.f_locals
     future = variables.get(_FUTURE_VARIABLE)  # unset between two calls, where only a finalizer can run
@@ -93,10 +101,10 @@ def _current_call(thread: threading.Thread) -> asyncio.Future[Any] | None:
 
 
 def _worker_frame(thread: threading.Thread) -> FrameType | None:
-    """Return the frame of the thread's ``run`` method."""
+    """Return the frame of the thread's ``_run_job`` method, which AnyIO has since 4.17, or else of ``run``."""
     frame: FrameType | None = sys._getframe()
     while frame is not None:
-        if frame.f_code.co_name == "run" and frame.f_globals.get("__name__") == type(thread).__module__:
+        if frame.f_code.co_name in ("_run_job", "run") and frame.f_globals.get("__name__") == type(thread).__module__:
             break
         frame = frame.f_back
     return frame
@@ -110,12 +118,33 @@ def _warn_of_unknown_pool() -> None:
     )
 
 
+def _waiting_callbacks(future: asyncio.Future[Any]) -> list[Callable[..., object]]:
+    """Return a future's callbacks, except for AnyIO's own, which stays when the task stops waiting."""
+    return [each for each, _ in future._callbacks or () if getattr(each, "__name__", "") != "release_limiter"]
+
+
+def _wakeups(callback: Callable[..., object]) -> list[Callable[..., object]]:
+    """Return the callback itself or, if ``asyncio.wait`` has added it, those of the future that it completes."""
+    if isinstance(callback, FunctionType):
+        cells = dict(zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True))
+        if callback.__module__ == "asyncio.tasks" and "waiter" in cells:
+            return _waiting_callbacks(cells["waiter"].cell_contents)
+    return [callback]
+
+
 def _awaiting_task(call: asyncio.Future[Any]) -> asyncio.Task[Any] | None:
     # The task awaits the future in the same step in which it submits the call, but this thread may be quicker. Asking
     # the loop instead could deadlock, if that goes on to block on something that this thread holds.
+    loop = call.get_loop()
+    running = asyncio.current_task(loop)
+    wakeups: list[Callable[..., object]] = []
     for _ in range(_POLLS_MAX):
-        if call._callbacks or call.done():
+        has_step_ended = running is None or asyncio.current_task(loop) is not running
+        callbacks = _waiting_callbacks(call)
+        wakeups = [wakeup for callback in callbacks for wakeup in _wakeups(callback)]
+        is_abandoned = has_step_ended and not callbacks
+        if wakeups or is_abandoned or call.done():
             break
         time.sleep(_POLL_SECONDS)
-    waiters = (getattr(callback, "__self__", None) for callback, _ in call._callbacks or ())
+    waiters = (getattr(wakeup, "__self__", None) for wakeup in wakeups)
     return next((waiter for waiter in waiters if isinstance(waiter, asyncio.Task)), None)

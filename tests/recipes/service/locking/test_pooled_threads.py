@@ -6,6 +6,7 @@ import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from types import FunctionType
 from typing import Annotated
 
 import pytest
@@ -157,7 +158,7 @@ async def test_task_does_not_reenter_the_lock_of_a_call_that_it_abandoned(store)
     try:
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(None) as limit:
-                await to_thread.run_sync(export, limit)
+                await to_thread.run_sync(export, limit, abandon_on_cancel=True)
         assert await to_thread.run_sync(lock.try_acquire) is None
     finally:
         may_end.set()
@@ -185,6 +186,61 @@ async def test_thread_owns_the_lock_with_a_warning_if_anyio_changes(store, monke
 
     assert await to_thread.run_sync(export)
     assert caplog.text.count("this version of AnyIO") == 1
+
+
+class NewerWorker(threading.Thread):
+    """Runs one call in the way of AnyIO 4.17, whichever version is installed."""
+
+    __module__ = "anyio.newer"
+
+    def __init__(self, function):
+        def release_limiter(future):
+            pass
+
+        self.future = asyncio.get_running_loop().create_future()
+        self.future.add_done_callback(release_limiter)
+        run_job = FunctionType(self._run_job.__code__, {"__name__": self.__module__})  # the frame's module counts
+        super().__init__(target=run_job, args=(self, function, self.future))
+        self.start()
+
+    def _run_job(self, function, future):
+        future.get_loop().call_soon_threadsafe(future.set_result, function())
+
+
+@pytest.mark.asyncio
+async def test_task_that_waits_through_asyncio_wait_owns_its_call_until_it_stops_waiting():
+    may_end = threading.Event()
+    callers = []
+
+    def function():
+        callers.append(pooled_caller.pooled_caller(threading.current_thread()))
+        may_end.wait()
+
+    async def request():
+        workers.append(NewerWorker(function))
+        await asyncio.wait([workers[0].future])
+
+    workers = []
+    task = asyncio.create_task(request())
+    try:
+        await eventually(lambda: callers)
+        assert callers[0].task() is task
+        assert not callers[0].is_abandoned
+        task.cancel()
+        await asyncio.wait([task])
+        assert callers[0].is_abandoned
+    finally:
+        may_end.set()
+        await workers[0].future
+
+
+@pytest.mark.asyncio
+async def test_call_that_is_no_longer_awaited_has_no_task_and_causes_no_warning(caplog):
+    pooled_caller._warn_of_unknown_pool.cache_clear()
+    worker = NewerWorker(lambda: pooled_caller.pooled_caller(threading.current_thread()))
+    await eventually(worker.future.done)
+    assert worker.future.result() is None
+    assert "this version of AnyIO" not in caplog.text
 
 
 def test_unidentified_caller_of_another_pool_gets_the_remedy(store):
