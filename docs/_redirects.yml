@@ -63,6 +63,7 @@ examples/bare-recipes#pubsub-py: examples/bare-recipes#other-programs
 examples/bare-recipes#queue-py: examples/bare-recipes#other-programs
 examples/bare-recipes#semaphore-py: examples/bare-recipes#other-programs
 examples/bare-recipes#webservice-py: examples/bare-recipes#other-programs
+examples/applications#one-file-with-fastapi: how-to/use-with-web-frameworks#fastapi
 explanation/comparison#how-fast: explanation/speed
 explanation/comparison#libraries-and-the-servers-that-they-need: which-tool#feature-matrix
 explanation/comparison#servers-with-discovery-and-configuration: which-tool#consul-and-nacos
