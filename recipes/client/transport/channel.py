@@ -58,7 +58,7 @@ from recipes.client.transport.connection_pool import Pool
 from recipes.client.transport.direct_connection import DirectCalls, DirectWrite
 from recipes.client.transport.embedded import RestartError
 from recipes.client.transport.endpoints import Endpoint
-from recipes.client.transport.health_check import ServerHealthCheck, resend_time
+from recipes.client.transport.health_check import HealthCheck, OneEndpointCheck, ServerHealthCheck, resend_time
 from recipes.client.transport.permission_errors import missing_permission
 from recipes.client.transport.settings import SILENCE_SECONDS, ChannelConfig
 from recipes.errors import (
@@ -74,6 +74,10 @@ logger = get_logger("recipes.client.channel")
 
 RETRY_SECONDS_MAX = 0.5
 """The maximum backoff between unavailable servers. An election takes a second or two."""
+
+RESTART_DOUBLINGS = 4
+"""The steps of the backoff that a channel skips if it was connected before, so that it begins at a quarter of a second.
+No server restarts faster, and the futile attempts of a fleet would cost as much CPU time as resuming its watches."""
 
 YIELD_SECONDS_MAX = 10.0
 """How long a redial waits for the client's lease renewals to reconnect first: the default TTL."""
@@ -130,6 +134,7 @@ class Channel:
         "_timeout",
         "_token",
         "_token_refused",
+        "_was_connected",
         "_write_order",
         "_yields_to",
         "config",
@@ -164,15 +169,19 @@ class Channel:
         self._replacing: dict[GrpcConnection, asyncio.Task[None]] = {}
         self._rounds_failed = 0
         self._round_failed_at = 0.0
+        self._was_connected = False
         self._last_failure = ""
         self._yields_to: list[Callable[[], bool]] = []
         self._pool = Pool(self.config, self._rng, self._prepare)
         self._direct = DirectCalls()
         self._write_order = WriteOrder()
-        self._health_check = ServerHealthCheck(
-            self._elsewhere if self._several else None, lambda: self._metadata, self._leave, self._on_ping_overdue
-        )
+        self._health_check = self._new_health_check()
         self._set_token(self.config.token)
+
+    def _new_health_check(self) -> HealthCheck:
+        if self._several:
+            return ServerHealthCheck(self._elsewhere, lambda: self._metadata, self._leave, self._on_ping_overdue)
+        return OneEndpointCheck(lambda: self._metadata, self._leave, self._on_ping_overdue)
 
     def after_fork(self) -> None:
         """Reset in a forked child; the connections belong to the parent."""
@@ -572,6 +581,7 @@ class Channel:
             self._rounds_failed = 0
             self._last_failure = ""
             self._connection = connection
+            self._was_connected = True
             has_default_pings = self.config.keepalive is None  # Otherwise the caller's ping timeout applies.
             if has_default_pings:
                 connection.on_silence(SILENCE_SECONDS, self._on_ping_overdue)
@@ -592,12 +602,13 @@ class Channel:
         self._yields_to.append(is_redialing)
 
     async def _wait_before_redial(self) -> None:
-        due = self._round_failed_at + backoff_seconds(self._rounds_failed, self._rng, self._redial_seconds_max)
+        failures = self._rounds_failed + (RESTART_DOUBLINGS if self._was_connected else 0)
+        due = self._round_failed_at + backoff_seconds(failures, self._rng, self._redial_seconds_max)
         await asyncio.sleep(max(0.0, due - now()))  # a client that was idle since the outage has already waited
         deadline = now() + YIELD_SECONDS_MAX
-        polls = StreamBackoff(self._rng, RETRY_SECONDS_MAX)
-        while any(is_redialing() for is_redialing in self._yields_to) and now() < deadline:
-            await polls.wait()
+        # Polled, because the renewals may run on another thread. The interval lets those of other clients go first too.
+        while any(is_redialing() for is_redialing in self._yields_to) and now() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(self._rng.uniform(RETRY_SECONDS_MAX / 2, RETRY_SECONDS_MAX))
 
     async def _elsewhere(self, connection: GrpcConnection) -> GrpcConnection:
         return await self._pool.connect(avoiding=connection)

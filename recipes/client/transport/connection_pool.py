@@ -63,6 +63,10 @@ REDIAL_SECONDS_MAX = 16.0
 """Bounds of the exponential backoff between new connections to an endpoint that keeps responding with "no leader".
 Without it, a cluster that has lost its quorum would get a handshake for every retry."""
 
+RESTART_DIAL_TIMEOUTS = 3
+"""How many dial timeouts the only endpoint gets after it has refused a connection. A server that has restarted accepts
+all its clients in order. One that gave up would rejoin that queue at its end, and could lose its leases there."""
+
 SPARE_SECONDS = 30.0
 """How long an unused connection stays open; longer if it has calls in flight."""
 
@@ -150,6 +154,7 @@ class Pool:
         self._spares: set[GrpcConnection] = set()
         self._closing: set[asyncio.Task[None]] = set()
         self._ping_seconds_min = 0.0
+        self._awaits_restart = False
         self.in_use: Server | None = None
         first = config.endpoints[0]
         self.embedded = EmbeddedDialer(first.data_dir) if isinstance(first, EmbeddedEndpoint) else None
@@ -239,6 +244,8 @@ class Pool:
         context = config.tls_for(endpoint)
         kind = _LimitedConnection if config.request_bytes_max else GrpcConnection
         connected = None if self.embedded is None else await self.embedded.dial()
+        timeout = config.dial_timeout_seconds * (RESTART_DIAL_TIMEOUTS if self._awaits_restart else 1)
+        self._awaits_restart = False
         try:
             connection = await kind.connect(
                 endpoint.host,
@@ -247,12 +254,13 @@ class Pool:
                 connected=connected,
                 ssl=context,
                 server_name=config.server_name,
-                timeout_seconds=config.dial_timeout_seconds,
+                timeout_seconds=timeout,
                 keepalive_seconds=max(ping_seconds, self._ping_seconds_min),
                 keepalive_timeout_seconds=ping_timeout_seconds,
                 limits=WireLimits(message_bytes_max=config.response_bytes_max) if config.response_bytes_max else None,
             )
         except GrpcError as error:
+            self._awaits_restart = len(self._servers) == 1 and not isinstance(error.__cause__, TimeoutError)
             if context is not None and not isinstance(error.__cause__, ConnectionRefusedError):
                 offer_http2(context)  # a program may share its context with a library that sets another protocol
             raise

@@ -23,6 +23,7 @@ has a leader, and is not repeated if the cluster has no other member.
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import islice
@@ -61,12 +62,10 @@ def resend_time(sent_at: float, request_bytes: int) -> float:
     return sent_at + CHECK_SECONDS + request_bytes / SLOW_LINK_BYTES_PER_SECOND
 
 
-class ServerHealthCheck:
-    """Checks the active connection once per second.
+class HealthCheck(ABC):
+    """Checks the active connection once per second. Subclasses decide how to test a server and how to move reads.
 
     Args:
-        connect_elsewhere: Returns a connection to a server other than the given connection's. None if there is only
-            one endpoint.
         metadata: Returns the call metadata.
         leave: Called with a connection to fail over from, and the reason.
         leave_silent: Called with a connection to fail over from because it stopped responding.
@@ -74,28 +73,22 @@ class ServerHealthCheck:
 
     def __init__(
         self,
-        connect_elsewhere: Callable[[GrpcConnection], Awaitable[GrpcConnection]] | None,
         metadata: Callable[[], Sequence[tuple[bytes, bytes]]],
         leave: Callable[[GrpcConnection, str], None],
         leave_silent: Callable[[GrpcConnection], None],
     ) -> None:
-        self._connect_elsewhere = connect_elsewhere
         self._metadata = metadata
         self._leave = leave
         self._leave_silent = leave_silent
         self._connection: GrpcConnection | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: asyncio.Handle | None = None
         self._last_call = 0
         self._bytes_received = 0
         self._pinged = False
         self._is_suspected = False
-        self._has_lost_renewals = False
-        self._is_sole_member = False
         self._included: dict[UnaryFuture, bool] = {}  # whether the call was pending at the last check
         self._response_bytes: dict[UnaryFuture, int] = {}  # of the overdue calls, at the last check
-        self._hedges: dict[UnaryFuture, UnaryFuture] = {}  # each hedged read's copy
         self._test_read: UnaryFuture | None = None
-        self._hedged_reads: set[asyncio.Task[None]] = set()
 
     def follow(self, connection: GrpcConnection) -> None:
         """Monitor this connection instead of the previous one."""
@@ -104,6 +97,9 @@ class ServerHealthCheck:
         self._last_call = 0
         self._bytes_received = connection.bytes_received
         self._pinged = False
+        self._schedule_check()
+
+    def _schedule_check(self) -> None:
         self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check)
 
     def include(self, call: UnaryFuture) -> None:
@@ -114,7 +110,6 @@ class ServerHealthCheck:
     def suspect(self) -> None:
         """Test the server even without a pending call, until it responds. Safe on any thread."""
         self._is_suspected = True
-        self._has_lost_renewals = True
 
     def on_failover(self) -> None:
         """Stop monitoring, and move the calls in flight away from the server that the channel has left."""
@@ -127,13 +122,8 @@ class ServerHealthCheck:
         for call in calls:
             if call.resend_at is not None and not call.done():
                 call.get_loop().call_at(call.resend_at, self._give_up, call)
-        if is_arriving:
-            return
-        if self._connect_elsewhere is None:
-            for read in islice(filter(self._can_hedge, calls), HEDGED_READS_MAX):
-                read.give_up(_FAILED_OVER)  # The channel retries it on its next connection.
-        else:
-            self._start_hedging(connection, calls)
+        if not is_arriving:
+            self._move_reads(connection, calls)
 
     def _give_up(self, write: UnaryFuture) -> None:
         if write.connection is not self._connection:  # otherwise the channel has returned to that server
@@ -142,8 +132,6 @@ class ServerHealthCheck:
     def stop(self) -> None:
         """Stop monitoring."""
         self._is_suspected = False
-        self._has_lost_renewals = False
-        self._is_sole_member = False
         self._included = {}
         self._response_bytes = {}
         self._connection = None
@@ -152,13 +140,8 @@ class ServerHealthCheck:
             self._timer = None
 
     async def close(self) -> None:
-        """Stop monitoring and cancel pending hedged reads."""
+        """Stop monitoring, and end all background work."""
         self.stop()
-        tasks = list(self._hedged_reads)
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
 
     def _check(self) -> None:
         connection = self._connection
@@ -177,12 +160,10 @@ class ServerHealthCheck:
         was_pinged = self._pinged
         self._pinged = False
         if self._is_arriving(overdue):
-            self._cancel_slower_hedges()
+            self._on_arriving()
         elif is_silent and was_pinged and (overdue or self._is_suspected):
             self._leave_silent(connection)
             return
-        elif self._connect_elsewhere is None:
-            self._examine_only_endpoint(connection, overdue, is_silent=is_silent)
         else:
             self._examine(connection, overdue, is_silent=is_silent)
         self._last_call = connection.last_call
@@ -195,29 +176,28 @@ class ServerHealthCheck:
         self._included = {call: True for call in self._included if not call.done()}
         return connection.unanswered(self._last_call) + included
 
+    @abstractmethod
     def _examine(self, connection: GrpcConnection, overdue: Sequence[UnaryFuture], *, is_silent: bool) -> None:
         """Find out by the next check whether a server that keeps the client waiting is at fault."""
-        awaits_event = is_silent and self._is_suspected
-        if is_silent and (overdue or awaits_event):
-            self._pinged = connection.probe()
-        if awaits_event or any(call.resend_at is not None for call in overdue):
-            self._start_test_read(connection, _TEST_READ)
-        self._start_hedging(connection, overdue)
 
-    def _examine_only_endpoint(
-        self, connection: GrpcConnection, overdue: Sequence[UnaryFuture], *, is_silent: bool
-    ) -> None:
-        if is_silent and overdue:
-            self._pinged = connection.probe()
-        elif is_silent and self._is_suspected:
-            connection.probe()  # The connection reports a missed ping by itself, after a longer time than one check.
-        may_be_cut_off = self._has_lost_renewals or any(call.resend_at is not None for call in overdue)
-        self._has_lost_renewals = False
-        if may_be_cut_off and not self._is_sole_member:
-            self._start_test_read(connection, _LEADER_CHECK)
+    @abstractmethod
+    def _move_reads(self, slow: GrpcConnection, calls: Sequence[UnaryFuture]) -> None:
+        """Have the reads among these calls sent on another connection."""
+
+    @abstractmethod
+    def _on_arriving(self) -> None:
+        """React to an overdue response that is making progress."""
+
+    def _ping(self, connection: GrpcConnection) -> None:
+        """Send a ping that must be answered by the next check."""
+        self._pinged = connection.probe()
+        if self._timer is not None:
+            # The ping is written in the loop's next iteration. If the program delays that, the server is not at fault.
+            self._timer.cancel()
+            self._timer = asyncio.get_running_loop().call_soon(self._schedule_check)
 
     def _start_test_read(self, connection: GrpcConnection, request: tuple[bytes, bytes]) -> None:
-        """Send a read that needs a leader. If it hangs, it is hedged like any other."""
+        """Send a read that needs a leader. Only one is in flight at a time."""
         if self._test_read is not None and self._test_read.connection is connection and not self._test_read.done():
             return
         read = connection.unary(*request, timeout_seconds=TEST_READ_SECONDS, metadata=self._metadata())
@@ -229,21 +209,92 @@ class ServerHealthCheck:
         if read.cancelled():
             return
         error = read.exception()
-        if error is None and self._connect_elsewhere is None:
-            self._is_sole_member = len(rpc_pb2.MemberListResponse.FromString(read.result()).members) == 1
-        elif isinstance(error, GrpcError) and needs_failover(error.message):
+        if isinstance(error, GrpcError) and needs_failover(error.message):
             self._leave(connection, error.message)
-
-    def _cancel_slower_hedges(self) -> None:
-        for read, second in self._hedges.items():
-            if read.response_bytes > second.response_bytes:  # the first server has responded after all
-                second.cancel()
 
     def _is_arriving(self, calls: Sequence[UnaryFuture]) -> bool:
         """Return whether the response to one of these calls has made progress since the last check."""
         return any(call.response_bytes > self._response_bytes.get(call, 0) for call in calls)
 
-    def _start_hedging(self, slow: GrpcConnection, calls: Sequence[UnaryFuture]) -> None:
+
+class OneEndpointCheck(HealthCheck):
+    """The check of a single endpoint, which may be a load balancer or an overloaded server."""
+
+    _has_lost_renewals = False
+
+    def suspect(self) -> None:
+        super().suspect()
+        self._has_lost_renewals = True
+
+    def stop(self) -> None:
+        super().stop()
+        self._has_lost_renewals = False
+
+    def _examine(self, connection: GrpcConnection, overdue: Sequence[UnaryFuture], *, is_silent: bool) -> None:
+        if is_silent and overdue:
+            self._ping(connection)
+        elif is_silent and self._is_suspected:
+            connection.probe()  # The connection reports a missed ping by itself, after a longer time than one check.
+        may_be_cut_off = self._has_lost_renewals or any(call.resend_at is not None for call in overdue)
+        self._has_lost_renewals = False
+        if may_be_cut_off and not self._reaches_sole_member(connection):
+            self._start_test_read(connection, _LEADER_CHECK)
+
+    def _reaches_sole_member(self, connection: GrpcConnection) -> bool:
+        read = self._test_read
+        if read is None or read.connection is not connection or not read.done() or read.exception() is not None:
+            return False
+        return len(rpc_pb2.MemberListResponse.FromString(read.result()).members) == 1
+
+    def _move_reads(self, slow: GrpcConnection, calls: Sequence[UnaryFuture]) -> None:
+        for read in islice(filter(_is_pending_read, calls), HEDGED_READS_MAX):
+            read.give_up(_FAILED_OVER)  # The channel retries it on its next connection.
+
+    def _on_arriving(self) -> None:
+        """Keep waiting: there is no second copy to cancel."""
+
+
+class ServerHealthCheck(HealthCheck):
+    """The check of one of several endpoints, which hedges overdue reads.
+
+    Args:
+        connect_elsewhere: Returns a connection to a server other than the given connection's.
+    """
+
+    def __init__(
+        self,
+        connect_elsewhere: Callable[[GrpcConnection], Awaitable[GrpcConnection]],
+        metadata: Callable[[], Sequence[tuple[bytes, bytes]]],
+        leave: Callable[[GrpcConnection, str], None],
+        leave_silent: Callable[[GrpcConnection], None],
+    ) -> None:
+        super().__init__(metadata, leave, leave_silent)
+        self._connect_elsewhere = connect_elsewhere
+        self._hedges: dict[UnaryFuture, UnaryFuture] = {}  # each hedged read's copy
+        self._hedged_reads: set[asyncio.Task[None]] = set()
+
+    async def close(self) -> None:
+        await super().close()
+        tasks = list(self._hedged_reads)
+        for task in tasks:
+            task.cancel()
+        if tasks:
+            await asyncio.wait(tasks)
+
+    def _examine(self, connection: GrpcConnection, overdue: Sequence[UnaryFuture], *, is_silent: bool) -> None:
+        awaits_event = is_silent and self._is_suspected
+        if is_silent and (overdue or awaits_event):
+            self._ping(connection)
+        if awaits_event or any(call.resend_at is not None for call in overdue):
+            self._start_test_read(connection, _TEST_READ)  # If it hangs, it is hedged like any other read.
+        self._move_reads(connection, overdue)
+
+    def _on_arriving(self) -> None:
+        for read, second in self._hedges.items():
+            if read.response_bytes > second.response_bytes:  # the first server has responded after all
+                second.cancel()
+
+    def _move_reads(self, slow: GrpcConnection, calls: Sequence[UnaryFuture]) -> None:
         reads = [call for call in calls if self._can_hedge(call)]
         if reads:
             task = asyncio.get_running_loop().create_task(self._hedge(slow, reads[:HEDGED_READS_MAX]))
@@ -251,10 +302,9 @@ class ServerHealthCheck:
             task.add_done_callback(self._hedged_reads.discard)
 
     def _can_hedge(self, call: UnaryFuture) -> bool:
-        return call.request is not None and not call.done() and call not in self._hedges
+        return _is_pending_read(call) and call not in self._hedges
 
     async def _hedge(self, slow: GrpcConnection, reads: Sequence[UnaryFuture]) -> None:
-        assert self._connect_elsewhere is not None
         try:
             other = await self._connect_elsewhere(slow)
         except (ClientError, GrpcError) as error:
@@ -281,6 +331,10 @@ class ServerHealthCheck:
         elif not read.done():
             read.answer(second.result())
             self._leave(slow, "another server responded first")
+
+
+def _is_pending_read(call: UnaryFuture) -> bool:
+    return call.request is not None and not call.done()
 
 
 def _cancel(second: UnaryFuture, _: object) -> None:

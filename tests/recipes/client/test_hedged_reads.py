@@ -153,3 +153,17 @@ async def test_server_is_tested_once_when_it_falls_silent_after_a_call(cluster: 
     cluster.first.fail(connection.last_call)
     await cluster.check(5)
     assert connection.last_call == watch.stream_id + 2
+
+
+async def test_time_to_answer_a_ping_begins_when_the_loop_has_written_it(cluster: Cluster, monkeypatch) -> None:
+    cluster.read.request = None
+    await cluster.check()
+    monkeypatch.setattr(health_check, "CHECK_SECONDS", 0)  # as if the program then blocked the loop for a whole check
+    cluster.health._check()
+    assert cluster.health._pinged
+    monkeypatch.setattr(health_check, "CHECK_SECONDS", 600)
+    for _ in range(3):
+        await asyncio.sleep(0)
+    cluster.leave.assert_not_called()
+    await cluster.check()
+    cluster.leave.assert_called_once()
