@@ -169,8 +169,9 @@ class KeepaliveHub:
         self._call(self._begin_txn, request)
 
     def is_redialing(self) -> bool:
-        """Return whether leases are waiting for a server to become reachable."""
-        return bool(self._keepers) and self._channel.is_unreachable
+        """Return whether leases are waiting for a server to become reachable, or to answer an overdue renewal."""
+        keepers = list(self._keepers.values())
+        return any(self._channel.is_unreachable or keeper.state is SessionState.SUSPENDED for keeper in keepers)
 
     def was_stalled(self) -> bool:
         """Return whether renewals are overdue, or were a moment ago."""

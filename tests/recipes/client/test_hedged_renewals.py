@@ -105,3 +105,15 @@ async def test_failed_hedge_leaves_the_stream_open(holder: Holder, monkeypatch: 
     holder.advance_to(499)
     await holder.wait_until_renewed(499)
     assert holder.hub._stream is stream
+
+
+async def test_other_requests_yield_until_an_overdue_renewal_is_answered(holder: Holder) -> None:
+    slow = holder.member_in_use
+    slow.hold_answers()
+    holder.advance_to(290)
+    assert not holder.hub.is_redialing()
+    holder.advance_to(300)
+    assert holder.hub.is_redialing()
+    slow.restore()
+    await holder.wait_until_renewed(290)
+    assert not holder.hub.is_redialing()
