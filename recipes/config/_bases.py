@@ -66,10 +66,9 @@ def merge(layers: Sequence[Json], schema: Schema) -> Json:
     >>> merge([{"db": {"host": "a", "port": 1}, "tags": ["x"]}, {"db": {"port": 2}, "tags": ["y"]}], {})
     {'db': {'host': 'a', 'port': 2}, 'tags': ['y']}
     """
-    merged: Json = None
-    kind = FieldType.of(schema)
-    for layer in layers:
-        merged, _ = _overlaid(merged, layer, kind)
+    merged = layers[0] if layers else None
+    for layer in layers[1:]:
+        merged, _ = _overlaid(merged, layer, FieldType.of(schema))
     return merged
 
 

@@ -13,7 +13,12 @@ def with_main_names(plain: Json, schema: Schema) -> Json:
 
     An alias that the model ignores, because it finds another name first, stays and is therefore an unknown field.
     """
-    return _renamed(plain, FieldType.of(schema))
+    return _renamed(plain, FieldType.of(schema)) if has_aliases(schema) else plain
+
+
+def has_aliases(schema: Schema) -> bool:
+    """Return whether a schema may say that a field is read under another name."""
+    return ACCEPTED_MARK in repr(schema)
 
 
 def _renamed(plain: Json, kind: FieldType) -> Json:

@@ -83,6 +83,9 @@ async def read_related(store: ConfigReader, schema: Schema, timeout: float | tim
     """Return the other layers of a key, given its stored schema. A key that has none costs no request."""
     schema = await with_layer_marks(store, schema, timeout)
     formats = dependents_in(schema)
+    base_keys = _base_keys(schema)
+    if not formats and not base_keys:
+        return Related(Stack(schema, ()), ())
     found: dict[str, list[KeyValue] | None] = {}
 
     async def read(keys: Sequence[str]) -> None:
@@ -92,7 +95,7 @@ async def read_related(store: ConfigReader, schema: Schema, timeout: float | tim
     def documents(keys: Sequence[str]) -> list[Document]:
         return [_document(key, found[key], formats) for key in keys if key != store.key]
 
-    await read([*_base_keys(schema), *formats, *map(schema_key, formats)])
+    await read([*base_keys, *formats, *map(schema_key, formats)])
     schemas = {}
     for key in formats:
         stored = decode_schema(next(iter(found[schema_key(key)] or ()), None))
@@ -107,7 +110,7 @@ async def read_related(store: ConfigReader, schema: Schema, timeout: float | tim
         position = keys.index(store.key)
         dependents.append(Stack(one, documents(keys[:position]), documents(keys[position:])))
     denied = [key for key in formats if found[schema_key(key)] is None]
-    return Related(Stack(schema, documents(_base_keys(schema))), dependents, denied)
+    return Related(Stack(schema, documents(base_keys)), dependents, denied)
 
 
 def related_of(schema: Schema, bases: Sequence[Base], raws: Sequence[Raw]) -> Related:

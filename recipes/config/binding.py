@@ -32,6 +32,7 @@ from recipes.config._bases import (
 )
 from recipes.config._field_type import FieldType
 from recipes.config._foreign_fields import Values, withheld_fields, without_fields
+from recipes.config._user_code import runs_user_code
 from recipes.config.document import (
     DocumentFormat,
     Path,
@@ -263,9 +264,9 @@ class Binding(Generic[Model]):
 
     def notes_on(self, document: ParsedDocument, model: Model) -> ScalarNotes:
         """Return the notes on the ambiguous scalars and keys of a valid document, without its secrets."""
-        warnings = document.notes.warnings
-        if document.format == "yaml":
-            warnings = [*warnings, *self._keys_read_as_text(read_document(document.text, "yaml"), model)]
+        if document.format != "yaml":
+            return document.notes  # Only YAML has ambiguous scalars, so there are none.
+        warnings = [*document.notes.warnings, *self._keys_read_as_text(read_document(document.text, "yaml"), model)]
         return ScalarNotes(self._scrubbed(warnings, document), self._scrubbed(document.notes.errors, document))
 
     def _keys_read_as_text(self, plain: Json, model: Model) -> Iterator[str]:
@@ -281,6 +282,8 @@ class Binding(Generic[Model]):
     def ignored_names(self, document: ParsedDocument, merged: Json) -> dict[str, str]:
         """Like :meth:`ignored_fields`, by dotted name and without secrets."""
         ignored = self.ignored_fields(document.plain, merged)
+        if not ignored:
+            return {}
         names = self._scrubbed([".".join(path) for path in ignored], document)
         return dict(zip(names, ignored.values(), strict=True))
 
@@ -350,6 +353,11 @@ class Binding(Generic[Model]):
         generator = LenientSchemaGenerator()
         generator.generate(self._adapter.core_schema)
         return generator
+
+    @cached_property
+    def runs_user_code(self) -> bool:
+        """Whether validation may call a function of the application."""
+        return runs_user_code(self._adapter.core_schema)
 
     def schema(self) -> dict[str, Json]:
         """Return the model's JSON schema."""

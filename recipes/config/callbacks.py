@@ -1,4 +1,8 @@
-"""Change callbacks. They run sequentially, in the order of the changes, in a dedicated task.
+"""Change callbacks. They run sequentially, in the order of the changes.
+
+Each call has a task of its own, so that it can neither cancel later calls nor change their context. That task starts
+the next one itself, since a supervising task would add two loop turns to every call. An idle task, the *lifetime*, is
+cancelled only by ``close`` or by the loop's shutdown. It tells those from a callback that has cancelled its own task.
 
 A change counts as applied only when its callbacks have returned. One that raises is a problem until a later call of the
 same callback returns, and one that hangs is a problem until it ends. A callback's ``old`` is the last value that it
@@ -10,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from contextvars import Context
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Generic, TypeAlias
@@ -19,8 +24,9 @@ from recipes._base.callables import (
     check_callback,
     from_application,
     function_name,
-    perform_in_task,
+    perform,
     run_in_background,
+    self_cancellation_error,
 )
 from recipes._base.lifecycle import Condition, start_detached
 from recipes._base.loggers import get_logger
@@ -101,7 +107,8 @@ class Callbacks(Generic[Model]):
         self._registrations: list[_Registration] = []
         self._changes: deque[tuple[Model, Model]] = deque()
         self._newest: Model | None = None  # set once the initial calls are allowed
-        self._changed = asyncio.Event()
+        self._calls: deque[tuple[_Registration, Model, Model]] = deque()  # what remains of the current change
+        self._lifetime: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
         self._is_calling = False
         self._hung = ""
@@ -110,7 +117,8 @@ class Callbacks(Generic[Model]):
     @property
     def failure(self) -> str:
         """Why the configuration is not fully applied, or "". It names no values, because they may be secret."""
-        return "; ".join(filter(None, (*(one.failure for one in self._registrations), self._hung)))
+        failures = [one.failure for one in self._registrations]
+        return "; ".join(filter(None, (*failures, self._hung)))
 
     @property
     def is_settled(self) -> bool:
@@ -137,7 +145,7 @@ class Callbacks(Generic[Model]):
         if len(self._changes) >= CHANGES_MAX:
             old, _ = self._changes.pop()
         self._changes.append((old, new))
-        self._changed.set()
+        self._start_task()
 
     async def run_initial(self, current: Model) -> None:
         """Run the callbacks with ``initial=True`` for the configuration in use, and wait until they have ended."""
@@ -147,7 +155,7 @@ class Callbacks(Generic[Model]):
                 registration.first_call = _FirstCall.DUE
         if self._owes_first_call():
             self.tell(current, current)
-        while self._owes_first_call() and self._task is not None:
+        while self._owes_first_call() and self._lifetime is not None:
             await self._progress.wait()
 
     async def wait_until_settled(self) -> None:
@@ -161,6 +169,7 @@ class Callbacks(Generic[Model]):
     def reset(self) -> None:
         """Forget the changes and failures from before the callbacks were closed."""
         self._changes.clear()
+        self._calls.clear()
         self._is_calling = False
         self._hung = ""
         for registration in self._registrations:
@@ -169,60 +178,79 @@ class Callbacks(Generic[Model]):
             registration.first_call = _FirstCall.HELD if registration.is_initial else _FirstCall.DONE
 
     def start(self) -> None:
-        """Start the task that runs the callbacks."""
-        self._task = start_detached(self._run())
+        """Run callbacks from now on, beginning with the queued changes."""
+        if self._lifetime is None or self._lifetime.done():
+            self._lifetime = start_detached(_wait_until_cancelled())
+            self._task = None
+        self._start_task()
 
     def forget(self) -> None:
-        """Drop the parent's task in a forked child."""
-        keep(self._task)
+        """Drop the parent's tasks, and the change that they are applying, in a forked child."""
+        keep((self._lifetime, self._task))
+        self._lifetime = None
         self._task = None
+        self._calls.clear()
         self._hung = ""
 
     async def close(self) -> None:
         """Stop running callbacks. A running callback is cancelled and awaited, unless it is the caller."""
-        task = self._task
-        self._task = None
+        lifetime, self._lifetime = self._lifetime, None
+        task, self._task = self._task, None
         self._newest = None
         self._problem.discard()
-        if task is None:
+        if lifetime is None:
             return
         self._progress.notify_all()
-        if called_by.get() is self:
-            self._changed.set()
+        ending = {lifetime}
+        if task is not None and called_by.get() is self:
             run_in_background(task)
-        else:
-            task.cancel()
-            await asyncio.wait({task})
+        elif task is not None:
+            ending.add(task)
+        for one in ending:
+            one.cancel()
+        await asyncio.wait(ending)
 
-    async def _run(self) -> None:
-        """Run callbacks until closed. The failure of one does not affect the others."""
+    def _start_task(self) -> None:
+        lifetime = self._lifetime
+        if self._task is None and lifetime is not None and not lifetime.cancelling():
+            self._task = lifetime.get_loop().create_task(self._run(lifetime), name="recipes-handler", context=Context())
+
+    async def _run(self, lifetime: asyncio.Task[None]) -> None:
+        """Run the next callback whose value has changed, and leave any further ones to a new task."""
+        if self._task is None:  # An eager task factory has started this within the caller of tell().
+            await asyncio.sleep(0)
+        if self._lifetime is not lifetime:
+            return
         called_by.set(self)
-        task = asyncio.current_task()
-        self._changed = asyncio.Event()  # bound to this loop; a forked child has a new one
-        if self._changes:
-            self._changed.set()
-        while self._task is task:
+        self._is_calling = True
+        was_called = False
+        while not was_called and (self._calls or self._changes):
+            if not self._calls:
+                old, new = self._changes.popleft()
+                self._calls = deque([(registration, old, new) for registration in self._registrations])
+            registration, old, new = self._calls.popleft()
+            if registration.first_call is not _FirstCall.HELD:
+                was_called = await self._call(registration, old, new, lifetime)
+            if self._lifetime is not lifetime:
+                return
+        self._task = None
+        if self._calls or self._changes:
+            self._start_task()
+        else:
             self._is_calling = False
             self._report()
-            await self._changed.wait()
-            self._is_calling = True
-            self._changed.clear()
-            while self._changes:
-                old, new = self._changes.popleft()
-                for registration in list(self._registrations):
-                    if self._task is not task:
-                        return
-                    if registration.first_call is not _FirstCall.HELD:
-                        await self._call(registration, old, new)
 
-    async def _call(self, registration: _Registration, old: Model, new: Model) -> None:
+    async def _call(self, registration: _Registration, old: Model, new: Model, lifetime: asyncio.Task[None]) -> bool:
+        """Call a callback if its value has changed, and return whether it has. A failure affects no other callback."""
+        has_changed = False
         is_first = registration.first_call is _FirstCall.DUE
         failed_before = registration.failure
         values = registration.unapplied or _Values(None if is_first else _UNKNOWN)
         timer = start_later(HUNG_SECONDS, lambda: self._on_hung(registration))
         try:
-            if await _has_changed(values, registration.field, old, new):
-                await perform_in_task(registration.function, values.applied, values.given)
+            has_changed = await _has_changed(values, registration.field, old, new)
+            if has_changed:
+                await _perform(registration.function, values, lifetime)
                 registration.failure = ""
                 registration.unapplied = None
         except Exception as error:
@@ -242,13 +270,14 @@ class Callbacks(Generic[Model]):
             registration.first_call = _FirstCall.DONE
         if has_news:
             self._report()
+        return has_changed
 
     def _on_hung(self, registration: _Registration) -> None:
         self._hung = f"the callback {registration.name} has not returned after {HUNG_SECONDS:g} s"
         self._report()
 
     def _report(self) -> None:
-        if self._task is None:  # a callback has closed the configuration
+        if self._lifetime is None:  # a callback has closed the configuration
             return
         if failure := self.failure:
             self._problem.report(
@@ -260,6 +289,23 @@ class Callbacks(Generic[Model]):
         self._progress.notify_all()
         if self.is_settled:
             self._on_settled()
+
+
+async def _wait_until_cancelled() -> None:
+    await asyncio.get_running_loop().create_future()
+
+
+async def _perform(function: Callback, values: _Values, lifetime: asyncio.Task[None]) -> None:
+    """Call a callback. If the application cancels its task, that is the callback's failure."""
+    try:
+        await perform(function, values.applied, values.given)
+        task = asyncio.current_task()
+        if task is not None and task.cancelling():
+            await asyncio.sleep(0)  # A cancellation that is still pending is raised here.
+    except asyncio.CancelledError as error:
+        if lifetime.cancelling():
+            raise
+        raise self_cancellation_error() from error
 
 
 async def _has_changed(values: _Values, field: str | None, old: object, new: object) -> bool:

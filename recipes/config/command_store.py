@@ -73,8 +73,8 @@ class CommandStore(ConfigStore):
             self._known_related = await super()._related(head, timeout)
         return self._known_related
 
-    async def _read(self, timeout: float | timedelta | None) -> Head:
-        return self._snapshot or await super()._read(timeout)
+    async def _read(self, timeout: float | timedelta | None, *, with_reports: bool = False) -> Head:
+        return self._snapshot or await super()._read(timeout, with_reports=with_reports)
 
     async def schema(self, *, timeout: float | timedelta | None = None) -> dict[str, Json] | None:
         """Return the stored schema. If the snapshot has none, a read shows whether it is missing or corrupt."""

@@ -96,11 +96,12 @@ def is_dropped(value: Json, format: DocumentFormat | None) -> bool:
 
 def lost_nulls(changes: Mapping[Path, Json], schema: Schema, format: DocumentFormat | None) -> list[str]:
     """Return an error for each null that the format cannot store, if the field's default is known to differ."""
-    fields = field_paths(schema)
+    dropped = [path for path, value in changes.items() if is_dropped(value, format)]
+    fields = field_paths(schema) if dropped else {}
     return [
         f"{'.'.join(path)}: this format cannot store null, so the default would apply; use a JSON or YAML document"
-        for path, value in changes.items()
-        if is_dropped(value, format) and fields.get(path, {}).get(NON_NULL_DEFAULT_MARK)
+        for path in dropped
+        if fields.get(path, {}).get(NON_NULL_DEFAULT_MARK)
     ]
 
 

@@ -43,7 +43,7 @@ def path_of(name: str, plain: Json, schema: Schema) -> Path:
     rest = tuple(name.split("."))
     path: Path = ()
     while rest:
-        length = _key_length(path, rest, plain, schema)
+        length = _key_length(path, rest, plain, schema) if len(rest) > 1 else 1
         path += (".".join(rest[:length]),)
         rest = rest[length:]
     return path

@@ -92,9 +92,10 @@ def history_end(newest: Sequence[KeyValue], entries: int) -> HistoryEnd:
         return HistoryEnd()
     names = [item.key.rpartition("/")[2] for item in newest]
     preceding = names[1] if len(names) > 1 else ""
-    summary = _fields(_record(newest[0].value).get("summary"))
+    record = _record(newest[0].value)
+    summary = _fields(record.get("summary"))
     is_complete = summary.get("after") == preceding and summary.get("entries") == entries
-    secrets = recorded_secrets(newest[0].value) if is_complete else None
+    secrets = _secrets_in(record) if is_complete else None
     return HistoryEnd(names[0], newest[0].create_revision, entries, secrets)
 
 
@@ -159,7 +160,10 @@ def decode_entry(item: KeyValue) -> tuple[ConfigVersion, ConfigVersion | None]:
 
 def recorded_secrets(value: bytes) -> tuple[Path, ...]:
     """Return the secret paths in a stored history entry or canary rollout, or none if the value is neither."""
-    record = _record(value)
+    return _secrets_in(_record(value))
+
+
+def _secrets_in(record: dict[str, object]) -> tuple[Path, ...]:
     return decode_paths(record.get("secrets")) + decode_paths(_fields(record.get("summary")).get("secrets"))
 
 

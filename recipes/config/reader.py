@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvserver.errors import Code
 from kvserver.system.textfile import decode_text
@@ -24,7 +24,7 @@ from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.txn import Compare, Get, ModRevision
-from recipes.client.types import Json, KeyValue
+from recipes.client.types import Json, KeyValue, TxnResult
 from recipes.config._field_aliases import with_main_names
 from recipes.config.document import (
     DocumentFormat,
@@ -50,6 +50,7 @@ from recipes.config.redaction import Redactor
 from recipes.config.reports import ConfigRefusal, read_last_good, read_refusal
 from recipes.config.rollout import StagedRelease, decode_staged
 from recipes.config.schema import Schema, SchemaReport, problems, unknown_fields
+from recipes.config.secret_fields import secret_paths
 from recipes.config.status import ReaderStatus, reader_statuses
 from recipes.config.stored_schema import decode_schema
 from recipes.errors import ClientError, CompactedError, ConfigInvalidError, WaitTimeoutError
@@ -83,6 +84,8 @@ class Head:
         surplus: Keys of the history entries to trim.
         schema: The stored schema. It is empty if it is missing, corrupt or not readable by this user.
         history: The end of the history.
+        declared_secrets: The paths of the schema's secret fields.
+        has_reports: Whether any process has reported on a version, or None if that was not read.
     """
 
     items: Sequence[KeyValue]
@@ -92,6 +95,8 @@ class Head:
     surplus: Sequence[bytes]
     schema: dict[str, Json]
     history: HistoryEnd
+    declared_secrets: tuple[Path, ...] = ()
+    has_reports: bool | None = None
 
     @property
     def version(self) -> int:
@@ -100,6 +105,14 @@ class Head:
     @property
     def staged_version(self) -> int:
         return 0 if self.staged is None else self.staged.version
+
+
+class _DecodedSchema(NamedTuple):
+    """A stored schema and its secret fields. Successive reads share it, so it must not be modified."""
+
+    stored: bytes
+    rules: dict[str, Json]
+    secrets: tuple[Path, ...]
 
 
 class ConfigReader:
@@ -128,6 +141,7 @@ class ConfigReader:
         self._redactor = Redactor().with_paths(self._secrets or ())
         self._scanned_version = 0
         self._learned_end = HistoryEnd()
+        self._last_schema = _DecodedSchema(b"", {}, ())
 
     # reading
 
@@ -231,7 +245,8 @@ class ConfigReader:
         if end.secrets is None and end != self._learned_end:
             self._scanned_version = 0  # A restored store uses its revisions again.
             await self._learn_secrets({}, timeout)
-        self._redactor = self._redactor.with_paths(end.secrets or ()).with_schema(head.schema or self._redactor.schema)
+        paths = self._redactor.paths.union(end.secrets or (), head.declared_secrets)
+        self._redactor = Redactor(paths, head.schema or self._redactor.schema)
         self._scanned_version = end.version
         self._learned_end = end
 
@@ -390,7 +405,7 @@ class ConfigReader:
                 return
             before = result[-1].create_revision - 1
 
-    async def _read(self, timeout: float | timedelta | None) -> Head:
+    async def _read(self, timeout: float | timedelta | None, *, with_reports: bool = False) -> Head:
         """Read all that a change depends on, usually with one request."""
         reads = [
             Get(self._head, prefix=self._format is None),
@@ -398,17 +413,17 @@ class ConfigReader:
             Get(self._history, prefix=True, sort_by="create", descending=True, limit=2),
             Get(self._history, prefix=True, sort_by="create", limit=_TRIM_BATCH, keys_only=True),
         ]
-        try:
-            result = await self._client.txn(then=[*reads, Get(schema_key(self.key))], timeout=timeout)
-            schema = decode_schema(result.range(len(reads)).first)
-        except ClientError as error:
-            if error.code != Code.PERMISSION_DENIED:
-                raise
-            result = await self._client.txn(then=reads, timeout=timeout)  # a role may cover all but the schema
-            schema = {}
+        optional = [Get(schema_key(self.key))]
+        if with_reports:
+            optional.append(Get(refusals_prefix(self.key), prefix=True, count_only=True))
+        result = await self._read_permitted(reads, optional, timeout)
+        permitted = len(result.responses)
+        schema = self._decoded(result.range(4).first if permitted > 4 else None)
+        has_reports = result.range(5).count > 0 if permitted > 5 else None
         items = tuple(result.range(0))
         staged = result.range(1).first
-        newest = result.range(2).first
+        last_two = list(result.range(2))
+        newest = last_two[0] if last_two else None
         oldest = result.range(3)
         surplus = max(0, min(_TRIM_BATCH, oldest.count + 1 - HISTORY_VERSIONS))
         version = max((item.mod_revision for item in items), default=0)
@@ -431,9 +446,31 @@ class ConfigReader:
             None if staged is None else self._release(staged),
             next(iter(_entries(newest)), None) if newest is not None else None,
             [item.raw_key for item in islice(oldest, surplus)],
-            schema,
-            history_end(list(result.range(2)), oldest.count),
+            schema.rules,
+            history_end(last_two, oldest.count),
+            schema.secrets,
+            has_reports,
         )
+
+    async def _read_permitted(
+        self, required: Sequence[Get], optional: Sequence[Get], timeout: float | timedelta | None
+    ) -> TxnResult:
+        """Read in one txn. Optional reads are dropped from the end until this user's roles cover the rest."""
+        while True:
+            try:
+                return await self._client.txn(then=[*required, *optional], timeout=timeout)
+            except ClientError as error:
+                if error.code != Code.PERMISSION_DENIED or not optional:
+                    raise
+                optional = optional[:-1]
+
+    def _decoded(self, item: KeyValue | None) -> _DecodedSchema:
+        """Return a stored schema. It changes only with a deploy, so the last one is kept."""
+        stored = b"" if item is None else item.value
+        if stored != self._last_schema.stored:
+            rules = decode_schema(item)
+            self._last_schema = _DecodedSchema(stored, rules, secret_paths(rules))
+        return self._last_schema
 
     def _unchanged(self, version: int) -> Compare:
         """Return a txn comparison that holds while this version is still active."""

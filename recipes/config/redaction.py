@@ -18,7 +18,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 import yaml
 
@@ -66,7 +66,7 @@ class Redactor:
 
     def with_paths(self, paths: Iterable[Path]) -> Redactor:
         """Return a redactor that also hides these fields."""
-        return replace(self, paths=self.paths.union(map(tuple, paths)))
+        return Redactor(self.paths.union(map(tuple, paths)), self.schema)
 
     def with_schema(self, schema: Schema) -> Redactor:
         """Return a redactor that also hides the secrets of a schema."""

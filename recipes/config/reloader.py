@@ -19,6 +19,7 @@ import random
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from functools import partial
+from operator import attrgetter
 from pathlib import Path
 from typing import Generic, Literal, NamedTuple, Self
 
@@ -49,6 +50,8 @@ from recipes.config.store import ConfigStore
 from recipes.errors import ConfigInvalidError
 
 logger = get_logger("recipes.config.follower")
+
+_IS_CONSISTENT = attrgetter("watched.is_consistent")
 
 
 class _Active(NamedTuple, Generic[Model]):
@@ -101,7 +104,7 @@ class Reloader(Openable, Generic[Model]):
         self._client = client
         self._trigger = ReloadTrigger(
             self._reload,
-            lambda: all(layer.watched.is_consistent for layer in self._layers),
+            lambda: all(map(_IS_CONSISTENT, self._layers)),
             duration("debounce", debounce, zero=True),
             duration("debounce_max", debounce_max),
         )
@@ -160,7 +163,7 @@ class Reloader(Openable, Generic[Model]):
         before = self._applied
         current = self._publish(loaded, selection.choices)
 
-        # 3. Run the callbacks, in their own task.
+        # 3. Run the callbacks, in their own tasks.
         if before is not None and before.model != loaded.model:
             self._log_change(selection.choices)
             self._callbacks.tell(before.model, current)
@@ -168,7 +171,8 @@ class Reloader(Openable, Generic[Model]):
         # 4. Report the outcome.
         self._log_mistakes(loaded, before)
         self._report_choices(stored, selection.choices)
-        self._report_progress()
+        if self._callbacks.is_settled:  # Otherwise, the callbacks report it when they have ended.
+            self._report_progress()
         self._condition.notify_all()
 
     def _selection(self, stored: Sequence[Stored]) -> Selection[Model]:
@@ -218,11 +222,13 @@ class Reloader(Openable, Generic[Model]):
             parts = [layer.cache_records(state, choice.candidate) for layer, state, choice in outcomes]
             self._cache.save({key: item for part in parts for key, item in part.items()})
         is_online = all(state.is_reachable for state in stored)
-        new_errors = [
-            error for layer, state, choice in outcomes for error in layer.adopt(state, choice, is_online=is_online)
-        ]
-        errors = [rejection.error for layer in self._layers for rejection in layer.rejections]
-        self.last_error = errors[-1] if errors else None
+        new_errors: list[ConfigInvalidError] = []
+        last_error = None
+        for layer, state, choice in outcomes:
+            new_errors += layer.adopt(state, choice, is_online=is_online)
+            if layer.rejections:
+                last_error = layer.rejections[-1].error
+        self.last_error = last_error
         for error in new_errors:
             self.refused += 1
             for callback in self._invalid_callbacks.current():
@@ -231,10 +237,10 @@ class Reloader(Openable, Generic[Model]):
                 )
 
     def _report_progress(self) -> None:
-        """Confirm a canary version once the callbacks have applied it, and let the reader records follow."""
+        """Confirm a canary version if the settled callbacks have applied it, and let the reader records follow."""
         failure = self._callbacks.failure
         for layer in self._layers:
-            if self._callbacks.is_settled and not failure:
+            if not failure:
                 layer.confirm_canary()
             layer.announce(failure)
 

@@ -160,6 +160,6 @@ def decode_int(value: object) -> int:
 
 
 def decode_paths(value: object) -> tuple[Path, ...]:
-    if not isinstance(value, Iterable):
+    if value is None or not isinstance(value, Iterable):
         return ()
     return tuple(tuple(map(str, path)) for path in value if isinstance(path, list) and path)

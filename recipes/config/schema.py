@@ -46,6 +46,8 @@ PARSED_MARK = "x-parsed"
 _FLAG_IDS: Schema = {"items": {"type": "string"}}
 """The IDs in a flag's lists are compared as strings, so YAML must not read ``0123`` as a number."""
 
+_COMBINATORS = ("anyOf", "oneOf", "allOf")
+
 _BOOLEAN_STRINGS = frozenset(("true", "false", "yes", "no", "on", "off", "t", "f", "y", "n", "1", "0"))
 """Strings that pydantic accepts as booleans."""
 
@@ -104,9 +106,10 @@ def problems(document: Json, schema: Schema, *, is_yaml: bool = False) -> list[s
     (['size: should be at least 1'], ['size: is missing'], [])
     """
     notes = ScalarNotes(errors=_binary_problems(document, schema))
-    meant = _SchemaWalker(schema).coerce_scalars(document, schema, (), notes) if is_yaml else document
+    walker = _SchemaWalker(schema)
+    meant = walker.coerce_scalars(document, schema, (), notes) if is_yaml else document
     ambiguous = tuple(note.partition(": ")[0] + ": " for note in notes.errors)
-    invalid = _SchemaWalker(schema).visit(meant, schema, ())
+    invalid = walker.visit(meant, schema, ())
     return notes.errors + [error for error in invalid if not error.startswith(ambiguous)]
 
 
@@ -135,10 +138,10 @@ def rules_at(schema: Schema, path: tuple[str, ...]) -> list[Schema]:
     [{'type': 'integer'}]
     """
     walker = _SchemaWalker(schema)
-    choices = list(walker._choices(schema, 0))
+    choices = walker._choices(schema, 0)
     for name in path:
         is_index = name.isdecimal() and any("items" in one or "prefixItems" in one for one in choices)
-        choices = list(walker._choices(_part(choices, int(name) if is_index else name), 0))
+        choices = walker._choices(_part(choices, int(name) if is_index else name), 0)
     return [rules for rules in choices if rules]
 
 
@@ -208,17 +211,16 @@ class _SchemaWalker:
     """Walks documents against one schema and its ``$defs``."""
 
     def __init__(self, schema: Schema) -> None:
-        definitions = schema.get("$defs")
-        self._definitions = definitions if isinstance(definitions, dict) else {}
-        self._checks_formats = bool(schema.get(STANDARD_FORMATS_MARK))
+        self._root = schema
 
     def _resolved(self, schema: object) -> Schema:
+        rules = schema if isinstance(schema, dict) else {}
         for _ in range(DEPTH_MAX):
-            reference = schema.get("$ref") if isinstance(schema, dict) else None
-            if not isinstance(reference, str):
+            if "$ref" not in rules or not isinstance(reference := rules["$ref"], str):
                 break
-            schema = self._definitions.get(reference.rpartition("/")[2])
-        return schema if isinstance(schema, dict) else {}
+            definitions = _object(self._root.get("$defs"))
+            rules = _object(definitions.get(reference.rpartition("/")[2]))
+        return rules
 
     def visit(self, value: Json, schema: object, path: tuple[str, ...]) -> Iterator[str]:
         """Yield the validation errors of a value."""
@@ -227,17 +229,20 @@ class _SchemaWalker:
         if isinstance(value, str) and isinstance(schema, dict) and schema.get(PARSED_MARK):
             return
         rules = self._resolved(schema)
-        for choice in _list(rules.get("allOf")):
-            yield from self.visit(value, choice, path)
+        if "allOf" in rules:
+            for choice in _list(rules["allOf"]):
+                yield from self.visit(value, choice, path)
         for name in ("anyOf", "oneOf"):
-            choices = _list(rules.get(name))
+            if name not in rules:
+                continue
+            choices = _list(rules[name])
             refusals = [list(self.visit(value, choice, path)) for choice in choices]
             if refusals and all(refusals):
                 nearest = [found for found, choice in zip(refusals, choices, strict=True) if _fits(value, choice)]
                 yield from min(nearest or refusals, key=len)
                 return
-        wrong = next((text for text in _plain_problems(value, rules)), None)
-        if wrong is None and self._checks_formats and isinstance(value, str | int | float):
+        wrong = next(_plain_problems(value, rules), None)
+        if wrong is None and self._root.get(STANDARD_FORMATS_MARK) and isinstance(value, str | int | float):
             wrong = format_problem(value, rules)
         if wrong is not None:
             yield f"{_place(path)}: {wrong}"
@@ -267,7 +272,7 @@ class _SchemaWalker:
         """Yield the fields that no branch of the schema defines."""
         if not isinstance(value, dict | list):
             return
-        choices = list(self._choices(schema, 0))
+        choices = self._choices(schema, 0)
         if len(path) > DEPTH_MAX or not choices:
             return
         if isinstance(value, list):
@@ -275,22 +280,20 @@ class _SchemaWalker:
                 inner: list[Json] = [choice["items"] for choice in choices if "items" in choice]
                 if len(inner) == len(choices):
                     yield from self.unknown(item, {"anyOf": inner}, (*path, str(number)))
-        if not isinstance(value, dict):
             return
         objects = [choice for choice in choices if choice.get("type") == "object"]
         others: list[Json] = [one["additionalProperties"] for one in objects if one.get("additionalProperties")]
-        if not objects or others or any("properties" not in one for one in objects):
+        declared = [_object(one["properties"]) for one in objects if "properties" in one]
+        if not objects or others or len(declared) < len(objects):
             for name, inner_value in value.items() if len(others) == len(objects) else ():
                 yield from self.unknown(inner_value, {"anyOf": others}, (*path, name))
             return  # any name is allowed
         for name, inner_value in value.items():
-            known: list[Json] = [
-                found for one in objects if (found := _object(one["properties"]).get(name)) is not None
-            ]
+            known: list[Json] = [fields[name] for fields in declared if name in fields]
             if known:
                 yield from self.unknown(inner_value, {"anyOf": known}, (*path, name))
             else:
-                names = [name for one in objects for name in _object(one["properties"])]
+                names = [name for fields in declared for name in fields]
                 yield (*path, name), next(iter(difflib.get_close_matches(name, names, 1)), "")
 
     def paths(
@@ -308,7 +311,7 @@ class _SchemaWalker:
 
     def coerce_scalars(self, value: Json, schema: object, path: tuple[str, ...], notes: ScalarNotes) -> Json:
         """Return a value with all its unquoted scalars resolved."""
-        choices = list(self._choices(schema, 0))
+        choices = self._choices(schema, 0)
         if isinstance(value, dict):
             return {
                 str(name): self.coerce_scalars(inner, _part(choices, name), (*path, name), notes)
@@ -321,14 +324,14 @@ class _SchemaWalker:
             ]
         return _coerce_scalar(value, choices, _place(path), notes)
 
-    def _choices(self, schema: object, depth: int) -> Iterator[Schema]:
+    def _choices(self, schema: object, depth: int) -> list[Schema]:
         rules = self._resolved(schema)
-        inner = [*_list(rules.get("anyOf")), *_list(rules.get("oneOf")), *_list(rules.get("allOf"))]
+        inner = [choice for keyword in _COMBINATORS if keyword in rules for choice in _list(rules[keyword])]
         if not inner:
-            yield rules
-        elif depth < DEPTH_MAX:
-            for choice in inner:
-                yield from self._choices(choice, depth + 1)
+            return [rules]
+        if depth >= DEPTH_MAX:
+            return []
+        return [one for choice in inner for one in self._choices(choice, depth + 1)]
 
 
 def _coerce_scalar(scalar: Json, choices: list[Schema], place: str, notes: ScalarNotes) -> Json:
@@ -403,6 +406,8 @@ def _plain_problems(value: Json, rules: Schema) -> Iterator[str]:
         fields = rules.get("properties")
         example = f", such as {next(iter(fields))!r}" if isinstance(fields, dict) and fields else ""
         yield f"should be {_TYPE_NAMES.get(kind, kind)}{example}"
+        return
+    if _CONSTRAINTS.isdisjoint(rules):
         return
     if "const" in rules and str(value) != str(rules["const"]):
         yield f"should be {rules['const']}"
@@ -493,6 +498,8 @@ _SIZES: tuple[_Bound, ...] = (
 )
 _SIZED = {"minLength": "string", "maxLength": "string", "minItems": "array", "maxItems": "array"}
 _UNITS = {"string": "characters", "array": "items"}
+_CONSTRAINTS = frozenset(("const", "enum", "pattern", *(rule for rule, _, _ in (*_BOUNDS, *_SIZES))))
+"""The rules that restrict a value beyond its type. Most fields have none."""
 
 
 def _fits(value: Json, choice: Json) -> bool:

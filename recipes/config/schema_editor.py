@@ -169,9 +169,10 @@ class SchemaEditor:
         return plain
 
     def _check_result(self, stored: Json, plain: Json, named: Collection[Path]) -> None:
-        known = self._problems(stored)
-        names = [".".join(path) for path in named]
-        self._reject([error for error in self._problems(plain) if error not in known or is_about(error, names)], plain)
+        if errors := self._problems(plain):
+            known = self._problems(stored)
+            names = [".".join(path) for path in named]
+            self._reject([error for error in errors if error not in known or is_about(error, names)], plain)
         if self.format is None and self.check:
             self._check_emptied_groups(stored, nest(flatten(plain)), named)
 

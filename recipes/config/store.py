@@ -9,7 +9,6 @@ See :mod:`recipes.config` for the key layout.
 
 from __future__ import annotations
 
-import asyncio
 import json
 import secrets
 import time
@@ -17,7 +16,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import cache, partial
+from functools import partial
 from typing import NamedTuple
 
 from kvserver.system.textfile import decode_text
@@ -33,7 +32,7 @@ from recipes.config._editing.layer_effects import Edit, describe_layer_effects
 from recipes.config._editing.model_editor import ModelEditor
 from recipes.config._editing.recovery import differences
 from recipes.config._editing.yaml_aliases import describe_detached
-from recipes.config._field_aliases import with_main_names
+from recipes.config._field_aliases import has_aliases, with_main_names
 from recipes.config._related import Related, read_related
 from recipes.config.binding import Binding, raw_of
 from recipes.config.document import Path, Raw, flatten, nest, read_document, write_document
@@ -46,7 +45,6 @@ from recipes.config.rollout import SAME_TXN, Audience, StagedRelease, describe_b
 from recipes.config.schema import problems
 from recipes.config.schema_editor import SchemaEditor
 from recipes.config.schema_generator import is_settings
-from recipes.config.secret_fields import secret_paths
 from recipes.config.status import ReaderStatus, commonly_kept, describe_blocked
 from recipes.config.syntax import blank_fields, with_key_style
 from recipes.errors import ClientError, ConfigConflictError, ConfigInvalidError
@@ -186,10 +184,13 @@ class ConfigStore(ConfigReader):
 
     async def _read_basis(self, timeout: float | timedelta | None) -> Basis:
         any_under = partial(self._if_permitted, keys_only=True, limit=1, timeout=timeout)
-        head, reports = await asyncio.gather(self._read(timeout), any_under(refusals_prefix(self.key)))
+        head = await self._read(timeout, with_reports=True)
+        has_reports = head.has_reports
         if not head.items:  # a process that rejects a deletion says so only in its record
-            reports = await any_under(readers_prefix(self.key))
-        return Basis(head, await self._readers(head, timeout) if reports else [])
+            has_reports = bool(await any_under(readers_prefix(self.key)))
+        elif has_reports is None:
+            has_reports = bool(await any_under(refusals_prefix(self.key)))
+        return Basis(head, await self._readers(head, timeout) if has_reports else [])
 
     async def _related(self, head: Head, timeout: float | timedelta | None) -> Related:
         return await read_related(self, head.schema, timeout)
@@ -202,7 +203,8 @@ class ConfigStore(ConfigReader):
     def _layer_effects(self, head: Head, related: Related, document: str, named: Collection[Path] = ()) -> list[str]:
         """Return warnings about what the other layers make of a new document."""
         blank = blank_fields(document) if self._format == "yaml" and not named else []
-        if not (related.own.weaker or related.dependents or blank or named):
+        may_be_shadowed = bool(named) and has_aliases(related.own.schema)
+        if not (related.own.weaker or related.dependents or blank or may_be_shadowed):
             return []
         before: Json = None
         with suppress(ValueError):  # Every value is new if the stored version cannot be parsed.
@@ -226,7 +228,7 @@ class ConfigStore(ConfigReader):
         self, basis: Basis, update: FieldUpdate, why: str, who: str | None, timeout: float | timedelta | None
     ) -> int:
         """Edit the active document and the canary rollout with compare-and-swap."""
-        warn_once = cache(self._warn)
+        warned: set[str] = set()
         conflicts = Retry(logger, f"update of {self.key}", max_backoff=UPDATE_BACKOFF_SECONDS_MAX)
         related = update.related or await self._related(basis.head, timeout)
         for _ in range(UPDATE_ATTEMPTS_MAX):
@@ -238,7 +240,7 @@ class ConfigStore(ConfigReader):
             document, is_changed = await call_user_code(self._edited, self.key, parse, update.edit)
             entry = self._entry(Action.PUBLISH, document, 0, why, who, head)
             known = () if head.latest is None else head.latest.secrets  # other versions of the model may have more
-            entry = replace(entry, secrets=tuple(sorted({*entry.secrets, *known})))
+            entry = _with_secrets(entry, sorted({*entry.secrets, *known}))
             operations = self._writes(self._raw(document), head)
             if (staged := head.staged) is not None:
                 parse = partial(read_document, staged.document, self._format or "json")
@@ -253,7 +255,9 @@ class ConfigStore(ConfigReader):
                 warnings += self._side_effects(head, kept, named)
             warnings += self._layer_effects(head, related, document, named)
             for warning in warnings:
-                warn_once(warning)
+                if warning not in warned:
+                    warned.add(warning)
+                    self._warn(warning)
             if not is_needed:
                 return head.version
             when = (self._unchanged(head.version), ModRevision(self._staged) == head.staged_version)
@@ -281,8 +285,10 @@ class ConfigStore(ConfigReader):
         Raises:
             ConfigInvalidError: Every process would reject the result, and the recovery would discard other changes.
         """
-        names = [".".join(path) for path in named]
         head, readers = basis
+        if not readers:
+            return None, []
+        names = [".".join(path) for path in named]
         blocked = [warning] if (warning := describe_blocked(readers, names)) else []
         kept = await self._used_instead(head, readers, names, timeout) if named else None
         if kept is None:
@@ -318,9 +324,11 @@ class ConfigStore(ConfigReader):
 
     def _side_effects(self, head: Head, kept: ConfigVersion | None, named: Collection[Path]) -> list[str]:
         """Return warnings about what an edit does besides changing its fields."""
-        documents = [self._unrecorded(head).document] if kept is None and head.items else []
-        documents += [one.document for one in (kept, head.staged) if one is not None]
-        warnings = [describe_detached(document, named) for document in documents if self._format == "yaml"]
+        warnings = []
+        if self._format == "yaml":
+            documents = [self._unrecorded(head).document] if kept is None and head.items else []
+            documents += [one.document for one in (kept, head.staged) if one is not None]
+            warnings = [describe_detached(document, named) for document in documents]
         if head.staged is not None:
             warnings.append(f"a canary rollout is running ({head.staged.audience}); its version gets this change too")
         return [warning for warning in warnings if warning]
@@ -448,8 +456,7 @@ class ConfigStore(ConfigReader):
         timeout: float | timedelta | None,
     ) -> int | None:
         # The entry outlives the schema, which can be deleted or replaced.
-        declared = secret_paths(head.schema)
-        entry = replace(entry, secrets=tuple(dict.fromkeys((*entry.secrets, *declared))))
+        entry = _with_secrets(entry, dict.fromkeys((*entry.secrets, *head.declared_secrets)))
         await self._learn_secrets_at(head, timeout)
         summary = head.history.next_summary(self._redactor.paths, len(head.surplus))
         marker = f"{self._history}{time.time_ns() // 1_000_000:013d}-{secrets.token_hex(6)}"
@@ -630,3 +637,8 @@ class ConfigStore(ConfigReader):
         if head.staged is None:
             raise LookupError(f"{self.key} has no canary rollout")
         return head, head.staged
+
+
+def _with_secrets(entry: ConfigVersion, paths: Collection[Path]) -> ConfigVersion:
+    wanted = tuple(paths)
+    return entry if wanted == entry.secrets else replace(entry, secrets=wanted)

@@ -130,16 +130,18 @@ class Layer:
         if (canary := self._canary(stored)) is not None:
             yield canary
         active = stored.active
+        may_reject_deletion = self.keeps and not active.raw
+        if not may_reject_deletion:
+            yield active
         async with aclosing(self._earlier_versions(stored, check)) as earlier:
-            kept = None
-            if self.keeps and not active.raw:
+            if may_reject_deletion:
                 kept = await _first_usable(earlier, check)
                 if kept is not None or (self._was_stored and self.in_use is not None and self.in_use.raw):
                     defect = ConfigInvalidError(f"{self.key} was deleted: publish it again", reason="it was deleted")
                     active = active._replace(defect=defect)
-            yield active
-            if kept is not None:
-                yield kept
+                yield active
+                if kept is not None:
+                    yield kept
             async for candidate in earlier:
                 yield candidate
         for candidate in self._last_resorts(active):
@@ -223,6 +225,11 @@ class Layer:
             self._is_provisional = False
             self._cached = {}
 
+        if not choice.rejections:
+            self.rejections = []
+            self.problems.rollout.clear()
+            self.problems.document.clear()
+            return []
         known = {_identity(one.candidate): one for one in self.rejections}
         self.rejections = [known.get(_identity(one.candidate)) or self._worded(one) for one in choice.rejections]
         self._report_rejections(choice.candidate)

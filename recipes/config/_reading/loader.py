@@ -1,6 +1,6 @@
 """Turns one stored version of each layer into the application's model: parse, merge and validate. No I/O.
 
-It runs the application's validators, so call it through ``call_user_code``.
+It runs the application's validators, so call it through ``call_user_code`` unless :meth:`Loader.may_block` is false.
 """
 
 from __future__ import annotations
@@ -15,6 +15,9 @@ from recipes.config.document import Raw
 from recipes.config.editing import is_about
 from recipes.config.schema import ScalarNotes
 from recipes.errors import ConfigInvalidError
+
+INLINE_BYTES_MAX = 4096
+"""A larger document could keep the event loop, which also renews leases, busy for more than a few milliseconds."""
 
 
 class Candidate(NamedTuple):
@@ -89,6 +92,13 @@ class Loader(Generic[Model]):
         self.bases = tuple(bases)
         self.default = None if default is None else binding.with_flag_paths(default)
         binding.generated.remember(self.default)
+        self._has_schemas = False  # The first load generates the model's schemas, which runs the application's hooks.
+
+    def may_block(self, raws: Sequence[Raw]) -> bool:
+        """Return whether :meth:`load` may run the application's code or take long, as even a short YAML text can."""
+        if not self._has_schemas or self.bases or self.binding.format == "yaml" or self.binding.runs_user_code:
+            return True
+        return sum(map(len, (*raws[0], *raws[0].values()))) > INLINE_BYTES_MAX
 
     def load(self, raws: Sequence[Raw]) -> LoadedConfig[Model] | Invalid:
         """Return the configuration that one stored version of each layer results in."""
@@ -121,6 +131,7 @@ class Loader(Generic[Model]):
             return Invalid(error, self._at_fault(error, documents))
         notes = [binding.notes_on(documents[index], model) if raw else ScalarNotes() for index, raw in enumerate(raws)]
         unknown = {} if own is None else binding.ignored_names(own, merged)
+        self._has_schemas = True
         return LoadedConfig(model, tuple(raws), unknown, tuple(notes), tuple(omissions))
 
     def check(self, layer: int, raw: Raw) -> list[str] | None:

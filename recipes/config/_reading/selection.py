@@ -31,6 +31,8 @@ COMBINATIONS_MAX = 500
 Combination: TypeAlias = tuple[int, ...]
 """How many of its versions each layer skips."""
 
+_Rank: TypeAlias = tuple[int, list[float]]
+
 
 class Rejection(NamedTuple):
     """A canary version or an active version that is not used, and why."""
@@ -83,11 +85,11 @@ class Selection(Generic[Model]):
         if chosen is None:
             return await self._result(newest)
         self.choices = [await self._choice(chosen, layer) for layer in self._layers]
-        return await self._result(chosen)
+        return self._results[chosen]
 
     async def _search(self, newest: Combination) -> Combination | None:
         """Return the valid combination with the best rank, or None."""
-        queue = [(self._rank(newest), newest)]
+        queue: list[tuple[_Rank, Combination]] = [((0, []), newest)]
         while queue:
             _, combination = heapq.heappop(queue)
             if combination in self._results or not await self._is_offered(combination):
@@ -104,7 +106,7 @@ class Selection(Generic[Model]):
             await asyncio.sleep(0)  # validators may run on the event loop, which also renews leases
         return None
 
-    def _rank(self, combination: Combination) -> tuple[int, list[float]]:
+    def _rank(self, combination: Combination) -> _Rank:
         """Return the sort key of a combination. The smallest is the best."""
         ages = [self._age(layer, position) for layer in self._layers for position in range(combination[layer])]
         return sum(map(bool, combination)), sorted(ages, reverse=True)
@@ -174,7 +176,8 @@ class Selection(Generic[Model]):
         raws = tuple(candidate.raw for candidate in candidates)
         if self._applied is not None and raws == self._applied.raws:
             return self._applied
-        result = await call_user_code(self._loader.load, raws)
+        loader = self._loader
+        result = await call_user_code(loader.load, raws) if loader.may_block(raws) else loader.load(raws)
         if isinstance(result, Invalid):
             return result
         for layer, candidate in enumerate(candidates):

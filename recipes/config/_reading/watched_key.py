@@ -120,6 +120,9 @@ class WatchedKey:
 
     def raw_in(self, state: State) -> tuple[Raw, int]:
         """Return the document among some records, and its version."""
+        if not self._is_tree:
+            item = state.get(self.prefix)
+            return ({}, 0) if item is None else ({b"": item.value}, item.mod_revision)
         items = self._document_in(state)
         return {key[len(self.prefix) :]: item.value for key, item in items.items()}, newest_revision(items)
 
@@ -227,4 +230,4 @@ class WatchedKey:
 
 def newest_revision(state: Mapping[bytes, kv_pb2.KeyValue]) -> int:
     """Return the version of a document or a rollout, or 0 if it has no keys."""
-    return max((item.mod_revision for item in state.values()), default=0)
+    return max(item.mod_revision for item in state.values()) if state else 0

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import sys
 import weakref
 from collections.abc import AsyncIterator
+from contextvars import ContextVar
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import NamedTuple
@@ -264,6 +266,49 @@ async def test_callback_that_closes_is_the_last_one_to_run(callbacks: Callbacks[
     later = add_gate(callbacks)
     await tell(callbacks, 1, 2)
     assert later.calls == []
+
+
+async def test_callback_can_neither_cancel_a_later_one_nor_change_its_context(callbacks: Callbacks[int]) -> None:
+    tenant = ContextVar("tenant", default="")
+    seen = []
+
+    def disturb(old: int, new: int) -> None:
+        tenant.set("acme")
+        asyncio.current_task().cancel()
+
+    async def later(old: int, new: int) -> None:
+        await asyncio.sleep(0)
+        seen.append(tenant.get())
+
+    callbacks.add(None, disturb)
+    callbacks.add(None, later)
+    await tell(callbacks, 1, 2)
+    assert seen == [""]
+    assert callbacks.failure.endswith("disturb raised RuntimeError")
+
+
+async def test_end_of_the_loop_is_no_failure_and_starts_no_further_callback(client: Client) -> None:
+    callbacks: Callbacks[int] = Callbacks(client, "c", lambda: None)
+    running = add_gate(callbacks, is_open=False)
+    later = add_gate(callbacks)
+
+    async def main() -> None:
+        callbacks.start()
+        await tell(callbacks, 1, 2)
+
+    await asyncio.to_thread(asyncio.run, main())
+    assert (running.calls, later.calls, callbacks.failure) == ([(1, 2)], [], "")
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
+async def test_eager_tasks_run_no_callback_within_the_reload(callbacks: Callbacks[int]) -> None:
+    gate = add_gate(callbacks)
+    asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
+    callbacks.tell(1, 2)
+    assert gate.calls == []
+    await run_ready_tasks()
+    await tell(callbacks, 2, 3)
+    assert gate.calls == [(1, 2), (2, 3)]
 
 
 async def test_restart_forgets_queued_changes_and_failures(callbacks: Callbacks[int], clock: Clock) -> None:

@@ -1,0 +1,35 @@
+"""Tells whether validating a model can run any of the application's code. No I/O.
+
+The blocking API runs such code on a pooled thread, because it may block. A model that only declares types and
+constraints needs no thread. Every kind of schema that is not listed here counts as running the application's code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+_SCALARS = ("any", "none", "bool", "int", "float", "str", "bytes", "literal", "date", "time", "datetime", "timedelta")
+_CLASSES = ("model", "model-fields", "model-field", "dataclass", "dataclass-args", "dataclass-field")
+_WRAPPERS = ("list", "dict", "nullable", "default", "definitions", "definition-ref")
+_DECLARATIVE = frozenset((*_SCALARS, *_CLASSES, *_WRAPPERS))
+
+_INNER_SCHEMAS = ("schema", "items_schema", "keys_schema", "values_schema", "extras_schema", "extras_keys_schema")
+
+
+def runs_user_code(schema: Mapping[str, Any]) -> bool:
+    """Return whether a pydantic core schema may call a validator, a default factory or a constructor."""
+    if schema["type"] not in _DECLARATIVE or schema.get("post_init") or schema.get("custom_init"):
+        return True
+    if schema.get("default_factory") not in (None, list, dict):
+        return True
+    if schema.get("cls", object).__new__ is not object.__new__:
+        return True
+    # A dataclass lists only the names of its fields. Their schemas are in its inner schema.
+    fields = () if schema["type"] == "dataclass" else schema.get("fields", ())
+    parts = [
+        *(schema[name] for name in _INNER_SCHEMAS if name in schema),
+        *(fields.values() if isinstance(fields, dict) else fields),
+        *schema.get("definitions", ()),
+    ]
+    return any(map(runs_user_code, parts))
