@@ -236,7 +236,7 @@ bench-schedules: $(VENV)/.dev ## the idle cost of 10,000 stored schedules, and a
 bench-server-cpu: $(VENV)/.dev ## the server's CPU time per lock cycle and queue item, against the last release
 	$(BIN)/python -m tests.bench.workloads.server_cpu
 
-bench-embedded: $(VENV)/.dev ## the embedded endpoint's first call, idle cost and throughput; under a minute
+bench-embedded: $(VENV)/.dev ## the embedded endpoint's first call, idle cost and throughput; takes 3 minutes
 	$(BIN)/python -m tests.bench.embedded
 
 bench-imports: $(VENV)/.dev ## the modules, CPU time and memory of a script that takes one lock, beside the last release
@@ -263,6 +263,9 @@ bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call
 bench-reads: $(VENV)/.dev ## blocking reads of settings and instances beside the async ones, also with a busy thread
 	$(BIN)/python -m tests.bench.reads
 
+bench-calls: $(VENV)/.dev ## the calls, loop turns, thread hops and requests for one change of a setting or an instance
+	$(BIN)/python -m tests.bench.calls
+
 bench-flags: $(VENV)/.dev ## the cost of a feature flag check
 	$(BIN)/python -m tests.bench.flags
 
@@ -271,7 +274,7 @@ bench:
 	@$(call choose,$(BENCHMARKS),bench-)
 else
 
-bench: bench-coordination bench-peers bench-outbox bench-imports bench-transport bench-tasks bench-releases bench-reads bench-flags bench-limits bench-recipes bench-round-trips bench-fleet bench-diagnosis bench-schedules bench-dns ## all benchmarks, for over an hour (ROUNDS=3); one of them: make bench NAME=peers; NAME=list shows all
+bench: bench-coordination bench-peers bench-outbox bench-imports bench-transport bench-tasks bench-releases bench-reads bench-calls bench-flags bench-limits bench-recipes bench-round-trips bench-fleet bench-diagnosis bench-schedules bench-dns ## all benchmarks, for over an hour (ROUNDS=3); one of them: make bench NAME=peers; NAME=list shows all
 	$(BIN)/python -m tests.bench --rounds $(ROUNDS) --json bench-1.json
 	$(BIN)/python -m tests.bench --rounds $(ROUNDS) --members 3 --json bench-3.json
 
@@ -302,4 +305,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-mutation test-storage-soak test-embedded test-calls test-frameworks test-outbox test-wagtail test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-outbox bench-recipes bench-server-cpu bench-round-trips bench-fleet bench-embedded bench-imports bench-diagnosis bench-schedules bench-tasks bench-releases bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-mutation test-storage-soak test-embedded test-calls test-frameworks test-outbox test-wagtail test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-coordination bench-peers bench-outbox bench-recipes bench-server-cpu bench-round-trips bench-fleet bench-embedded bench-imports bench-diagnosis bench-schedules bench-tasks bench-releases bench-calls bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces

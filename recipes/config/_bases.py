@@ -220,8 +220,10 @@ def check_inherited_lists(inherited: Json, stored: Json, named: Collection[Path]
         ValueError: A path leads through such a list.
     """
     for path, value in leaves(inherited):
+        if not isinstance(value, list):
+            continue
         is_entered = any(len(one) > len(path) and one[: len(path)] == path for one in named)
-        if isinstance(value, list) and is_entered and not has_field(stored, path):
+        if is_entered and not has_field(stored, path):
             raise ValueError(f"{'.'.join(path)} is a list in a base: change it there, or set the whole list here")
 
 

@@ -1,4 +1,4 @@
-"""Tells whether validating a model can run any of the application's code. No I/O.
+"""Tells whether work on a document can run any of the application's code, or take long. No I/O.
 
 The blocking API runs such code on a pooled thread, because it may block. A model that only declares types and
 constraints needs no thread. Every kind of schema that is not listed here counts as running the application's code.
@@ -6,8 +6,13 @@ constraints needs no thread. Every kind of schema that is not listed here counts
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
+
+from recipes.config.document import DocumentFormat
+
+INLINE_BYTES_MAX = 4096
+"""A larger document could keep the event loop, which also renews leases, busy for more than a few milliseconds."""
 
 _SCALARS = ("any", "none", "bool", "int", "float", "str", "bytes", "literal", "date", "time", "datetime", "timedelta")
 _CLASSES = ("model", "model-fields", "model-field", "dataclass", "dataclass-args", "dataclass-field")
@@ -15,6 +20,11 @@ _WRAPPERS = ("list", "dict", "nullable", "default", "definitions", "definition-r
 _DECLARATIVE = frozenset((*_SCALARS, *_CLASSES, *_WRAPPERS))
 
 _INNER_SCHEMAS = ("schema", "items_schema", "keys_schema", "values_schema", "extras_schema", "extras_keys_schema")
+
+
+def is_quick(values: Iterable[bytes], format: DocumentFormat | None) -> bool:
+    """Return whether a stored document can be processed on the event loop. Even a short YAML text can take long."""
+    return format != "yaml" and sum(map(len, values)) <= INLINE_BYTES_MAX
 
 
 def runs_user_code(schema: Mapping[str, Any]) -> bool:

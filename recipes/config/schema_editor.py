@@ -67,7 +67,8 @@ class SchemaEditor:
             named = {path: for_tree(value, rules_at(schema, path)) for path, value in named.items()}
         self._check_bases(stored, named)
         plain = assign(stored, named, partial(self._default_of, stored))
-        self._reject(misspelled(plain, self._without_aliases(plain, named), schema), plain)
+        if misspelled(plain, named, schema):  # Some of these may be aliases.
+            self._reject(misspelled(plain, self._without_aliases(plain, named), schema), plain)
         self._check_aliases(stored, [path[:-1] for path in named])
         self._check_result(stored, plain, named)
         self._reject(lost_nulls(named, schema, self.format), plain)

@@ -34,6 +34,7 @@ from recipes.config._editing.recovery import differences
 from recipes.config._editing.yaml_aliases import describe_detached
 from recipes.config._field_aliases import has_aliases, with_main_names
 from recipes.config._related import Related, read_related
+from recipes.config._user_code import is_quick
 from recipes.config.binding import Binding, raw_of
 from recipes.config.document import Path, Raw, flatten, nest, read_document, write_document
 from recipes.config.editing import assignments
@@ -78,6 +79,7 @@ class FieldUpdate(NamedTuple):
         edit_canary: Edits the canary document.
         is_checked: Whether to refuse a change that every process would reject.
         related: The other layers, if the editor has read them.
+        runs_user_code: Whether an edit may call the application's validators or serializers.
     """
 
     paths: Callable[[Json], Collection[Path]]
@@ -85,6 +87,7 @@ class FieldUpdate(NamedTuple):
     edit_canary: Callable[[Json], Json]
     is_checked: bool = True
     related: Related | None = None
+    runs_user_code: bool = True
 
 
 class Basis(NamedTuple):
@@ -179,7 +182,8 @@ class ConfigStore(ConfigReader):
         editor = self._editor(related, check)
         assignments(changes, editor.schema)  # a malformed name is a ValueError, whatever is stored
         edit = partial(editor.set, changes)
-        update = FieldUpdate(partial(editor.paths, changes), edit, edit, check, related)
+        has_objects = not {str, int, float, bool, type(None)}.issuperset(map(type, changes.values()))
+        update = FieldUpdate(partial(editor.paths, changes), edit, edit, check, related, runs_user_code=has_objects)
         return await self._update(basis, update, why or f"set {', '.join(changes)}", who, timeout)
 
     async def _read_basis(self, timeout: float | timedelta | None) -> Basis:
@@ -231,13 +235,18 @@ class ConfigStore(ConfigReader):
         warned: set[str] = set()
         conflicts = Retry(logger, f"update of {self.key}", max_backoff=UPDATE_BACKOFF_SECONDS_MAX)
         related = update.related or await self._related(basis.head, timeout)
+        is_layered = bool(related.own.weaker or related.dependents)
+        may_affect_others = is_layered or self._format == "yaml" or has_aliases(related.own.schema)
         for _ in range(UPDATE_ATTEMPTS_MAX):
             head = basis.head
             await self._learn_secrets_at(head, timeout)
-            named = self._named(head, update)
+            # Finding the named fields takes another parse, and only warnings and a recovery need them.
+            named = self._named(head, update) if may_affect_others or basis.readers else ()
             kept, warnings = await self._starting_point(basis, named, update.is_checked, timeout)
             parse = partial(self._stored, head, kept)
-            document, is_changed = await call_user_code(self._edited, self.key, parse, update.edit)
+            is_small = kept is None and not is_layered and is_quick([one.value for one in head.items], self._format)
+            edit = partial(self._edited, self.key, parse, update.edit)
+            document, is_changed = edit() if is_small and not update.runs_user_code else await call_user_code(edit)
             entry = self._entry(Action.PUBLISH, document, 0, why, who, head)
             known = () if head.latest is None else head.latest.secrets  # other versions of the model may have more
             entry = _with_secrets(entry, sorted({*entry.secrets, *known}))
@@ -374,10 +383,13 @@ class ConfigStore(ConfigReader):
             message = f"{name} cannot be parsed ({error}): publish a whole document, or roll back"
             raise ConfigInvalidError(message, reason=str(error)) from None
         try:
-            document = write_document(with_key_style(edit(stored), stored), format)
+            edited = with_key_style(edit(stored), stored) if format == "yaml" else edit(stored)
+            document = write_document(edited, format)
         except (ValueError, ConfigInvalidError) as error:
             reason = error.reason if isinstance(error, ConfigInvalidError) else str(error)
             raise ConfigInvalidError(f"{name} was not updated: {reason}", reason=reason) from None
+        if format == "json":  # Without indentation, the encoder is many times faster.
+            return document, stored is None or json.dumps(edited) != json.dumps(stored)
         return document, stored is None or document != write_document(stored, format)
 
     async def rollback(

@@ -1,6 +1,7 @@
 """``python -m tests.bench.embedded``: what an ``embedded:PATH`` endpoint costs, compared with a server on loopback TCP.
 
-Each first call is made by a new process that has already imported the library. Exits with 1 if a limit is missed.
+Each first call is made by a new process that has already imported the library. Exits with 1 if a limit is missed,
+or if the machine is too noisy to tell (:mod:`tests.bench.paired`).
 """
 
 from __future__ import annotations
@@ -12,26 +13,33 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 from statistics import geometric_mean, median
 
 from kvserver.embedded.file_guard import FileGuard
 from kvserver.storage import OsFileSystem, Wal
 from recipes import Client, sync
+from tests.bench.paired import CONFIDENCE, Verdict, alternate, median_interval
 from tests.support.embedded import end_servers, server_pid
 from tests.support.processes import NodeProcess
 
-STARTS = 5
-CONNECTS = 9
+STARTS = 12
+CONNECTS = 21
 IDLE_SECONDS = 8.0
-ROUNDS = 11
-ROUND_SECONDS = 0.25
+SERVER_PAIRS = 21
+THROUGHPUT_RESOLUTION = 0.05
+ROUNDS = 16
+ROUND_SECONDS = 0.04
 TASKS = 50
 BATCHES = 200
 WATCHED_FILES = 6
 """Three locks, a log segment and two snapshots."""
+
+Row = tuple[str, str, str, Verdict]
+"""What was measured, the result, its limit and the verdict."""
 
 FIRST_CALL = """
 import sys, time
@@ -71,50 +79,79 @@ def idle_cost(pid: int) -> tuple[float, float]:
     return int(resident[0]) / 1024, percent
 
 
-def blocking_rate(endpoint: str, call: Callable[[sync.Client], object]) -> float:
+def blocking_rate(call: Callable[[], object]) -> float:
     """Return the calls per second of one thread."""
-    with sync.Client(endpoint, timeout=60) as kv:
-        call(kv)
-        began = time.perf_counter()
-        calls = 0
-        while (elapsed := time.perf_counter() - began) < ROUND_SECONDS:
-            call(kv)
-            calls += 1
+    call()
+    began = time.perf_counter()
+    calls = 0
+    while (elapsed := time.perf_counter() - began) < ROUND_SECONDS or not calls:
+        call()
+        calls += 1
     return calls / elapsed
 
 
-async def concurrent_put_rate(endpoint: str) -> float:
+async def concurrent_put_rate(kv: Client) -> float:
     """Return the puts per second of many tasks."""
 
     async def put_until(deadline: float) -> int:
         calls = 0
-        while time.perf_counter() < deadline:
+        while time.perf_counter() < deadline or not calls:
             await kv.put("key", "value")
             calls += 1
         return calls
 
-    async with Client(endpoint, timeout=60) as kv:
-        await kv.get("key")
-        began = time.perf_counter()
-        calls = await asyncio.gather(*(put_until(began + ROUND_SECONDS) for _ in range(TASKS)))
-        return sum(calls) / (time.perf_counter() - began)
+    await kv.get("key")
+    began = time.perf_counter()
+    calls = await asyncio.gather(*(put_until(began + ROUND_SECONDS) for _ in range(TASKS)))
+    return sum(calls) / (time.perf_counter() - began)
 
 
-LOADS: dict[str, Callable[[str], float]] = {
-    "blocking get": lambda endpoint: blocking_rate(endpoint, lambda kv: kv.get("key")),
-    "blocking put": lambda endpoint: blocking_rate(endpoint, lambda kv: kv.put("key", "value")),
-    f"put, {TASKS} tasks": lambda endpoint: asyncio.run(concurrent_put_rate(endpoint)),
-}
+@contextmanager
+def loads(endpoint: str) -> Iterator[dict[str, Callable[[], float]]]:
+    """Connect to a server, and yield a function for each load that returns its rate in one round."""
+    with sync.Client(endpoint, timeout=60) as blocking, asyncio.Runner() as runner:
+        blocking.put("key", "value")
+        kv = Client(endpoint, timeout=60)
+        try:
+            yield {
+                "blocking get": partial(blocking_rate, partial(blocking.get, "key")),
+                "blocking put": partial(blocking_rate, partial(blocking.put, "key", "value")),
+                f"put, {TASKS} tasks": lambda: runner.run(concurrent_put_rate(kv)),
+            }
+        finally:
+            runner.run(kv.close())
 
 
-def throughput_ratio(load: Callable[[str], float], embedded: str, tcp: str) -> float:
-    """Return the median ratio of rounds that alternate between the two servers."""
-    ratios = []
-    for number in range(ROUNDS):
-        order = (embedded, tcp) if number % 2 else (tcp, embedded)
-        rates = {endpoint: load(endpoint) for endpoint in order}
-        ratios.append(rates[embedded] / rates[tcp])
-    return median(ratios)
+@contextmanager
+def servers() -> Iterator[tuple[Path, str]]:
+    """Yield the directory for a new embedded server, and the endpoint of a new server on loopback TCP."""
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name).resolve()
+        try:
+            with NodeProcess(data_dir=folder / "tcp") as node:
+                yield folder / "data", node.endpoint
+        finally:
+            end_servers(folder / "data")
+
+
+def throughput_ratios() -> dict[str, float]:
+    """Return each load's median ratio over rounds that alternate between two new servers."""
+    with servers() as (data_dir, endpoint), loads(f"embedded:{data_dir}") as embedded, loads(endpoint) as tcp:
+        return {
+            name: median(ours / theirs for ours, theirs in alternate(embedded[name], tcp[name], ROUNDS)) for name in tcp
+        }
+
+
+def throughput_rows() -> list[Row]:
+    """Compare the throughput. Rounds on the same two processes are not independent, so they make one sample."""
+    samples = [throughput_ratios() for _ in range(SERVER_PAIRS)]
+    mean = median_interval([geometric_mean(ratios.values()) for ratios in samples])
+    verdict = mean.at_least(1.0, THROUGHPUT_RESOLUTION)
+    rows: list[Row] = [("throughput against loopback TCP, geometric mean", f"{mean:.2f}", "at least 1.0", verdict)]
+    for name in samples[0]:
+        ratio = median_interval([ratios[name] for ratios in samples])
+        rows.append((f"throughput: {name}", f"{ratio:.2f}", "", Verdict.MET))
+    return rows
 
 
 def file_check_seconds(folder: Path) -> float:
@@ -142,35 +179,26 @@ def main() -> int:
     """Print the table; return the exit code."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name).resolve()
-        data_dir = folder / "data"
-        embedded = f"embedded:{data_dir}"
         check = file_check_seconds(folder)
-        cold = median(cold_seconds(folder / f"cold-{number}") for number in range(STARTS))
-        try:
-            with NodeProcess(data_dir=folder / "tcp") as node, sync.Client(embedded, timeout=60) as user:
-                user.put("key", "value")
-                mebibytes, percent = idle_cost(server_pid(data_dir))
-                extra = median(
-                    first_call_seconds(embedded) - first_call_seconds(node.endpoint) for _ in range(CONNECTS)
-                )
-                ratios = {name: throughput_ratio(load, embedded, node.endpoint) for name, load in LOADS.items()}
-        finally:
-            end_servers(data_dir)
+        cold = median_interval([cold_seconds(folder / f"cold-{number}") for number in range(STARTS)])
+    with servers() as (data_dir, tcp), sync.Client(embedded := f"embedded:{data_dir}", timeout=60) as user:
+        user.put("key", "value")
+        mebibytes, percent = idle_cost(server_pid(data_dir))
+        pairs = alternate(partial(first_call_seconds, embedded), partial(first_call_seconds, tcp), CONNECTS)
+    extra = median_interval([1000 * (ours - theirs) for ours, theirs in pairs])
 
-    mean = geometric_mean(ratios.values())
-    rows = [
-        ("first call, server not running", f"{cold:.2f} s", "at most 1.5 s", cold <= 1.5),
-        ("first call, server running, beyond TCP", f"{1000 * extra:.1f} ms", "at most 20 ms", extra <= 0.02),
-        ("idle server, memory", f"{mebibytes:.1f} MiB", "at most 60 MiB", mebibytes <= 60),
-        ("idle server, share of a core", f"{percent:.2f} %", "at most 1 %", percent <= 1),
-        ("check of the files, CPU time per WAL batch", f"{1e6 * check:.0f} µs", "", True),
-        ("throughput against loopback TCP, geometric mean", f"{mean:.2f}", "at least 1.0", mean >= 1),
-        *((f"throughput: {name}", f"{ratio:.2f}", "", True) for name, ratio in ratios.items()),
+    rows: list[Row] = [
+        ("first call, server not running", f"{cold:.2f} s", "at most 1.5 s", cold.at_most(1.5)),
+        ("first call, server running, beyond TCP", f"{extra:.1f} ms", "at most 20 ms", extra.at_most(20)),
+        ("idle server, memory", f"{mebibytes:.1f} MiB", "at most 60 MiB", Verdict.of(mebibytes <= 60)),
+        ("idle server, share of a core", f"{percent:.2f} %", "at most 1 %", Verdict.of(percent <= 1)),
+        ("check of the files, CPU time per WAL batch", f"{1e6 * check:.0f} µs", "", Verdict.MET),
+        *throughput_rows(),
     ]
-    print(f"| on {os.cpu_count()} cores | measured | limit |\n|---|--:|--:|")
-    for what, measured, limit, is_met in rows:
-        print(f"| {what} | {measured} | {limit}{'' if is_met else ' (missed)'} |")
-    return 0 if all(is_met for *_, is_met in rows) else 1
+    print(f"| on {os.cpu_count()} cores | measured ({CONFIDENCE:.0%} interval) | limit |\n|---|--:|--:|")
+    for what, measured, limit, verdict in rows:
+        print(f"| {what} | {measured} | {limit}{'' if verdict is Verdict.MET else f' ({verdict})'} |")
+    return 0 if all(verdict is Verdict.MET for *_, verdict in rows) else 1
 
 
 if __name__ == "__main__":

@@ -9,20 +9,22 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 from pydantic import BaseModel
 
 import recipes
 from recipes import sync
-from recipes.testing import EmbeddedNode
+from tests.bench.paired import Verdict, alternate, median_interval
+from tests.support.processes import NodeProcess
 
 BLOCKING_RATIO_MAX = 2.0
 BUSY_RATIO_MAX = 1.25
-"""A busy thread must not slow the median read; this much is noise."""
+"""A busy thread must not slow the median read. One that releases the GIL would wait for milliseconds."""
 
-ROUNDS = 7
-ROUND_SECONDS = 0.1
+ROUNDS = 60
+ROUND_SECONDS = 0.02
 BATCH = 20
 """Reads per sample, so that reading the clock does not dominate it."""
 
@@ -67,19 +69,28 @@ def declare_reads(svc: Any) -> dict[str, Callable[[], object]]:
     return {"settings.current": lambda: settings.current, "view.pick()": view.pick}
 
 
+def beside_busy_thread(read: Callable[[], object]) -> float:
+    """Like :func:`median_microseconds`, while another thread competes for the GIL."""
+    with busy_thread():
+        return median_microseconds(read)
+
+
 def compare(name: str, async_read: Callable[[], object], blocking_read: Callable[[], object]) -> bool:
-    """Print the fastest rounds of one read, and return whether it meets the targets."""
-    rounds = []
-    for _ in range(ROUNDS):
-        idle = (median_microseconds(async_read), median_microseconds(blocking_read))
-        with busy_thread():
-            rounds.append((*idle, median_microseconds(blocking_read)))
-    base, blocking, busy = map(min, zip(*rounds, strict=True))
-    print(
-        f"{name}: async {base:.2f} microseconds; blocking {blocking:.2f} ({blocking / base:.2f} times, "
-        f"target: {BLOCKING_RATIO_MAX:g}); beside a busy thread {busy:.2f} ({busy / blocking:.2f} times)"
-    )
-    return blocking <= base * BLOCKING_RATIO_MAX and busy <= blocking * BUSY_RATIO_MAX
+    """Print the ratios of one read, and return whether their whole confidence intervals meet the targets."""
+    blocking = partial(median_microseconds, blocking_read)
+    checks = [
+        ("blocking against async", blocking, partial(median_microseconds, async_read), BLOCKING_RATIO_MAX),
+        ("beside a busy thread", partial(beside_busy_thread, blocking_read), blocking, BUSY_RATIO_MAX),
+    ]
+    is_met = True
+    for what, subject, baseline, limit in checks:
+        pairs = alternate(subject, baseline, ROUNDS)
+        ratio = median_interval([ours / theirs for ours, theirs in pairs])
+        verdict = ratio.at_most(limit)
+        microseconds = statistics.median(ours for ours, _ in pairs)
+        print(f"{name}, {what}: {microseconds:.2f} microseconds, {ratio:.2f} times; at most {limit:g}: {verdict}")
+        is_met &= verdict is Verdict.MET
+    return is_met
 
 
 async def measure(endpoint: str) -> bool:
@@ -97,5 +108,5 @@ async def measure(endpoint: str) -> bool:
 
 
 if __name__ == "__main__":
-    with EmbeddedNode() as node:
+    with NodeProcess() as node:  # A server in this process would compete for the GIL.
         sys.exit(0 if asyncio.run(measure(node.endpoint)) else 1)

@@ -10,14 +10,12 @@ from dataclasses import dataclass, field
 from typing import Generic, NamedTuple
 
 from recipes.config._bases import Base, sources
+from recipes.config._user_code import is_quick
 from recipes.config.binding import Binding, Model, ParsedDocument
 from recipes.config.document import Raw
 from recipes.config.editing import is_about
 from recipes.config.schema import ScalarNotes
 from recipes.errors import ConfigInvalidError
-
-INLINE_BYTES_MAX = 4096
-"""A larger document could keep the event loop, which also renews leases, busy for more than a few milliseconds."""
 
 
 class Candidate(NamedTuple):
@@ -95,10 +93,10 @@ class Loader(Generic[Model]):
         self._has_schemas = False  # The first load generates the model's schemas, which runs the application's hooks.
 
     def may_block(self, raws: Sequence[Raw]) -> bool:
-        """Return whether :meth:`load` may run the application's code or take long, as even a short YAML text can."""
-        if not self._has_schemas or self.bases or self.binding.format == "yaml" or self.binding.runs_user_code:
+        """Return whether :meth:`load` may run the application's code or take long."""
+        if not self._has_schemas or self.bases or self.binding.runs_user_code:
             return True
-        return sum(map(len, (*raws[0], *raws[0].values()))) > INLINE_BYTES_MAX
+        return not is_quick(raws[0].values(), self.binding.format)
 
     def load(self, raws: Sequence[Raw]) -> LoadedConfig[Model] | Invalid:
         """Return the configuration that one stored version of each layer results in."""

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass
 from enum import Enum
 from typing import Annotated, Any, Self
 
 import pytest
-from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, create_model
+from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, create_model, model_serializer
 
-from recipes.config._reading.loader import INLINE_BYTES_MAX, LoadedConfig, Loader
+from recipes import sync
+from recipes.config._reading.loader import LoadedConfig, Loader
+from recipes.config._user_code import INLINE_BYTES_MAX
 from recipes.config.binding import Binding
+from recipes.testing import EmbeddedNode
 
 Checked = Annotated[str, AfterValidator(str.strip)]
 EMPTY = [{b"": b"{}"}]
@@ -76,6 +80,20 @@ def test_model_that_only_declares_types_does_not_block(kind: Any) -> None:
 )
 def test_code_of_the_application_at_any_depth_may_block(kind: Any) -> None:
     assert used_loader(kind).may_block(EMPTY)
+
+
+def test_blocking_update_runs_the_serializer_of_a_value_on_a_pooled_thread(node: EmbeddedNode) -> None:
+    threads = set()
+
+    class Size(BaseModel):
+        @model_serializer
+        def dump(self) -> int:
+            threads.add(threading.current_thread().name)
+            return 8
+
+    with sync.Client(node.endpoint) as kv:
+        sync.ConfigStore(kv, "serialized").update({"debug": True, "size": Size()})
+    assert threads == {"recipes-callbacks"}
 
 
 def test_large_document_and_yaml_may_block() -> None:

@@ -1,0 +1,28 @@
+"""The work for one change of a setting stays within its limits."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from recipes.testing import EmbeddedNode
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the event loops of other systems make other calls")
+def test_readers_and_updates_stay_within_their_counts() -> None:
+    # It needs a new process, because log handlers, tracing and the threads of other tests would add calls.
+    adds_calls = ("PYTHONASYNCIODEBUG", "PYTHONDEVMODE", "COVERAGE_", "COV_CORE_")
+    with EmbeddedNode() as node:
+        result = subprocess.run(
+            [sys.executable, "-m", "tests.bench.calls", "--endpoint", node.endpoint],
+            cwd=Path(__file__).parents[2],
+            env={name: value for name, value in os.environ.items() if not name.startswith(adds_calls)},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+    assert result.returncode == 0, result.stdout + result.stderr
