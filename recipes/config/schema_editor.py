@@ -67,7 +67,8 @@ class SchemaEditor:
             named = {path: for_tree(value, rules_at(schema, path)) for path, value in named.items()}
         self._check_bases(stored, named)
         plain = assign(stored, named, partial(self._default_of, stored))
-        self._reject(misspelled(plain, self._without_aliases(plain, named), schema), plain)
+        if misspelled(plain, named, schema):  # Some of these may be aliases.
+            self._reject(misspelled(plain, self._without_aliases(plain, named), schema), plain)
         self._check_aliases(stored, [path[:-1] for path in named])
         self._check_result(stored, plain, named)
         self._reject(lost_nulls(named, schema, self.format), plain)
@@ -169,9 +170,10 @@ class SchemaEditor:
         return plain
 
     def _check_result(self, stored: Json, plain: Json, named: Collection[Path]) -> None:
-        known = self._problems(stored)
-        names = [".".join(path) for path in named]
-        self._reject([error for error in self._problems(plain) if error not in known or is_about(error, names)], plain)
+        if errors := self._problems(plain):
+            known = self._problems(stored)
+            names = [".".join(path) for path in named]
+            self._reject([error for error in errors if error not in known or is_about(error, names)], plain)
         if self.format is None and self.check:
             self._check_emptied_groups(stored, nest(flatten(plain)), named)
 

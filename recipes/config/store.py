@@ -9,7 +9,6 @@ See :mod:`recipes.config` for the key layout.
 
 from __future__ import annotations
 
-import asyncio
 import json
 import secrets
 import time
@@ -17,7 +16,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import cache, partial
+from functools import partial
 from typing import NamedTuple
 
 from kvserver.system.textfile import decode_text
@@ -33,8 +32,9 @@ from recipes.config._editing.layer_effects import Edit, describe_layer_effects
 from recipes.config._editing.model_editor import ModelEditor
 from recipes.config._editing.recovery import differences
 from recipes.config._editing.yaml_aliases import describe_detached
-from recipes.config._field_aliases import with_main_names
+from recipes.config._field_aliases import has_aliases, with_main_names
 from recipes.config._related import Related, read_related
+from recipes.config._user_code import is_quick
 from recipes.config.binding import Binding, raw_of
 from recipes.config.document import Path, Raw, flatten, nest, read_document, write_document
 from recipes.config.editing import assignments
@@ -46,7 +46,6 @@ from recipes.config.rollout import SAME_TXN, Audience, StagedRelease, describe_b
 from recipes.config.schema import problems
 from recipes.config.schema_editor import SchemaEditor
 from recipes.config.schema_generator import is_settings
-from recipes.config.secret_fields import secret_paths
 from recipes.config.status import ReaderStatus, commonly_kept, describe_blocked
 from recipes.config.syntax import blank_fields, with_key_style
 from recipes.errors import ClientError, ConfigConflictError, ConfigInvalidError
@@ -80,6 +79,7 @@ class FieldUpdate(NamedTuple):
         edit_canary: Edits the canary document.
         is_checked: Whether to refuse a change that every process would reject.
         related: The other layers, if the editor has read them.
+        runs_user_code: Whether an edit may call the application's validators or serializers.
     """
 
     paths: Callable[[Json], Collection[Path]]
@@ -87,6 +87,7 @@ class FieldUpdate(NamedTuple):
     edit_canary: Callable[[Json], Json]
     is_checked: bool = True
     related: Related | None = None
+    runs_user_code: bool = True
 
 
 class Basis(NamedTuple):
@@ -181,15 +182,19 @@ class ConfigStore(ConfigReader):
         editor = self._editor(related, check)
         assignments(changes, editor.schema)  # a malformed name is a ValueError, whatever is stored
         edit = partial(editor.set, changes)
-        update = FieldUpdate(partial(editor.paths, changes), edit, edit, check, related)
+        has_objects = not {str, int, float, bool, type(None)}.issuperset(map(type, changes.values()))
+        update = FieldUpdate(partial(editor.paths, changes), edit, edit, check, related, runs_user_code=has_objects)
         return await self._update(basis, update, why or f"set {', '.join(changes)}", who, timeout)
 
     async def _read_basis(self, timeout: float | timedelta | None) -> Basis:
         any_under = partial(self._if_permitted, keys_only=True, limit=1, timeout=timeout)
-        head, reports = await asyncio.gather(self._read(timeout), any_under(refusals_prefix(self.key)))
+        head = await self._read(timeout, with_reports=True)
+        has_reports = head.has_reports
         if not head.items:  # a process that rejects a deletion says so only in its record
-            reports = await any_under(readers_prefix(self.key))
-        return Basis(head, await self._readers(head, timeout) if reports else [])
+            has_reports = bool(await any_under(readers_prefix(self.key)))
+        elif has_reports is None:
+            has_reports = bool(await any_under(refusals_prefix(self.key)))
+        return Basis(head, await self._readers(head, timeout) if has_reports else [])
 
     async def _related(self, head: Head, timeout: float | timedelta | None) -> Related:
         return await read_related(self, head.schema, timeout)
@@ -202,7 +207,8 @@ class ConfigStore(ConfigReader):
     def _layer_effects(self, head: Head, related: Related, document: str, named: Collection[Path] = ()) -> list[str]:
         """Return warnings about what the other layers make of a new document."""
         blank = blank_fields(document) if self._format == "yaml" and not named else []
-        if not (related.own.weaker or related.dependents or blank or named):
+        may_be_shadowed = bool(named) and has_aliases(related.own.schema)
+        if not (related.own.weaker or related.dependents or blank or may_be_shadowed):
             return []
         before: Json = None
         with suppress(ValueError):  # Every value is new if the stored version cannot be parsed.
@@ -226,19 +232,24 @@ class ConfigStore(ConfigReader):
         self, basis: Basis, update: FieldUpdate, why: str, who: str | None, timeout: float | timedelta | None
     ) -> int:
         """Edit the active document and the canary rollout with compare-and-swap."""
-        warn_once = cache(self._warn)
+        warned: set[str] = set()
         conflicts = Retry(logger, f"update of {self.key}", max_backoff=UPDATE_BACKOFF_SECONDS_MAX)
         related = update.related or await self._related(basis.head, timeout)
+        is_layered = bool(related.own.weaker or related.dependents)
+        may_affect_others = is_layered or self._format == "yaml" or has_aliases(related.own.schema)
         for _ in range(UPDATE_ATTEMPTS_MAX):
             head = basis.head
             await self._learn_secrets_at(head, timeout)
-            named = self._named(head, update)
+            # Finding the named fields takes another parse, and only warnings and a recovery need them.
+            named = self._named(head, update) if may_affect_others or basis.readers else ()
             kept, warnings = await self._starting_point(basis, named, update.is_checked, timeout)
             parse = partial(self._stored, head, kept)
-            document, is_changed = await call_user_code(self._edited, self.key, parse, update.edit)
+            is_small = kept is None and not is_layered and is_quick([one.value for one in head.items], self._format)
+            edit = partial(self._edited, self.key, parse, update.edit)
+            document, is_changed = edit() if is_small and not update.runs_user_code else await call_user_code(edit)
             entry = self._entry(Action.PUBLISH, document, 0, why, who, head)
             known = () if head.latest is None else head.latest.secrets  # other versions of the model may have more
-            entry = replace(entry, secrets=tuple(sorted({*entry.secrets, *known})))
+            entry = _with_secrets(entry, sorted({*entry.secrets, *known}))
             operations = self._writes(self._raw(document), head)
             if (staged := head.staged) is not None:
                 parse = partial(read_document, staged.document, self._format or "json")
@@ -253,7 +264,9 @@ class ConfigStore(ConfigReader):
                 warnings += self._side_effects(head, kept, named)
             warnings += self._layer_effects(head, related, document, named)
             for warning in warnings:
-                warn_once(warning)
+                if warning not in warned:
+                    warned.add(warning)
+                    self._warn(warning)
             if not is_needed:
                 return head.version
             when = (self._unchanged(head.version), ModRevision(self._staged) == head.staged_version)
@@ -281,8 +294,10 @@ class ConfigStore(ConfigReader):
         Raises:
             ConfigInvalidError: Every process would reject the result, and the recovery would discard other changes.
         """
-        names = [".".join(path) for path in named]
         head, readers = basis
+        if not readers:
+            return None, []
+        names = [".".join(path) for path in named]
         blocked = [warning] if (warning := describe_blocked(readers, names)) else []
         kept = await self._used_instead(head, readers, names, timeout) if named else None
         if kept is None:
@@ -318,9 +333,11 @@ class ConfigStore(ConfigReader):
 
     def _side_effects(self, head: Head, kept: ConfigVersion | None, named: Collection[Path]) -> list[str]:
         """Return warnings about what an edit does besides changing its fields."""
-        documents = [self._unrecorded(head).document] if kept is None and head.items else []
-        documents += [one.document for one in (kept, head.staged) if one is not None]
-        warnings = [describe_detached(document, named) for document in documents if self._format == "yaml"]
+        warnings = []
+        if self._format == "yaml":
+            documents = [self._unrecorded(head).document] if kept is None and head.items else []
+            documents += [one.document for one in (kept, head.staged) if one is not None]
+            warnings = [describe_detached(document, named) for document in documents]
         if head.staged is not None:
             warnings.append(f"a canary rollout is running ({head.staged.audience}); its version gets this change too")
         return [warning for warning in warnings if warning]
@@ -366,10 +383,13 @@ class ConfigStore(ConfigReader):
             message = f"{name} cannot be parsed ({error}): publish a whole document, or roll back"
             raise ConfigInvalidError(message, reason=str(error)) from None
         try:
-            document = write_document(with_key_style(edit(stored), stored), format)
+            edited = with_key_style(edit(stored), stored) if format == "yaml" else edit(stored)
+            document = write_document(edited, format)
         except (ValueError, ConfigInvalidError) as error:
             reason = error.reason if isinstance(error, ConfigInvalidError) else str(error)
             raise ConfigInvalidError(f"{name} was not updated: {reason}", reason=reason) from None
+        if format == "json":  # Without indentation, the encoder is many times faster.
+            return document, stored is None or json.dumps(edited) != json.dumps(stored)
         return document, stored is None or document != write_document(stored, format)
 
     async def rollback(
@@ -448,8 +468,7 @@ class ConfigStore(ConfigReader):
         timeout: float | timedelta | None,
     ) -> int | None:
         # The entry outlives the schema, which can be deleted or replaced.
-        declared = secret_paths(head.schema)
-        entry = replace(entry, secrets=tuple(dict.fromkeys((*entry.secrets, *declared))))
+        entry = _with_secrets(entry, dict.fromkeys((*entry.secrets, *head.declared_secrets)))
         await self._learn_secrets_at(head, timeout)
         summary = head.history.next_summary(self._redactor.paths, len(head.surplus))
         marker = f"{self._history}{time.time_ns() // 1_000_000:013d}-{secrets.token_hex(6)}"
@@ -630,3 +649,8 @@ class ConfigStore(ConfigReader):
         if head.staged is None:
             raise LookupError(f"{self.key} has no canary rollout")
         return head, head.staged
+
+
+def _with_secrets(entry: ConfigVersion, paths: Collection[Path]) -> ConfigVersion:
+    wanted = tuple(paths)
+    return entry if wanted == entry.secrets else replace(entry, secrets=wanted)
