@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import Protocol
+from operator import itemgetter
+from typing import Any, Protocol
 
 from recipes._core import function_monitor
 from recipes._core.problems import ProblemReporter
@@ -42,12 +43,27 @@ class Call(Protocol):
     def way_out(self) -> str: ...
 
 
-class LongCalls:
-    """Follows the calls of one handler, on its event loop. They share one timer, and an idle handler has none."""
+def overdue_problem(client: Client, logger: logging.Logger, subject: str) -> ProblemReporter:
+    """Return the reporter for the overdue calls of one handler."""
+    return ProblemReporter(client, logger, "handler_overdue", subject)
 
-    def __init__(self, client: Client, logger: logging.Logger, subject: str) -> None:
-        self._problem = ProblemReporter(client, logger, "handler_overdue", subject)
-        self._calls: dict[Call, bool] = {}  # oldest first, with whether each has become long
+
+class LongCalls:
+    """Checks the running calls of one handler, on its event loop. They share one timer, and an idle handler has none.
+
+    Args:
+        problem: Reports the oldest overdue call.
+        running: The set that the handler's lane maintains. Other threads add to it.
+
+    Attributes:
+        awaits_start: Whether the next call has to report :meth:`started`. Those of a busy, fast handler need not.
+    """
+
+    def __init__(self, problem: ProblemReporter, running: set[Any]) -> None:
+        self.awaits_start = True
+        self._problem = problem
+        self._running: set[Call] = running
+        self._long: set[Call] = set()
         self._successes = 0
         self._expects_long_call = False
         self._longest_seconds = 0.0
@@ -55,24 +71,30 @@ class LongCalls:
         self._timer: asyncio.TimerHandle | None = None
 
     def started(self, call: Call) -> None:
-        """Follow a call until :meth:`ended`."""
-        self._calls[call] = self._expects_long_call
+        """Resume the checks. A call that follows a long one counts as long from its start."""
+        self.awaits_start = False
         if self._expects_long_call:  # otherwise a slow consumer group would look stalled until the next check
             self._expects_long_call = False
+            self._long.add(call)
             call.became_long(0.0, call.timeout or self._allowed_seconds())
         if self._timer is None:
             self._start_timer()
 
-    def succeeded(self, seconds: float) -> None:
-        """Learn the duration of a successful call."""
-        self._successes += 1
-        self._expects_long_call = seconds >= function_monitor.HUNG_SECONDS / CHECKS
-        if seconds > self._longest_seconds:  # This runs for every message, and max() costs more.
-            self._longest_seconds = seconds
+    def ended(self, call: Call, seconds: float | None) -> None:
+        """Note the end of a call. If the problem names it, the problem ends or moves on to the next overdue call.
 
-    def ended(self, call: Call) -> None:
-        """Forget a call. If the problem names it, the problem ends or moves on to the next overdue call."""
-        self._calls.pop(call, None)
+        Args:
+            seconds: Its duration, or None if it did not succeed.
+        """
+        if seconds is not None:
+            self._successes += 1
+            self._expects_long_call = seconds >= function_monitor.HUNG_SECONDS / CHECKS
+            if self._expects_long_call:
+                self.awaits_start = True
+            if seconds > self._longest_seconds:  # This runs for every message, and max() costs more.
+                self._longest_seconds = seconds
+        if call in self._long:
+            self._long.remove(call)
         if call is self._reported:
             self._check()
 
@@ -80,17 +102,19 @@ class LongCalls:
         """End the timer and the problem."""
         if self._timer is not None:
             self._timer.cancel()
-        self._calls.clear()
+        self._reported = None
         self._problem.discard()
 
     def _start_timer(self) -> None:
         self._timer = start_later(function_monitor.HUNG_SECONDS / CHECKS, self._on_timer)
 
     def _on_timer(self) -> None:
-        self._timer = None
-        if self._calls:
+        if self._running:
             self._start_timer()
             self._check()
+        else:
+            self._timer = None
+            self.awaits_start = True
 
     def _allowed_seconds(self) -> float:
         least = function_monitor.HUNG_SECONDS if self._successes >= KNOWN_CALLS else UNKNOWN_HANDLER_SECONDS
@@ -99,12 +123,11 @@ class LongCalls:
     def _check(self) -> None:
         allowed = self._allowed_seconds()
         overdue = None
-        for call, is_long in self._calls.items():
-            if (since := call.running_since) is None:
-                continue
+        calls = [(call, since) for call in self._running.copy() if (since := call.running_since) is not None]
+        for call, since in sorted(calls, key=itemgetter(1)):
             seconds = now() - since
-            if not is_long and seconds >= function_monitor.HUNG_SECONDS / CHECKS:
-                self._calls[call] = True
+            if call not in self._long and seconds >= function_monitor.HUNG_SECONDS / CHECKS:
+                self._long.add(call)
                 call.became_long(seconds, call.timeout or allowed)
             if overdue is None and call.timeout is None and seconds >= allowed:
                 overdue = call

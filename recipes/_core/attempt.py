@@ -173,13 +173,14 @@ class Attempt(Generic[T]):
             self._watch_duration()
 
     def _watch_duration(self) -> None:
-        if self._runner.long_calls is not None:
-            self._runner.long_calls.started(self)
-        self._start_timeout()
-
-    def _start_timeout(self) -> None:
+        long_calls = self._runner.long_calls
+        if long_calls is not None and long_calls.awaits_start:
+            long_calls.started(self)
         if self._handler.timeout is not None:
-            self._after(self._handler.timeout, self._time_out)
+            self._start_timeout(self._handler.timeout)
+
+    def _start_timeout(self, seconds: float) -> None:
+        self._after(seconds, self._time_out)
 
     def _begin(self) -> None:
         """Pass the point after which the attempt counts. Reading ``lost`` also checks the lease's deadline."""
@@ -282,7 +283,9 @@ class Attempt(Generic[T]):
 
     @property
     def running_since(self) -> float | None:
-        """When the function began, on the monotonic clock, or None if it has not."""
+        """When the function began, on the monotonic clock, or None if it has not or the attempt has ended."""
+        if self._has_ended:
+            return None
         return self._began_at or None
 
     @property
@@ -358,9 +361,8 @@ class Attempt(Generic[T]):
         failure = self._failure(error)
         self._has_ended = True
         if (long_calls := self._runner.long_calls) is not None:
-            if failure is None and self._signal.has_begun:
-                long_calls.succeeded(now() - self._began_at)
-            long_calls.ended(self)
+            has_succeeded = failure is None and self._signal.has_begun
+            long_calls.ended(self, now() - self._began_at if has_succeeded else None)
         self._leave_task()
         while self._clean_ups:
             self._clean_ups.pop()()

@@ -18,6 +18,7 @@ from recipes._core._long_calls import LongCalls
 from recipes._core.crash_isolation import Suspicion, process_isolation
 from recipes._core.dispatcher import Dispatched, Dispatcher, Lane
 from recipes._core.prefetch_policy import PrefetchPolicy
+from recipes._core.problems import ProblemReporter
 from recipes._core.stop_signal import StopReason
 from recipes._core.telemetry import AttemptTrace
 from recipes._core.threads import current_activity
@@ -44,7 +45,7 @@ class Runner(Generic[A]):
 
     Attributes:
         changed: Set when the lane may want something else.
-        long_calls: Reports the calls that run for unusually long. The drain closes it.
+        long_calls: Reports the calls that run for unusually long to ``overdue``. The drain closes it.
         context: What each attempt's context is a copy of.
         recipe: The recipe whose logger gets the records.
         allows_followers: Whether a thread may call the next prefetched job itself. A span has to begin on the loop, and
@@ -57,7 +58,7 @@ class Runner(Generic[A]):
         concurrency: int,
         policy: PrefetchPolicy | None = None,
         *,
-        long_calls: LongCalls | None = None,
+        overdue: ProblemReporter | None = None,
         recipe: str = "",
     ) -> None:
         task = asyncio.current_task()
@@ -65,7 +66,7 @@ class Runner(Generic[A]):
         policy = policy or PrefetchPolicy(0, concurrency, max_tries=1)
         self.isolation = process_isolation()
         self.lane: Lane[A] = Lane(dispatcher, self.isolation, self, concurrency, policy)
-        self.long_calls = long_calls
+        self.long_calls = None if overdue is None else LongCalls(overdue, self.lane.running)
         self.loop = asyncio.get_running_loop()
         self.changed = asyncio.Event()
         self.context = copy_context()

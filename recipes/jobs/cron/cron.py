@@ -35,7 +35,7 @@ from recipes._base.arguments import TimeLimit, default_owner, duration, in_secon
 from recipes._base.lifecycle import Reader, any_thread, first_of, optionally_awaited
 from recipes._base.loggers import get_logger
 from recipes._base.time_zones import standard_zone
-from recipes._core._long_calls import LongCalls
+from recipes._core._long_calls import overdue_problem
 from recipes._core.attempt import Handler
 from recipes._core.crash_isolation import Suspicion
 from recipes._core.handler_runner import Stoppable
@@ -277,8 +277,8 @@ class Cron(Reader):
         list_name = digest(duties)
         prefix = workers_prefix(self.name, list_name)
         workers = WorkerList(self._client, prefix, self._ttl, host, what=f"job {self.name!r}", fields=self._fields)
-        long_calls = LongCalls(self._client, logger, f"cron job {self.name!r}")
-        async with HandlerWorker(overlap, host, list_name, workers, start, long_calls) as worker:
+        overdue = overdue_problem(self._client, logger, f"cron job {self.name!r}")
+        async with HandlerWorker(overlap, host, list_name, workers, start, overdue) as worker:
             try:
                 await self._claim_runs(worker)
                 if finishes_runs:

@@ -10,10 +10,10 @@ from types import TracebackType
 from typing import Any, Literal, Self, TypeAlias
 
 from recipes._base.lifecycle import first_of, start_detached
-from recipes._core._long_calls import LongCalls
 from recipes._core.crash_isolation import Suspicion
 from recipes._core.handler_runner import Runner
 from recipes._core.host import Host
+from recipes._core.problems import ProblemReporter
 from recipes.jobs.cron.active_runs import Run
 from recipes.jobs.cron.job_declaration import ITERATORS
 from recipes.jobs.cron.worker_list import ON_DUTY, WorkerList
@@ -106,11 +106,11 @@ class HandlerWorker(Worker):
         list_name: str,
         workers: WorkerList,
         start: Callable[[Run, Suspicion], None],
-        long_calls: LongCalls | None = None,
+        overdue: ProblemReporter | None = None,
     ) -> None:
         super().__init__(overlap, host, list_name)
         self.changed = workers.changed
-        self.runner: Runner[Any] = Runner(host.dispatcher, RUNS_MAX, long_calls=long_calls, recipe="jobs")
+        self.runner: Runner[Any] = Runner(host.dispatcher, RUNS_MAX, overdue=overdue, recipe="jobs")
         self._start_run = start
         self._list = workers
         self._suspicion = Suspicion.NONE

@@ -70,8 +70,8 @@ class JobAttempt(Attempt[Job]):
         self.cancel(StopReason.LOST)
         return False
 
-    def _start_timeout(self) -> None:
-        super()._start_timeout()
+    def _watch_duration(self) -> None:
+        super()._watch_duration()
         if self.item._claimed.to_count == "after start":
             self._worker.acks.count(self.item, partial(self.claimer.counting, self.item._claimed))
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from kvserver.errors import Code
 from recipes._base.loggers import get_logger
-from recipes._core._long_calls import LongCalls
+from recipes._core._long_calls import overdue_problem
 from recipes._core.attempt import Handler
 from recipes._core.dispatcher import Dispatcher, Lane
 from recipes._core.handler_runner import Runner
@@ -73,8 +73,8 @@ class WorkerLoop:
     ) -> None:
         policy = PrefetchPolicy(prefetch, concurrency, consumers[0]._store.max_tries)
         self._client = consumers[0]._client
-        long_calls = LongCalls(self._client, logger, f"queue {consumers[-1]._store.name!r}")
-        self._runner: Runner[JobAttempt] = Runner(dispatcher, concurrency, policy, long_calls=long_calls, recipe="jobs")
+        overdue = overdue_problem(self._client, logger, f"queue {consumers[-1]._store.name!r}")
+        self._runner: Runner[JobAttempt] = Runner(dispatcher, concurrency, policy, overdue=overdue, recipe="jobs")
         self._lane = self._runner.lane
         self._sources = [Source(consumer, self._runner, self._withdraw) for consumer in consumers]
         self._acks = AckBatcher(self._client, self._runner.wake, self._withdraw)

@@ -39,6 +39,7 @@ class OverdueCall:
     """
 
     suspicion = Suspicion.NONE
+    running_since = None  # The check for long calls skips it, because it reports a problem of its own.
 
     def __init__(self, runner: Runner[Any], trace: AttemptTrace, timeout: float | None, *, is_alone: bool) -> None:
         self.trace = trace

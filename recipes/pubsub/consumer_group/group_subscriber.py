@@ -32,7 +32,7 @@ from typing import Any, Self, TypeVar
 from recipes._base.arguments import TimeLimit, duration, whole_number
 from recipes._base.lifecycle import Condition, Openable, first_of, start_detached, undone_by
 from recipes._base.loggers import get_logger
-from recipes._core._long_calls import LongCalls
+from recipes._core._long_calls import overdue_problem
 from recipes._core.attempt import Attempt, Handler
 from recipes._core.handler_runner import Runner, Stoppable
 from recipes._core.host import Host
@@ -280,8 +280,8 @@ class GroupSubscriber(_GroupAdmin, Openable):
 
     async def _consume(self, host: Host, next_attempt: NextAttempt, concurrency: int, drain: float) -> None:
         """Join the group if necessary, and start an attempt in each free slot. An idle member holds no slot."""
-        long_calls = LongCalls(self._client, logger, f"group {self.group!r} of topic {self._keys.name!r}")
-        runner: Runner[Attempt[Any]] = Runner(host.dispatcher, concurrency, long_calls=long_calls, recipe="pubsub")
+        overdue = overdue_problem(self._client, logger, f"group {self.group!r} of topic {self._keys.name!r}")
+        runner: Runner[Attempt[Any]] = Runner(host.dispatcher, concurrency, overdue=overdue, recipe="pubsub")
 
         def take() -> Attempt[Any] | None:
             return None if self._closed else next_attempt(self._ready, runner)

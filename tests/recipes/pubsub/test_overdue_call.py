@@ -76,12 +76,12 @@ def catalogue(kv, endpoint, namespace, monkeypatch):
     attempts = []
     start_timeout = attempt.Attempt._start_timeout
 
-    def postpone_timeout(self):
-        attempts.append(self)
+    def postpone_timeout(self, seconds):
+        attempts.append((self, seconds))
 
     monkeypatch.setattr(attempt.Attempt, "_start_timeout", postpone_timeout)
     monkeypatch.setattr(attempt, "UNWIND_SECONDS", 0)
-    application = Catalogue(kv, endpoint, namespace, on_stall=lambda: start_timeout(attempts[0]))
+    application = Catalogue(kv, endpoint, namespace, on_stall=lambda: start_timeout(*attempts[0]))
     yield application
     application.proceed.set()
 
