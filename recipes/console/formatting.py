@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from kvserver.system.textfile import readable as readable
-from recipes.inventory._alerts.quantities import count as count
-from recipes.inventory._alerts.quantities import length as length
-from recipes.inventory._alerts.quantities import many as many
-from recipes.inventory._alerts.quantities import size as size
+from recipes._base._quantities import count as count
+from recipes._base._quantities import length as length
+from recipes._base._quantities import many as many
+from recipes._base._quantities import size as size
 from recipes.inventory.timeline import Span
 
 

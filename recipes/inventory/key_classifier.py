@@ -10,6 +10,7 @@ import re
 from enum import Enum
 from typing import NamedTuple
 
+from recipes._base._quantities import many
 from recipes.config.keys import CONFIG_PATTERN
 from recipes.discovery.keys import SERVICE_PATTERNS, SERVICES
 from recipes.jobs.cron.keys import CRON_PATTERNS
@@ -44,7 +45,7 @@ class RecipeKind(Enum):
         >>> RecipeKind.SERVICE.counted(3)
         '3 services'
         """
-        return f"{number:,} {self.value[number != 1]}"
+        return many(number, *self.value)
 
 
 class KeyRole(NamedTuple):

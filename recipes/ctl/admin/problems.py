@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 
 from kvserver.system.textfile import readable
 from recipes._base._kvctl_command import kvctl_command
+from recipes._base._quantities import length, many
 from recipes.client.types import Json
 from recipes.ctl.admin.console import connection_of
 from recipes.ctl.core.application import connected, is_table_on_terminal, one_name, show
@@ -16,7 +17,6 @@ from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError
 from recipes.ctl.core.invocation import Invocation
 from recipes.inventory._alerts.cluster_alerts import NOT_CHECKED, Alert
 from recipes.inventory._alerts.diagnosis import diagnose
-from recipes.inventory._alerts.quantities import length, many
 from recipes.service.problem_record import ProcessProblem
 
 Record = dict[str, Json]

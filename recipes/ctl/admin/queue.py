@@ -6,9 +6,9 @@ from functools import partial
 
 from kvserver.system.textfile import readable
 from recipes._base._kvctl_command import kvctl_command
+from recipes._base._quantities import length, many, size
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.console.formatting import length, many, size
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, one_name, print_json, show

@@ -8,9 +8,9 @@ import time
 from datetime import UTC, datetime
 
 from kvserver.system.textfile import readable
+from recipes._base._quantities import length
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.console.formatting import length
 from recipes.console.values import brief
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import connected, print_json, show

@@ -8,9 +8,9 @@ from datetime import UTC, datetime
 from functools import partial
 
 from kvserver.system.textfile import readable
+from recipes._base._quantities import many
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.console.formatting import many
 from recipes.ctl.admin.deletion import run_delete
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core._past_time import is_calendar_time, parse_past_time

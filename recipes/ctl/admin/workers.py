@@ -6,8 +6,9 @@ import time
 from dataclasses import asdict
 from functools import cache
 
+from recipes._base._quantities import length
 from recipes.client.types import Json
-from recipes.console.formatting import handler_counts, length
+from recipes.console.formatting import handler_counts
 from recipes.ctl.admin.namespaces import listed
 from recipes.ctl.core.application import one_name, show
 from recipes.ctl.core.invocation import Invocation

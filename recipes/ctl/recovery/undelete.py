@@ -13,6 +13,7 @@ from kvserver.limits import LOCATED_REVISIONS_MAX
 from kvserver.proto.times_pb2 import Bracket
 from kvserver.system.bounded_input import read_line
 from recipes._base._kvctl_command import kvctl_command
+from recipes._base._quantities import many
 from recipes.client.client import Client
 from recipes.client.key_ranges import resolve
 from recipes.client.pagination import list_range
@@ -314,4 +315,4 @@ def _names(keys: Sequence[bytes]) -> str:
 
 
 def _keys(count: int) -> str:
-    return "1 key" if count == 1 else f"{count:,} keys"
+    return many(count, "key")

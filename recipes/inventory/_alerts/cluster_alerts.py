@@ -8,9 +8,9 @@ from typing import Literal
 
 from kvserver.proto.healing_pb2 import ReportResponse
 from kvserver.security.expiry import URGENT_DAYS, in_words
+from recipes._base._quantities import length, many, size
 from recipes.client.maintenance import MemberStatus
 from recipes.inventory._alerts.monitor import MemberAlarm, MemberState
-from recipes.inventory._alerts.quantities import length, many, size
 from recipes.inventory.space import SpaceReport
 from recipes.service.problem_record import ProcessProblem
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from recipes._base._kvctl_command import kvctl_command
-from recipes.inventory._alerts.quantities import length, many, size
+from recipes._base._quantities import length, many, size
 from recipes.inventory._alerts.queue_causes import Cause
 from recipes.inventory.group_state import NO_MEMBER, GroupState
 from recipes.inventory.growth import memberless_advice

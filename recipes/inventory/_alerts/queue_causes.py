@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from recipes.inventory._alerts.quantities import count, length, many
+from recipes._base._quantities import count, length, many
 from recipes.inventory.queue_state import BusySlots, QueueState
 from recipes.inventory.roster import Absence
 

@@ -8,13 +8,13 @@ from dataclasses import replace
 from functools import cache, partial
 
 from recipes._base._kvctl_command import kvctl_command
+from recipes._base._quantities import length, many
 from recipes._base.instance import Status
 from recipes._core._long_calls import UNKNOWN_HANDLER_SECONDS
 from recipes.config.reload_problems import rejected_key
 from recipes.inventory import growth, statistics
 from recipes.inventory._alerts.cluster_alerts import NOT_CHECKED, Alert
 from recipes.inventory._alerts.group_causes import group_cause
-from recipes.inventory._alerts.quantities import length, many
 from recipes.inventory._alerts.queue_causes import absence_advice, causes
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.cron_state import ALERT_SECONDS

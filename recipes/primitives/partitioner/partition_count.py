@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
+from recipes._base._quantities import many
 from recipes._base.loggers import get_logger
 from recipes._core.first_write import create_key
 from recipes._core.prefix_mirror import Mirror
@@ -77,14 +78,8 @@ class PartitionCount:
 
     def log_assignment(self, partitions: int, members: int) -> None:
         """Log that this member has stored a new assignment."""
-        self.logger.info(
-            "%s: assigned %s to %s", self.subject, _counted(partitions, self.unit), _counted(members, "member")
-        )
+        self.logger.info("%s: assigned %s to %s", self.subject, many(partitions, self.unit), many(members, "member"))
 
     async def monitor(self) -> None:
         """Run for as long as the member is registered. A fixed number needs no monitoring."""
         await asyncio.Event().wait()
-
-
-def _counted(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"

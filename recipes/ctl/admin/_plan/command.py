@@ -10,8 +10,8 @@ from dataclasses import asdict
 from typing import Any
 
 from kvserver.system.textfile import readable
+from recipes._base._quantities import many
 from recipes._base.environment import split_endpoints
-from recipes.console.formatting import many
 from recipes.ctl.admin._plan.checks import make_plan
 from recipes.ctl.admin._plan.findings import Plan
 from recipes.ctl.core.application import print_json

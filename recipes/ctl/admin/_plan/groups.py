@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 
+from recipes._base._quantities import many
 from recipes._core.live_scan import live_scan
 from recipes.client.client import Client
 from recipes.client.types import KeyValue
-from recipes.console.formatting import many
 from recipes.ctl.admin._plan.findings import Finding, Plan
 from recipes.ctl.admin._plan.handlers import Deployed, HandlerId, kinds_of
 from recipes.ctl.admin._plan.sample import check_sample

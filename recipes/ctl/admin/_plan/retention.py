@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from recipes._base._quantities import many
 from recipes._core.live_scan import live_scan
 from recipes.client.client import Client
-from recipes.console.formatting import many
 from recipes.ctl.admin._plan.findings import Finding, Plan
 from recipes.pubsub._overdue import OverdueMessages
 from recipes.pubsub.keys import TopicKeys

@@ -7,10 +7,10 @@ import random
 from collections.abc import AsyncIterable, Callable
 from dataclasses import dataclass
 
+from recipes._base._quantities import many
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
-from recipes.console.formatting import many
 from recipes.ctl.admin._plan.findings import Plan
 from recipes.service.handlers.handler_signature import InvalidPayloadError
 

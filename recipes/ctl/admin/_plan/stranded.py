@@ -9,9 +9,9 @@ from collections.abc import Collection
 from functools import partial
 
 from recipes._base._kvctl_command import kvctl_command
+from recipes._base._quantities import many
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
-from recipes.console.formatting import many
 from recipes.ctl.admin._plan.findings import Finding, Plan
 from recipes.ctl.admin._plan.groups import waiting_messages
 from recipes.ctl.admin._plan.handlers import Deployed, HandlerId
