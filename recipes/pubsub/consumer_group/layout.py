@@ -35,6 +35,7 @@ class Layout:
         created_at: The revision of the group's first start.
         count_revision: The mod revision of the key with the number of shards, or 0 if it is missing.
         is_claimed: Whether a member owns a shard, or waits for one.
+        start: The offset after which the group started.
     """
 
     keys: TopicKeys
@@ -44,6 +45,7 @@ class Layout:
     created_at: int
     count_revision: int
     is_claimed: bool
+    start: int = 0
 
     async def replace(self, client: Client, shards: Sequence[ShardProgress], guards: Sequence[Compare] = ()) -> bool:
         """Store another layout atomically. Return False if a shard is claimed or the group has changed."""
@@ -81,6 +83,12 @@ async def read_layout(client: Client, keys: TopicKeys, group: str) -> Layout | N
     Raises:
         RecipeError: a record is invalid.
     """
+    layout = await read_created_group(client, keys, group)
+    return layout if layout is not None and layout.shards else None
+
+
+async def read_created_group(client: Client, keys: TopicKeys, group: str) -> Layout | None:
+    """Like :func:`read_layout`, but a group that was created and has never run has a layout without shards."""
     claims = Get(keys.partitions(group) + PARTITION_CLAIMS, prefix=True, count_only=True)
     found = await client.txn(then=[Get(keys.group(group), prefix=True), Get(keys.shard_count(group)), claims])
     begin = next((item for item in found.range(0) if item.key == keys.group(group) + BEGIN), None)
@@ -91,10 +99,10 @@ async def read_layout(client: Client, keys: TopicKeys, group: str) -> Layout | N
         shards = progress_by_shard(begin, found.range(0), count)
     except ValueError as error:
         raise RecipeError(f"{keys.group(group)}{SHARDS} is not a valid consumer group shard: {error}") from None
-    if not shards:
-        return None
     count_revision = 0 if count is None else count.mod_revision
-    return Layout(keys, group, shards, found.revision, begin.create_revision, count_revision, found.range(2).count > 0)
+    is_claimed = found.range(2).count > 0
+    start = start_offset(begin)
+    return Layout(keys, group, shards, found.revision, begin.create_revision, count_revision, is_claimed, start)
 
 
 async def existing_layout(client: Client, keys: TopicKeys, group: str) -> Layout:

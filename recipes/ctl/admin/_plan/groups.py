@@ -13,8 +13,7 @@ from recipes.ctl.admin._plan.handlers import Deployed, HandlerId, kinds_of
 from recipes.ctl.admin._plan.sample import check_sample
 from recipes.pubsub.arguments import DEFAULT_REPLAY
 from recipes.pubsub.consumer_group._replay import earlier_groups
-from recipes.pubsub.consumer_group.layout import read_layout, shard_finder
-from recipes.pubsub.consumer_group.lost_messages import group_progress
+from recipes.pubsub.consumer_group.layout import read_created_group, shard_finder
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import to_message
@@ -46,18 +45,18 @@ class GroupCheck:
 
     async def run(self, deployed: Deployed, declared_shards: int | None) -> None:
         """Check the group, whether or not it exists."""
-        progress = (await group_progress(self._client, self._keys, group=self._group)).get(self._group)
-        if progress is not None:
-            await self._check_shards(declared_shards)
+        layout = await read_created_group(self._client, self._keys, self._group)
+        if layout is not None:
+            self._check_shards(len(layout.shards), declared_shards)
+            progress = layout.shards or [ShardProgress(layout.start)]
             await self._check_messages(progress, [kinds_of(one) for one in deployed.get(self._id, ())] or [EVERY_KIND])
         elif self._subscription.options.replay:
             await self._check_replay()
             await self._check_messages([ShardProgress(0)], [])
 
-    async def _check_shards(self, declared: int | None) -> None:
-        layout = None if declared is None else await read_layout(self._client, self._keys, self._group)
-        if layout is not None and len(layout.shards) != declared:
-            effect = f"its shards change from {len(layout.shards)} to {declared}, once all members declare that"
+    def _check_shards(self, stored: int, declared: int | None) -> None:
+        if stored and declared is not None and stored != declared:
+            effect = f"its shards change from {stored} to {declared}, once all members declare that"
             self._plan.add(Finding("shards_changed", self._subject, effect))
 
     async def _check_replay(self) -> None:

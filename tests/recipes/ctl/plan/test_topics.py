@@ -10,6 +10,7 @@ import pytest
 from pydantic import BaseModel
 
 from recipes import Topic
+from recipes.pubsub.consumer_group._creation import create_group
 from recipes.pubsub.consumer_group._replay import earlier_groups
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.keys import TopicKeys
@@ -179,6 +180,12 @@ async def test_limit_that_was_rolled_back_is_not_passed_in_silence(site):
     await publish(site, *"de")
     await site.plan(svc, code=0)
     assert "3 of 5 messages" in site.unchecked["the limits of topic 'sales'"]
+
+
+async def test_created_group_that_never_ran_neither_replays_nor_changes_its_shards(site):
+    await publish(site, "invalid")
+    await create_group(site.kv, KEYS, "shop", replay=False)
+    assert list(await site.plan(subscriber(site, int, shards=2), code=0)) == ["handler_added"]
 
 
 async def test_shards_change_as_planned(site):
