@@ -105,6 +105,21 @@ def test_client_restarts_a_killed_embedded_server_under_gevent(data_dir: Path) -
     assert run(sys.executable, "-c", patched, "restart", str(data_dir)) == "value\n"
 
 
+def test_user_that_leaves_in_an_exit_hook_closes_its_lock_file(data_dir: Path) -> None:
+    program = """
+import sys, weakref
+from recipes._base.embedded.user import EmbeddedUser
+
+user = EmbeddedUser(sys.argv[1], print)
+user._enter()
+lock = user._lock
+weakref.finalize._exitfunc()  # It runs before all exit hooks that were registered earlier.
+user.leave()
+print(lock.closed)
+"""
+    assert run(sys.executable, "-c", program, str(data_dir)) == "True\n"
+
+
 def container() -> list[str]:
     command = ["unshare", "--map-root-user", "--pid", "--fork", "--mount-proc", "--kill-child"]
     if not shutil.which("unshare") or subprocess.run([*command, "true"]).returncode:

@@ -140,7 +140,9 @@ class EmbeddedUser:
     def leave(self) -> None:
         """Stop keeping the server alive. In a forked child, this does not affect the parent."""
         if self._unlock is not None:
-            self._unlock()
+            self._unlock.detach()
+        if self._lock is not None:
+            self._lock.close()  # Calling the finalizer would do nothing in a late exit hook.
         self._lock = None
 
     def _measure_own_start(self, began_at: float) -> None:
