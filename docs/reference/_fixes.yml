@@ -110,6 +110,11 @@
         stop it or connect to its address. After the fix, a new client succeeds immediately, and an existing one within
         30 seconds.
     - messages:
+        - this frozen application has no Python interpreter to run it
+      fix: |
+        A [frozen application](../versions.md#python) cannot start the server. Run `kvserver` separately, and connect
+        to its address.
+    - messages:
         - the embedded server is not ready yet
       fix: |
         The start continues. A first call waits up to 60 seconds longer than its timeout for a server that its own

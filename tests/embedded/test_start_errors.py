@@ -15,6 +15,7 @@ from kvserver.storage import OsFileSystem
 from kvserver.system.embedded_files import EmbeddedFiles
 from kvserver.system.file_lock import try_lock
 from recipes._base.embedded import launch, user
+from recipes._base.embedded.launch import _interpreter
 from recipes._base.embedded.user import EmbeddedUser, StartError
 from recipes.ctl.cli import main
 from recipes.errors import ClientError, UnavailableError, is_transient
@@ -208,6 +209,29 @@ def test_embedded_server_ignores_ctrl_c_during_startup(
     monkeypatch.setattr(launch, "_interpreter", lambda: str(python))
     with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
         assert kv.get("key") is None
+
+
+@pytest.mark.parametrize("name", ["shop", "python-shop"])
+def test_frozen_application_is_told_why_it_cannot_start_a_server(
+    data_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    (tmp_path / name).touch()
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    monkeypatch.setattr(sys, "executable", str(tmp_path / name))
+    monkeypatch.setattr(sys, "base_exec_prefix", str(tmp_path))
+    monkeypatch.setattr(launch, "_interpreter", _interpreter)  # The simulation of macOS replaces it.
+    assert "frozen application has no Python interpreter" in error_of(data_dir)
+
+
+def test_frozen_application_starts_a_server_with_an_interpreter_and_joins_it_without(
+    data_dir: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "frozen", True, raising=False)
+    with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
+        kv.put("key", "value")
+    monkeypatch.setattr(launch, "_interpreter", lambda: str(tmp_path / "missing"))
+    with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
+        assert kv.get("key").text == "value"
 
 
 def test_embedded_server_refuses_a_directory_that_awaits_a_cluster_restore(data_dir: Path) -> None:

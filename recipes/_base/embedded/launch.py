@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import _thread
 import os
+import re
 import signal
 import sys
 import time
@@ -39,8 +40,14 @@ class Launch:
 
     def __init__(self, data_dir: str, lock: int, *, is_alone: bool = False) -> None:
         self.report: str | None = None
+        interpreter = _interpreter()
+        if _is_frozen() and not os.path.exists(interpreter):
+            raise FileNotFoundError(
+                "this frozen application has no Python interpreter to run it; "
+                "run kvserver separately, and use its address instead of embedded:"
+            )
         # -S and -P keep the application's sitecustomize and working directory out of the server.
-        command = [_interpreter(), "-S", "-P", "-m", "kvserver.embedded", data_dir]
+        command = [interpreter, "-S", "-P", "-m", "kvserver.embedded", data_dir]
         environment = {**os.environ, "PYTHONPATH": _search_path(), ALONE_VARIABLE: "1" if is_alone else ""}
         reading, writing = os.pipe()
         try:
@@ -61,11 +68,18 @@ class Launch:
             reap()
 
 
+def _is_frozen() -> bool:
+    """Return whether the application was bundled into an executable, as by PyInstaller."""
+    return bool(getattr(sys, "frozen", False))
+
+
 def _interpreter() -> str:
     """Return the Python to run. ``sys.executable`` may be uWSGI, or on Windows a launcher that stays in between."""
     if sys.platform == "win32":
         return os.path.join(sys.base_exec_prefix, "python.exe")
-    if os.path.basename(sys.executable or "").startswith("python"):
+    # A frozen application with a name such as python-shop must not start copies of itself.
+    pattern = r"python[\d.]*" if _is_frozen() else r"python.*"
+    if re.fullmatch(pattern, os.path.basename(sys.executable or "")):
         return sys.executable
     return os.path.join(sys.base_exec_prefix, "bin", f"python{sys.version_info.major}.{sys.version_info.minor}")
 
