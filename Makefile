@@ -165,13 +165,14 @@ test-stateful-set: $(VENV)/.dev ## the guide for Kubernetes on a real node; need
 test-compose: $(VENV)/.dev ## the Containerfile and the compose file on a real Docker engine; needs the same
 	$(BIN)/python -m tests.foreign.compose
 
-test-newest: $(VENV)/.dev ## recipes, client, HTTP/2 and storage on Python 3.14; needs micromamba
+test-newest: $(VENV)/.dev ## recipes, client, HTTP/2 and storage on Python 3.15; needs micromamba
 	$(BIN)/python -m tests.platforms newest
 
-test-pythons: $(VENV)/.dev ## the interrupt, shutdown and gevent tests on Python 3.12, 3.13 and 3.14; needs micromamba
+test-pythons: $(VENV)/.dev ## the interrupt, shutdown and gevent tests on Python 3.12 to 3.15; needs micromamba
 	$(BIN)/python -m tests.platforms 3.12
 	$(BIN)/python -m tests.platforms 3.13
 	$(BIN)/python -m tests.platforms 3.14
+	$(BIN)/python -m tests.platforms 3.15
 
 test-windows: $(VENV)/.dev ## recipes, client and storage on Python for Windows; needs micromamba and Wine
 	$(BIN)/python -m tests.platforms windows

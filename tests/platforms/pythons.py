@@ -17,7 +17,7 @@ from tests import CACHE
 
 ROOT = Path(__file__).resolve().parents[2]
 
-LATER_VERSIONS = ("3.12", "3.13", "3.14")
+LATER_VERSIONS = ("3.12", "3.13", "3.14", "3.15")
 NEWEST_VERSION = LATER_VERSIONS[-1]
 WINDOWS_VERSION = "3.11"
 
