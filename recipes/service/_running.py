@@ -1,5 +1,7 @@
 """What only a started service needs. ``Runtime.prepare`` uses it first, and so imports it on the caller's thread."""
 
+import traceback
+
 from recipes.service.handler_loops import HandlerLoops
 from recipes.service.problem_record import ProblemRecord
 from recipes.service.startup_report import report_late, report_shutdown_limits, report_start, report_unregistered
@@ -17,3 +19,6 @@ __all__ = [
     "report_unregistered",
     "wait_for_kinds",
 ]
+
+# Python 3.15 imports a module for its first traceback. That must not happen during a shutdown.
+traceback.format_exception(Exception())

@@ -50,6 +50,7 @@ if TYPE_CHECKING:
     from recipes.config.hot_config import HotConfig
     from recipes.config.reader_record import ReaderRecord
     from recipes.service import _running as running
+    from recipes.service._running import BroadcastLoops, HandlerLoops, ProblemRecord
     from recipes.service.registration import Announcer, Cause
     from recipes.service.tasks.deferral import Deferral
     from recipes.service.topics.broadcast import Broadcast
@@ -88,11 +89,12 @@ class _Run:
     resources: EnteredResources | None = None
     session: SharedSession | None = None
     lease_request: asyncio.Task[None] | None = None
-    loops: running.HandlerLoops | None = None
-    broadcasts: running.BroadcastLoops | None = None
+    # Since Python 3.15, a dataclass looks up dotted annotations, so these must not name the lazy module.
+    loops: HandlerLoops | None = None
+    broadcasts: BroadcastLoops | None = None
     stopping: asyncio.Task[None] | None = None
     supervisor: Supervisor | None = None
-    problem_record: running.ProblemRecord | None = None
+    problem_record: ProblemRecord | None = None
     leaderships: dict[str, Leadership] = field(default_factory=dict)
     reader_records: list[ReaderRecord] = field(default_factory=list)
     starting: asyncio.Lock = field(default_factory=asyncio.Lock)  # a stop waits for it
