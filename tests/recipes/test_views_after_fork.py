@@ -145,8 +145,9 @@ print("done")
 def test_forked_child_keeps_inherited_cached_views_updating_but_inherited_watches_raise(
     endpoint: str, namespace: str, program: str, tmp_path: os.PathLike[str]
 ) -> None:
+    warnings = ["-W", "error", "-W", "ignore:This process:DeprecationWarning"]  # It forks with threads deliberately.
     done = subprocess.run(
-        [sys.executable, "-W", "error", "-c", program, endpoint, namespace, os.path.join(tmp_path, "config.json")],
+        [sys.executable, *warnings, "-c", program, endpoint, namespace, os.path.join(tmp_path, "config.json")],
         capture_output=True,
         text=True,
         timeout=100,

@@ -19,6 +19,7 @@ from recipes import Client, Lock, Session, SessionState
 
 endpoint = sys.argv[1]
 warnings.simplefilter("error")
+warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 
 
 async def use(kv, name):

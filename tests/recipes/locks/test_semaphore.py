@@ -108,7 +108,7 @@ async def test_semaphore_timeout_error_names_the_holders(kv: Client) -> None:
         for semaphore in held:
             await semaphore.acquire()
         reason = "in time"
-        while reason.endswith("in time"):  # the holders are unknown if the timeout expires before the first response
+        while "in time" in reason:  # the holders are unknown if the timeout expires before the first response
             with pytest.raises(AcquireTimeoutError) as raised:
                 await Semaphore(kv, f"{count} permits", count).acquire(timeout=0.2)
             reason = str(raised.value)
@@ -120,7 +120,7 @@ async def test_semaphore_timeout_error_names_the_holders(kv: Client) -> None:
 async def test_permit_that_times_out_behind_a_mutex_names_its_holder(kv: Client) -> None:
     async with Lock(kv, NAME, owner="mutex"):
         reason = "in time"
-        while reason.endswith("in time"):  # the timeout expired before the first response
+        while "in time" in reason:  # the timeout expired before the first response
             with pytest.raises(AcquireTimeoutError) as raised:
                 await DeclaredSemaphore(kv, NAME, 3).acquire(timeout=0.2)
             reason = str(raised.value)

@@ -36,7 +36,7 @@ if os.fork() == 0:
     session.close()
     assert [lock.release(), permit.release(), several.release(), barrier.leave(), held[-1].resign()] == [False] * 5
     reason = "in time"
-    while reason.endswith("in time"):  # the holder is unknown if the timeout expires before the first response
+    while "in time" in reason:  # the holder is unknown if the timeout expires before the first response
         try:
             lock.acquire(timeout=0.5)
         except AcquireTimeoutError as error:

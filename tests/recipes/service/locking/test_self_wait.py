@@ -10,9 +10,6 @@ from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 
 import httpx
 import pytest
-from fastapi import Depends, FastAPI
-from fastapi.concurrency import contextmanager_in_threadpool
-from fastapi.responses import StreamingResponse
 
 import recipes
 from recipes import Client, Lock, MultiLock, RWLock, Semaphore, SessionLostError, sync
@@ -135,6 +132,7 @@ async def test_second_read_lock_behind_a_waiting_writer_warns(kv: Client, long_w
 
 @pytest.mark.asyncio
 async def test_wait_between_a_task_and_its_thread_warns(make, store, long_wait):
+    concurrency = pytest.importorskip("fastapi.concurrency")
     svc = make()
 
     def call_the_loop():
@@ -148,7 +146,7 @@ async def test_wait_between_a_task_and_its_thread_warns(make, store, long_wait):
                     await asyncio.to_thread(enter_blocking, svc.lock("x"))
         with long_wait(STARTER):
             await asyncio.to_thread(call_the_loop)
-        async with contextmanager_in_threadpool(sync.Lock(store, "x")):
+        async with concurrency.contextmanager_in_threadpool(sync.Lock(store, "x")):
             with long_wait(ITSELF):
                 await enter(svc.lock("x"))
 
@@ -225,8 +223,9 @@ async def test_wait_that_ends_early_cancels_its_check(kv: Client, monkeypatch):
 @pytest.mark.asyncio
 @pytest.mark.parametrize("holder", ["middleware", "dependency"])
 async def test_request_that_locks_twice_warns_and_succeeds_with_one_lock(make, kv: Client, long_wait, holder):
+    fastapi = pytest.importorskip("fastapi")
     svc = make()
-    app = FastAPI()
+    app = fastapi.FastAPI()
 
     async def hold():
         async with svc.lock("x"):
@@ -247,12 +246,12 @@ async def test_request_that_locks_twice_warns_and_succeeds_with_one_lock(make, k
 
     else:
 
-        @app.get("/", dependencies=[Depends(hold)])
+        @app.get("/", dependencies=[fastapi.Depends(hold)])
         async def export(locks_again: bool):
             async def body():
                 yield str(await work(locks_again))
 
-            return StreamingResponse(body())
+            return fastapi.responses.StreamingResponse(body())
 
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop") as client:
         with long_wait("they deadlock; take the lock in only one of the two places"):
