@@ -233,6 +233,8 @@ class Simulation:
         rng, options = self.rng, self.options
         draw = rng.random()
         member = self.members[rng.randrange(1, options.members + 1)]
+        if member.node is not None and member.node.is_leader and member.node.commit_index < self.invariants.commit_max:
+            self.read(member)  # A leader that is behind rarely lasts long enough for a random read to reach it.
         if member.node is None:
             if draw < 0.02:
                 self.start(member)
