@@ -682,6 +682,9 @@ missed the change time to request its vote and learn of it."""
 RECENT_FORWARD_TICKS = 2
 """A member that forwarded a request within this many ticks is notified of commits immediately."""
 
+PEER_RECEIPT_DELAY_SECONDS = 0.05
+"""How long a leader collects its receipts for forwarded writes. A follower only needs them to discard its copies."""
+
 PEER_COMMIT_NOTIFY_SECONDS = 0.002
 """How long a commit notification waits to piggyback on entries. A sequential writer's next request comes sooner."""
 

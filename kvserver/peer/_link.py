@@ -9,6 +9,7 @@ from itertools import count
 
 from kvserver import limits
 from kvserver.errors import TimeoutConnectionLostError
+from kvserver.node.core import leader_calls
 from kvserver.node.core.transport import Done
 from kvserver.peer import codec
 from kvserver.peer.codec import PeerProtocolError
@@ -40,6 +41,8 @@ class Link:
         number = next(self._numbers)
         self._calls[number] = done
         self.connection.post(codec.encode_request(number, kind, payload))
+        if kind == leader_calls.PROPOSE:  # the engine has already batched the writes of this loop iteration
+            self.connection.flush()
 
     def ping(self, now: float) -> None:
         """Send a ping, or close the connection if too many pings went unanswered."""

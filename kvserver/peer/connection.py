@@ -41,6 +41,7 @@ class Connection:
     """
 
     __slots__ = (
+        "_delayed",
         "_loop",
         "_on_frames",
         "_on_lost",
@@ -63,6 +64,7 @@ class Connection:
         self._unsent: deque[memoryview] = deque()
         self._unsent_bytes = 0
         self._posted: list[bytes] = []
+        self._delayed: list[bytes] = []
         self.bytes_sent = 0
         self.bytes_received = 0
         self.is_open = True
@@ -79,7 +81,7 @@ class Connection:
     def write(self, data: bytes) -> bool:
         """Send data now and buffer the remainder. Return False, sending nothing, if the buffer is full."""
         if self._posted:
-            self._flush_posted()
+            self.flush()
         if not self.is_open:
             return False
         if self._unsent:
@@ -106,10 +108,21 @@ class Connection:
         If the buffer is full, the connection is closed, because a caller is waiting for the data.
         """
         if not self._posted:
-            self._loop.call_soon(self._flush_posted)
+            self._loop.call_soon(self.flush)
         self._posted.append(data)
 
-    def _flush_posted(self) -> None:
+    def post_later(self, data: bytes) -> None:
+        """Like :meth:`post`, for data that nobody waits for. It is batched for longer, to wake the peer less often."""
+        if not self._delayed:
+            self._loop.call_later(limits.PEER_RECEIPT_DELAY_SECONDS, self._post_delayed)
+        self._delayed.append(data)
+
+    def _post_delayed(self) -> None:
+        self.post(b"".join(self._delayed))
+        self._delayed.clear()
+
+    def flush(self) -> None:
+        """Send the posted data now."""
         posted = self._posted
         self._posted = []
         if posted and self.is_open and not self.write(b"".join(posted)):

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from kvserver import limits
 from kvserver.errors import KvError
-from kvserver.node.core.transport import Done, Receiver, Result, whole
+from kvserver.node.core import leader_calls
+from kvserver.node.core.transport import Receiver, Result, whole
 from kvserver.peer import codec
 from kvserver.peer.codec import PeerProtocolError
 from kvserver.peer.connection import Connection
@@ -71,7 +73,7 @@ class Incoming:
                 messages.append(codec.decode_message(payload, self.from_id, self.to_id))
             elif kind == codec.REQUEST:
                 number, call_kind, argument = codec.decode_request(payload)
-                self._receiver.answer(self.from_id, call_kind, argument, self._respond(number))
+                self._receiver.answer(self.from_id, call_kind, argument, partial(self._respond, number, call_kind))
             elif kind == codec.PING:
                 self._connection.post(codec.encode_frame(codec.PONG, payload))
             else:
@@ -79,10 +81,13 @@ class Incoming:
         if messages:
             self._receiver.step(messages)
 
-    def _respond(self, number: int) -> Done:
-        def done(result: Result) -> None:
-            if self._connection.is_open:  # otherwise the peer has already abandoned the request
-                answer = result if isinstance(result, KvError) else whole(result)
-                self._connection.post(codec.encode_response(number, answer))
-
-        return done
+    def _respond(self, number: int, call_kind: int, result: Result) -> None:
+        connection = self._connection
+        if not connection.is_open:
+            return  # the peer has already abandoned the request
+        if isinstance(result, KvError):
+            connection.post(codec.encode_response(number, result))
+        elif call_kind == leader_calls.PROPOSE:  # the follower learns the outcome from the log
+            connection.post_later(codec.encode_response(number, whole(result)))
+        else:
+            connection.post(codec.encode_response(number, whole(result)))

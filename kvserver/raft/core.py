@@ -673,6 +673,10 @@ class Raft:
     def _on_append(self, message: Message) -> None:
         self._follow(message.from_id)
         log = self.log
+        if message.force and log.matches(message.index, message.log_term):
+            # A commit update. The entries up to its index have their own acknowledgement.
+            log.commit_to(min(message.commit, message.index))
+            return
         if message.index < log.commit:
             self._promise(MessageType.APPEND_RESPONSE, message.from_id, index=log.commit)
             return
@@ -775,6 +779,7 @@ class Raft:
                 index=previous,
                 log_term=log.term(previous),
                 commit=log.commit,
+                force=not entries and progress.state is ProgressState.REPLICATE and not progress.maybe_lost,
                 entries=entries,
             )
         )
@@ -825,7 +830,7 @@ class Raft:
                 progress.become_replicate()
         else:
             progress.free_to(message.index)
-        if advanced:
+        if advanced and message.index > log.commit:
             self._maybe_commit()
         if was_paused or progress.next <= log.last or progress.sent_commit < log.commit:
             self._appends_due = True

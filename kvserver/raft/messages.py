@@ -151,8 +151,10 @@ class MessageType(IntEnum):
     The fields that each type uses, besides ``to_id``, ``from_id`` and ``term``:
 
     ======================= =======================================================================================
-    APPEND                  entries after (index, log_term), commit
-    APPEND_RESPONSE         index = last matching index; or reject, index = rejected index, reject_hint and log_term
+    APPEND                  entries after (index, log_term), commit,
+                            force = a commit update: it has no entries, and needs a response only if it is rejected
+    APPEND_RESPONSE         index = last matching index; or reject, index = rejected index, reject_hint and log_term;
+                            force is set by the application: the follower's clients are waiting for commits
     HEARTBEAT               commit (never beyond the follower's match index) and log_term = its entry's term,
                             index = the last committed entry on the leader's disk, context = read round,
                             reject = the follower has not responded for an election timeout, but a quorum has,
@@ -185,7 +187,7 @@ class MessageType(IntEnum):
 class Message:
     """A message between members. :class:`MessageType` lists the fields that each type uses.
 
-    Not frozen, because that more than doubles the construction cost, and a write on three members takes eight messages.
+    Not frozen, because that more than doubles the construction cost, and a write on three members takes six messages.
     """
 
     type: MessageType

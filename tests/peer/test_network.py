@@ -441,3 +441,16 @@ async def test_peer_network_redials_after_any_dial_failure(mishap: str, monkeypa
         assert getattr(module, name) is original
         await connected(one, two)
     assert any(record.exc_info for record in caplog.records) == (mishap == "a defect")
+
+
+async def test_receipt_of_a_forwarded_write_is_delayed_but_its_rejection_is_not() -> None:
+    async with cluster() as (one, two):
+        results = []
+        for payload in (b"accepted", b"rejected"):
+            one.network.call(2, leader_calls.PROPOSE, payload, results.append)
+        await eventually(lambda: len(two.questions) == 2)
+        accept, reject = (done for *_, done in two.questions)
+        accept(b"")
+        reject(LeaseNotFoundError())
+        await eventually(lambda: len(results) == 2)
+        assert [type(result) for result in results] == [LeaseNotFoundError, bytes]

@@ -39,6 +39,7 @@ The engine coordinates these components:
 ``read_index``         linearizable reads
 ``leader_calls``       requests that only the leader can serve
 ``leadership``         leader tracking and leadership transfer
+``_commit_updates``    how soon each follower learns of a commit
 ``_staleness``         noticing that this member cannot keep up with its leader
 ``member_changes``     membership changes
 ``persistence``        log writes and snapshot scheduling
@@ -65,6 +66,7 @@ from kvserver import errors, limits
 from kvserver.errors import Code, KvError
 from kvserver.limits import PENDING_PROPOSALS_MAX
 from kvserver.node.core import leader_calls
+from kvserver.node.core._commit_updates import CommitUpdates, report_watchers
 from kvserver.node.core._staleness import StalenessDetector
 from kvserver.node.core.applier import EntryApplier, JobQueue
 from kvserver.node.core.background_tasks import BackgroundTasks
@@ -86,7 +88,6 @@ from kvserver.raft import (
     ConfChange,
     Entry,
     Message,
-    MessageType,
     ProposalDroppedError,
     RawNode,
     UncommittedLimitError,
@@ -168,8 +169,7 @@ class Engine:
         self.register_call(leader_calls.MEMBER_CHANGE, self.member_changes.answer)
         self._ticks = 0
         self._group_commit = GroupCommit(raft, self._snapshots)
-        self._asked: dict[int, int] = {}
-        """The tick at which each peer last made a request on behalf of a client."""
+        self._commit_updates = CommitUpdates()
         self._campaign_at: int | None = None
         self._drop_at = 0
         self._drop_at_bytes = 0
@@ -334,8 +334,7 @@ class Engine:
     def step(self, messages: Sequence[Message]) -> None:
         """Process Raft messages from a peer."""
         for message in messages:
-            if message.type is MessageType.READ_INDEX:
-                self._asked[message.from_id] = self._ticks
+            self._commit_updates.note_message(message, self._ticks)
             self.raft.step(message)
         self.wake()
 
@@ -358,7 +357,7 @@ class Engine:
 
     def answer(self, member_id: int, kind: int, payload: bytes, done: Done) -> None:
         """Handle a call from a peer."""
-        self._asked[member_id] = self._ticks
+        self._commit_updates.note_request(member_id, self._ticks)
         handler = self._call_handlers.get(kind)
         if self._stopped:
             done(errors.NotLeaderError())
@@ -433,6 +432,8 @@ class Engine:
         ready = write.ready
         if ready is not None:
             if ready.messages_after_persist:
+                if self.machine.watchable.watcher_count:
+                    report_watchers(ready.messages_after_persist)
                 self.transport.send(ready.messages_after_persist)
             self.raft.persisted(ready)
         if write.installed_index:
@@ -566,27 +567,13 @@ class Engine:
 
     def _send(self, messages: list[Message]) -> None:
         """Send messages, and stream a snapshot to each peer that needs compacted entries."""
-        if any(message.type is MessageType.SNAPSHOT for message in messages):
-            for message in messages:
-                if message.type is MessageType.SNAPSHOT:
-                    self._snapshot_transfer.send(message, self.transport)  # before further entries are applied
-            messages = [message for message in messages if message.type is not MessageType.SNAPSHOT]
-        # A message wakes its receiver, which may take the CPU from this member while it serves clients. A peer that
-        # made no recent request has no client waiting for the commit index, so its commit update is deferred and
-        # piggybacked on the next entries.
-        recent_since = self._ticks - limits.RECENT_FORWARD_TICKS
-        asked = self._asked
-        commit_updates = [
-            message
-            for message in messages
-            if message.type is MessageType.APPEND and not message.entries and asked.get(message.to_id, 0) < recent_since
-        ]
-        if commit_updates:
-            self.transport.send_soon(commit_updates)
-            if len(commit_updates) == len(messages):
-                return
-            messages = [message for message in messages if message not in commit_updates]
-        self.transport.send(messages)
+        others = []
+        for message in messages:
+            if message.snapshot is None:
+                others.append(message)
+            else:
+                self._snapshot_transfer.send(message, self.transport)  # before further entries are applied
+        self._commit_updates.send(others, self.transport, self._ticks)
 
     def _install(self, index: int) -> Generator[None, None, bytes]:
         """Load a received snapshot that is durable and recorded in the log."""
@@ -843,7 +830,8 @@ class Engine:
             raft.compact(self._snapshot_transfer.compactable(compactable))
             if applied >= raft.commit_index:  # otherwise the rest of a backlog would stay until the next write
                 self._drop_at_bytes = raft.log.bytes_total + limits.RAFT_LOG_SLACK_BYTES
-        self._drop_at = raft.first_index() + limits.RAFT_LOG_SLACK_ENTRIES
+        retained = applied - compactable
+        self._drop_at = raft.first_index() + retained + limits.RAFT_LOG_SLACK_ENTRIES
 
     def _start_reads(self) -> None:
         if self.reads_are_local:

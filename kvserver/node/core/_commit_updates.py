@@ -1,0 +1,62 @@
+"""Decides how soon each follower learns of a commit.
+
+A message costs its receiver a turn, and costs the leader a system call before it can respond to its own clients. So a
+commit update is sent immediately only if a client of that follower may be waiting for it. The other followers get the
+commit index with the next entries, or after a short delay.
+"""
+
+from __future__ import annotations
+
+from kvserver import limits
+from kvserver.node.core.transport import Transport
+from kvserver.raft import Message, MessageType
+
+
+class CommitUpdates:
+    """Tracks which followers have waiting clients, and sends the leader's messages accordingly."""
+
+    def __init__(self) -> None:
+        self._requested_at: dict[int, int] = {}
+        """The tick at which each peer last made a request on behalf of a client."""
+        self._last_requester = 0
+        self._has_watchers: dict[int, bool] = {}
+        """What each follower said in its last acknowledgement. Releases up to 0.8.0 never report watchers."""
+
+    def note_request(self, member_id: int, now: int) -> None:
+        """Record that a peer has forwarded a client's request."""
+        self._requested_at[member_id] = now
+        self._last_requester = member_id
+
+    def note_message(self, message: Message, now: int) -> None:
+        """Record what a peer's message says about its clients."""
+        if message.type is MessageType.APPEND_RESPONSE:
+            self._has_watchers[message.from_id] = message.force
+        elif message.type is MessageType.READ_INDEX:
+            self.note_request(message.from_id, now)
+
+    def send(self, messages: list[Message], transport: Transport, now: int) -> None:
+        """Send messages, starting with those for the last requester. Defer the commit updates that nobody awaits."""
+        recent_since = now - limits.RECENT_FORWARD_TICKS
+        first = []
+        others = []
+        deferred = []
+        for message in messages:
+            member_id = message.to_id
+            is_awaited = self._has_watchers.get(member_id) or self._requested_at.get(member_id, 0) >= recent_since
+            if message.force and not is_awaited and message.type is MessageType.APPEND:
+                deferred.append(message)
+            elif member_id == self._last_requester:
+                first.append(message)
+            else:
+                others.append(message)
+        if first or others:
+            transport.send(first + others)
+        if deferred:
+            transport.send_soon(deferred)
+
+
+def report_watchers(messages: list[Message]) -> None:
+    """Mark a follower's acknowledgements, so that the leader sends it every commit immediately."""
+    for message in messages:
+        if message.type is MessageType.APPEND_RESPONSE:
+            message.force = True
