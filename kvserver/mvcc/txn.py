@@ -121,6 +121,15 @@ class Txn:
         except _NoRoomError:
             return None
 
+    @classmethod
+    def of_path(cls, operations: list[RequestOp], length: int) -> Txn:
+        """Return an unconditional txn of the operations that remain of one with this length."""
+        txn = cls(TxnRequest())
+        txn.success = txn._requests(operations, sys.maxsize)
+        txn.length = length
+        txn.has_ranges = bool(txn.summary.ranges)
+        return txn
+
     @property
     def is_long(self) -> bool:
         """Whether the txn has too many operations to process in one step."""

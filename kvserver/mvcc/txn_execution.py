@@ -56,7 +56,7 @@ def _evaluate(store: Store, txn: Txn, revision: int, outcomes: list[bool], path:
     """
     succeeded = True
     for compare in txn.compares:
-        if not _holds(store, compare, revision):
+        if not compare_holds(store, compare, revision):
             succeeded = False
             break
     outcomes.append(succeeded)
@@ -147,7 +147,7 @@ _RESULTS: dict[int, Callable[[int | bytes, int | bytes], bool]] = {
 }
 
 
-def _holds(store: Store, compare: Compare, revision: int) -> bool:
+def compare_holds(store: Store, compare: Compare, revision: int) -> bool:
     """Evaluate a compare at ``revision``, which must be the current one for a range."""
     if range_end := compare.range_end:
         return _holds_of(compare, store.records(compare.key, range_end))
@@ -443,7 +443,7 @@ def _evaluate_slices(
         if compare.range_end:
             succeeded = yield from _holds_slices(store, compare, revision)
         else:
-            succeeded = _holds(store, compare, revision)
+            succeeded = compare_holds(store, compare, revision)
         if not succeeded:
             break
     outcomes.append(succeeded)

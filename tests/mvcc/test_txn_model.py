@@ -10,9 +10,10 @@ from random import Random
 
 import pytest
 
-from kvserver import errors
+from kvserver import errors, limits
 from kvserver.lease import Lessor
 from kvserver.mvcc import Store
+from kvserver.mvcc._txn_pruning import prune
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.records import decode
 from kvserver.mvcc.txn import Txn, check_txn
@@ -175,7 +176,7 @@ def test_random_nested_txns_agree_with_the_reference_model(seed: int, monkeypatc
     monkeypatch.setattr("kvserver.mvcc.txn._SMALL_TXN_BYTES", 50 * seed)
     monkeypatch.setattr("kvserver.mvcc.txn_execution._JOINED_BYTES_MAX", 200 * seed)
     rng, model = Random(seed), Model()
-    (direct, _), (sliced, _), (silent, _) = replicas = new_store(), new_store(), new_store()
+    (direct, _), (sliced, _), (silent, _), (pruned, _) = replicas = [new_store() for _ in range(4)]
     seen: Counter[object] = Counter()
     for number in range(1, 300):
         request = random_txn(rng, model.revision)
@@ -200,7 +201,10 @@ def test_random_nested_txns_agree_with_the_reference_model(seed: int, monkeypatc
                 run(steps)
             with pytest.raises(type(error)):
                 execute(silent, unanswered, header, responds=False)
+            with pytest.raises(type(error)):
+                execute(pruned, prune(pruned, request), header, responds=False)
         else:
+            execute(pruned, prune(pruned, request), header, responds=False)
             execute(silent, unanswered, header, responds=False)
             assert whole(execute(direct, txn, header)) == whole(run(steps)) == expected
         kvs = model.range(b"\0", b"\0", model.revision)
@@ -210,9 +214,30 @@ def test_random_nested_txns_agree_with_the_reference_model(seed: int, monkeypatc
             if number % 10 == 0 and model.revision - 2 > store.compact_revision:
                 run(store.compact(model.revision - 2))
         model.compacted = direct.compact_revision
-    assert list(direct.snapshot()) == list(sliced.snapshot()) == list(silent.snapshot())
+    assert list(direct.snapshot()) == list(sliced.snapshot()) == list(silent.snapshot()) == list(pruned.snapshot())
     assert model.revision > 30
     assert len(seen) >= 3, seen
+
+
+def test_pruning_gives_up_only_if_the_chosen_path_is_too_large_for_one_step() -> None:
+    store, _ = new_store()
+    keys = [b"q/%d" % number for number in range(limits.APPLY_KEYS_AT_ONCE + 1)]
+    for key in keys:
+        store.put(key, b"")
+    puts = [{"request_put": {"key": key}} for key in keys]
+    queue = {"key": b"q/", "range_end": b"q0"}
+    reading = {"request_txn": {"compare": [queue], "failure": [{"request_range": queue}]}}
+    assert prune(store, pb.TxnRequest(success=[reading, puts[0]], failure=puts)).success == [pb.PutRequest(key=b"q/0")]
+    assert prune(store, pb.TxnRequest(success=puts)) is None
+    assert prune(store, pb.TxnRequest(compare=[queue], success=puts[:1])) is None
+
+
+def test_pruned_txn_still_fails_for_a_nested_read_at_a_future_revision() -> None:
+    store, _ = new_store()
+    reading = {"compare": [{"key": b"a", "range_end": b"z"}], "success": [{"request_range": {"revision": 9}}]}
+    request = pb.TxnRequest(success=[{"request_txn": reading}, {"request_put": {"key": b"a"}}])
+    with pytest.raises(errors.FutureRevisionError):
+        execute(store, prune(store, request), header, responds=False)
 
 
 def test_dropping_reads_keeps_only_the_ranges_that_decide_or_make_writes() -> None:

@@ -25,8 +25,9 @@ from kvserver.auth.requests import RequestChecks
 from kvserver.auth.store import AuthStore, Identity
 from kvserver.errors import DataDirError, KvError
 from kvserver.lease import LeaseRow, Lessor
-from kvserver.limits import APPLY_KEYS_AT_ONCE, RANGE_KEYS_PER_OPERATION, TXN_OPERATIONS_FEW
+from kvserver.limits import APPLY_KEYS_AT_ONCE, RANGE_KEYS_PER_OPERATION, TXN_BYTES_COUNTED_MAX, TXN_OPERATIONS_FEW
 from kvserver.mvcc import SnapshotFormatError, Store, WatchableStore
+from kvserver.mvcc._txn_pruning import prune
 from kvserver.mvcc.ordered_keys import sorted_slices
 from kvserver.mvcc.range_stream import RangeCursor
 from kvserver.mvcc.ranges import run
@@ -543,6 +544,8 @@ class StateMachine:
         return apply_delete_range(self.store, request, self.headers.framed)
 
     def _apply_txn(self, data: bytes, request: object) -> Result | Job:
+        if request is None and not self._has_waiter and len(data) <= TXN_BYTES_COUNTED_MAX:
+            request = prune(self.store, TxnRequest.FromString(data[1:]))
         if not isinstance(request, Txn):
             return self._apply_txn_of(None, data, request, self._apply_txn)
         self.txns += 1
