@@ -673,7 +673,7 @@ class Raft:
     def _on_append(self, message: Message) -> None:
         self._follow(message.from_id)
         log = self.log
-        if message.force and log.matches(message.index, message.log_term):
+        if message.force and not message.entries and log.matches(message.index, message.log_term):
             # A commit update. The entries up to its index have their own acknowledgement.
             log.commit_to(min(message.commit, message.index))
             return
