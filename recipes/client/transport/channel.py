@@ -26,6 +26,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 from google.protobuf.message import Message
@@ -79,6 +80,10 @@ RESTART_DOUBLINGS = 4
 """The steps of the backoff that a channel skips if it was connected before, so that it begins at a quarter of a second.
 No server restarts faster, and the futile attempts of a fleet would cost as much CPU time as resuming its watches."""
 
+SHORT_CALL_SECONDS = 1.0
+"""A call with at most this timeout cannot outlast a restart, but may outlast the reload of a proxy. For such a call,
+the channel does take those first steps, without waiting for lease renewals."""
+
 YIELD_SECONDS_MAX = 10.0
 """How long a redial waits for the client's lease renewals to reconnect first: the default TTL."""
 
@@ -113,6 +118,7 @@ class Channel:
         "_connecting",
         "_connection",
         "_direct",
+        "_has_short_call",
         "_health_check",
         "_in_background",
         "_last_failure",
@@ -170,6 +176,7 @@ class Channel:
         self._rounds_failed = 0
         self._round_failed_at = 0.0
         self._was_connected = False
+        self._has_short_call = asyncio.Event()
         self._last_failure = ""
         self._yields_to: list[Callable[[], bool]] = []
         self._pool = Pool(self.config, self._rng, self._prepare)
@@ -537,6 +544,8 @@ class Channel:
             connection = self._connection
             if connection is not None and not connection.closed:
                 return connection
+            if timeout <= SHORT_CALL_SECONDS:
+                self._has_short_call.set()
             if self._connecting is None or self._connecting.done():  # it may have been cancelled before it began
                 self._connecting = start_detached(self._connect())
                 self._connecting.add_done_callback(_mark_retrieved)
@@ -582,6 +591,7 @@ class Channel:
             self._last_failure = ""
             self._connection = connection
             self._was_connected = True
+            self._has_short_call.clear()
             has_default_pings = self.config.keepalive is None  # Otherwise the caller's ping timeout applies.
             if has_default_pings:
                 connection.on_silence(SILENCE_SECONDS, self._on_ping_overdue)
@@ -601,10 +611,19 @@ class Channel:
         """
         self._yields_to.append(is_redialing)
 
-    async def _wait_before_redial(self) -> None:
-        failures = self._rounds_failed + (RESTART_DOUBLINGS if self._was_connected else 0)
+    def _remaining_backoff(self, failures: int) -> float:
         due = self._round_failed_at + backoff_seconds(failures, self._rng, self._redial_seconds_max)
-        await asyncio.sleep(max(0.0, due - now()))  # a client that was idle since the outage has already waited
+        return max(0.0, due - now())  # a client that was idle since the outage has already waited
+
+    async def _wait_before_redial(self) -> None:
+        skipped = RESTART_DOUBLINGS if self._was_connected else 0
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._remaining_backoff(self._rounds_failed + skipped)):
+                await self._has_short_call.wait()
+        if self._has_short_call.is_set():
+            await asyncio.sleep(self._remaining_backoff(self._rounds_failed))
+            if self._rounds_failed <= skipped:
+                return
         deadline = now() + YIELD_SECONDS_MAX
         # Polled, because the renewals may run on another thread. The interval lets those of other clients go first too.
         while any(is_redialing() for is_redialing in self._yields_to) and now() < deadline:  # noqa: ASYNC110

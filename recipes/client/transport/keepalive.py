@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, ParamSpec, TypeVar
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.wire.errors import GrpcError
+from recipes._base.error_classification import NO_LEADER_TEXT
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.background import close_at_exit, lease_loop
 from recipes.client.event_loops.cross_thread import run_on_loop
@@ -145,6 +146,7 @@ class KeepaliveHub:
         self._hedges: set[asyncio.Task[None]] = set()
         self._failed_over_at = 0.0
         self._stalled_until = -inf
+        self._rejected_at = -inf  # when a server last answered renewals with an error
 
     # from any thread
 
@@ -169,9 +171,15 @@ class KeepaliveHub:
         self._call(self._begin_txn, request)
 
     def is_redialing(self) -> bool:
-        """Return whether leases are waiting for a server to become reachable, or to answer an overdue renewal."""
+        """Return whether leases are waiting for a server to become reachable, or to answer an overdue renewal.
+
+        A rejection is an answer too: holding other requests back would not help such a lease.
+        """
         keepers = list(self._keepers.values())
-        return any(self._channel.is_unreachable or keeper.state is SessionState.SUSPENDED for keeper in keepers)
+        if self._channel.is_unreachable:
+            return bool(keepers)
+        suspended = (keeper for keeper in keepers if keeper.state is SessionState.SUSPENDED)
+        return any(keeper.clock.acknowledged_at >= self._rejected_at for keeper in suspended)
 
     def was_stalled(self) -> bool:
         """Return whether renewals are overdue, or were a moment ago."""
@@ -326,6 +334,8 @@ class KeepaliveHub:
                         self._receive(rpc_pb2.LeaseKeepAliveResponse.FromString(message))
                 except GrpcError as error:
                     self._outage_log.info("keepalive stream broke: %s", error.message)
+                    if error.code in _REJECTIONS or error.message.endswith(NO_LEADER_TEXT):
+                        self._rejected_at = now()
                     if not self._channel.stream_failed(stream, error) and error.code in _REJECTIONS:
                         self._defer_rejected(error)
                 finally:

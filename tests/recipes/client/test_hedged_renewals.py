@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import pytest_asyncio
 
+from kvserver.errors import Code
+from kvserver.wire.client import GrpcError
 from recipes import Client, SessionState
 from recipes.client.lease_clock import LeaseClock
 from recipes.client.transport import keepalive
@@ -117,3 +120,29 @@ async def test_other_requests_yield_until_an_overdue_renewal_is_answered(holder:
     slow.restore()
     await holder.wait_until_renewed(290)
     assert not holder.hub.is_redialing()
+
+
+@pytest.mark.parametrize(
+    ("code", "message", "yields"),
+    [
+        (Code.UNAVAILABLE, "etcdserver: no leader", False),
+        (Code.PERMISSION_DENIED, "etcdserver: permission denied", False),
+        (Code.UNAVAILABLE, "connection lost", True),
+    ],
+)
+async def test_other_requests_do_not_yield_to_renewals_that_a_server_rejects(
+    holder: Holder, code: Code, message: str, yields: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stream = Mock(recv=AsyncMock(side_effect=GrpcError(code, message)))
+    with monkeypatch.context() as outage:
+        outage.setattr(type(holder.hub._channel), "stream", AsyncMock(return_value=stream))
+        holder.hub._stream.cancel()
+        await eventually(lambda: stream.recv.called)
+        holder.advance_to(300)
+        stream.recv.reset_mock()
+        await eventually(lambda: stream.recv.call_count >= len(holder.keepers))
+        assert holder.hub.is_redialing() == yields
+        holder.advance_to(500)
+    await holder.wait_until_renewed(500)
+    holder.advance_to(800)
+    assert holder.hub.is_redialing()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from unittest.mock import AsyncMock
 
@@ -14,9 +15,11 @@ from recipes.client.transport import channel
 from recipes.client.transport.connection_pool import Pool
 from recipes.errors import UnavailableError
 from tests.recipes.client.members import FakeMember
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
+
+HOUR = 3600
 
 
 @pytest.mark.parametrize(("endpoints", "expected"), [(1, [2, 6, 6, 2]), (2, [2, 2, 2, 2])])
@@ -59,3 +62,22 @@ async def test_dials_in_the_first_second_of_an_outage(
             with pytest.raises(UnavailableError):
                 await client._core.channel._connect()
     assert len(delays) in expected
+
+
+async def test_short_call_waits_for_neither_a_restart_nor_renewals_after_one_refusal(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(channel, "SHORT_CALL_SECONDS", SECONDS_MAX)
+    monkeypatch.setattr(channel, "YIELD_SECONDS_MAX", HOUR)
+    monkeypatch.setattr(channel, "backoff_seconds", lambda failures, *_: 0 if failures == 1 else HOUR)
+    async with FakeMember("a") as member, Client(member.endpoint, timeout=HOUR) as client:
+        await client.get("k", timeout=SECONDS_MAX)
+        requests = client._core.channel
+        requests.redial_after(lambda: True)
+        with monkeypatch.context() as outage:
+            outage.setattr(Pool, "connect", AsyncMock(side_effect=UnavailableError("connection refused")))
+            requests.drop()
+            patient = asyncio.create_task(client.get("k"))
+            await eventually(lambda: requests.is_unreachable)
+        assert await client.get("k", timeout=SECONDS_MAX / 2)
+        assert await patient
