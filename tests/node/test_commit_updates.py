@@ -7,7 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from kvserver import limits
-from kvserver.raft import MessageType
+from kvserver.node.core._commit_updates import CommitUpdates
+from kvserver.raft import Message, MessageType
 from tests.node.cluster import running
 
 
@@ -85,3 +86,37 @@ def test_commit_update_for_lost_entries_is_rejected_so_that_they_are_resent(clus
     cluster.heal()
     cluster.settle()
     assert reader.value(b"a") == b"v"
+
+
+@pytest.mark.parametrize("is_same_entry", [True, False], ids=["not committed yet", "another term's entry"])
+def test_commit_update_does_not_commit_an_entry_that_the_leader_has_not_committed(cluster, is_same_entry):
+    leader = cluster.elect()
+    cluster.cut = {(shell.raft.id, leader.raft.id) for shell in cluster.followers()}
+    leader.put(b"a")
+    cluster.settle()
+    raft = cluster.followers()[0].raft
+    last = raft.last_index()
+    term = raft.term if is_same_entry else raft.term + 1
+    update = Message(MessageType.APPEND, raft.id, leader.raft.id, term, index=last, log_term=term, force=True)
+    update.commit = last - 1 if is_same_entry else last
+    raft.step(update)
+    assert raft.commit_index == last - 1
+
+
+def test_empty_probe_is_acknowledged(cluster):
+    follower = cluster.followers()[0]
+    cluster.elect().engine.unreachable(follower.raft.id)
+    cluster.tick()
+    assert MessageType.APPEND_RESPONSE in sent_by(follower)
+
+
+def test_reader_is_served_first_and_only_the_commit_update_of_an_idle_follower_is_deferred():
+    updates = CommitUpdates()
+    updates.note_message(Message(MessageType.READ_INDEX, 1, 3, 1), now=100)
+    heartbeat = Message(MessageType.HEARTBEAT, 2, 1, 1, force=True)
+    for_idle = Message(MessageType.APPEND, 2, 1, 1, force=True)
+    for_reader = Message(MessageType.APPEND, 3, 1, 1, force=True)
+    transport = Mock()
+    updates.send([heartbeat, for_idle, for_reader], transport, now=100)
+    transport.send.assert_called_once_with([for_reader, heartbeat])
+    transport.send_soon.assert_called_once_with([for_idle])

@@ -443,14 +443,21 @@ async def test_peer_network_redials_after_any_dial_failure(mishap: str, monkeypa
     assert any(record.exc_info for record in caplog.records) == (mishap == "a defect")
 
 
-async def test_receipt_of_a_forwarded_write_is_delayed_but_its_rejection_is_not() -> None:
+async def test_only_the_receipt_of_a_forwarded_write_is_delayed(monkeypatch: pytest.MonkeyPatch) -> None:
+    results = []
+    pending = []
     async with cluster() as (one, two):
-        results = []
-        for payload in (b"accepted", b"rejected"):
-            one.network.call(2, leader_calls.PROPOSE, payload, results.append)
-        await eventually(lambda: len(two.questions) == 2)
-        accept, reject = (done for *_, done in two.questions)
-        accept(b"")
-        reject(LeaseNotFoundError())
-        await eventually(lambda: len(results) == 2)
-        assert [type(result) for result in results] == [LeaseNotFoundError, bytes]
+        monkeypatch.setattr(two, "answer", lambda member_id, kind, payload, done: pending.append(done))
+        for _ in range(2):  # A receipt must not be sent again with the next one.
+            results.clear()
+            pending.clear()
+            for kind in (leader_calls.PROPOSE, leader_calls.PROPOSE, leader_calls.MEMBER_CHANGE):
+                one.network.call(2, kind, b"", results.append)
+            await eventually(lambda: len(pending) == 3)
+            accept, reject, answer = pending
+            accept(b"receipt")
+            reject(LeaseNotFoundError())
+            answer(b"members")
+            await eventually(lambda: len(results) == 3)
+            assert isinstance(results[0], LeaseNotFoundError)
+            assert results[1:] == [b"members", b"receipt"]
