@@ -253,7 +253,9 @@ class Callbacks(Generic[Model]):
                 await _perform(registration.function, values, lifetime)
                 registration.failure = ""
                 registration.unapplied = None
-        except Exception as error:
+        except (asyncio.CancelledError, GeneratorExit, KeyboardInterrupt, SystemExit):
+            raise
+        except BaseException as error:
             registration.unapplied = values
             logger.error(
                 "configuration %s: the callback %s failed",

@@ -287,6 +287,46 @@ async def test_callback_can_neither_cancel_a_later_one_nor_change_its_context(ca
     assert callbacks.failure.endswith("disturb raised RuntimeError")
 
 
+async def test_base_exception_is_a_failure_and_later_callbacks_still_run(
+    callbacks: Callbacks[int], client: Client
+) -> None:
+    class Abort(BaseException):
+        pass
+
+    def abort(old: int, new: int) -> None:
+        if new == 2:
+            raise Abort
+
+    callbacks.add(None, abort)
+    later = add_gate(callbacks)
+    await tell(callbacks, 1, 2)
+    assert callbacks.failure.endswith("abort raised Abort")
+    await tell(callbacks, 2, 3)
+    assert (later.calls, problems_of(client)) == ([(1, 2), (2, 3)], [])
+
+
+@pytest.mark.parametrize("kind", [SystemExit, KeyboardInterrupt])
+async def test_exit_in_a_callback_ends_the_loop(client: Client, kind: type[BaseException]) -> None:
+    callbacks: Callbacks[int] = Callbacks(client, "c", lambda: None)
+    tasks = []
+
+    def leave(old: int, new: int) -> None:
+        tasks.append(asyncio.current_task())
+        raise kind
+
+    async def main() -> None:
+        callbacks.start()
+        await tell(callbacks, 1, 2)
+
+    def run() -> None:
+        with pytest.raises(kind):
+            asyncio.run(main())
+
+    callbacks.add(None, leave)
+    await asyncio.to_thread(run)
+    assert isinstance(tasks[0].exception(), kind)
+
+
 async def test_end_of_the_loop_is_no_failure_and_starts_no_further_callback(client: Client) -> None:
     callbacks: Callbacks[int] = Callbacks(client, "c", lambda: None)
     running = add_gate(callbacks, is_open=False)
