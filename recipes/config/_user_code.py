@@ -7,9 +7,13 @@ constraints needs no thread. Every kind of schema that is not listed here counts
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from datetime import date, datetime, time, timedelta
 from typing import Any
 
+from pydantic import BaseModel
+
 from recipes.config.document import DocumentFormat
+from recipes.config.model_tree import parts_of
 
 INLINE_BYTES_MAX = 4096
 """A larger document could keep the event loop, which also renews leases, busy for more than a few milliseconds."""
@@ -21,6 +25,9 @@ _DECLARATIVE = frozenset((*_SCALARS, *_CLASSES, *_WRAPPERS))
 
 _INNER_SCHEMAS = ("schema", "items_schema", "keys_schema", "values_schema", "extras_schema", "extras_keys_schema")
 
+_PLAIN_TYPES = (type(None), bool, int, float, str, bytes, date, time, datetime, timedelta)
+_DEFAULT_DEPTH_MAX = 10  # A default may contain itself.
+
 
 def is_quick(values: Iterable[bytes], format: DocumentFormat | None) -> bool:
     """Return whether a stored document can be processed on the event loop. Even a short YAML text can take long."""
@@ -31,7 +38,7 @@ def runs_user_code(schema: Mapping[str, Any]) -> bool:
     """Return whether a pydantic core schema may call a validator, a default factory or a constructor."""
     if schema["type"] not in _DECLARATIVE or schema.get("post_init") or schema.get("custom_init"):
         return True
-    if schema.get("default_factory") not in (None, list, dict):
+    if schema.get("default_factory") not in (None, list, dict) or not _is_plain(schema.get("default")):
         return True
     if schema.get("cls", object).__new__ is not object.__new__:
         return True
@@ -43,3 +50,13 @@ def runs_user_code(schema: Mapping[str, Any]) -> bool:
         *schema.get("definitions", ()),
     ]
     return any(map(runs_user_code, parts))
+
+
+def _is_plain(default: object, depth: int = 0) -> bool:
+    """Return whether a default is only data. Each validation makes a deep copy of a mutable one."""
+    parts = parts_of(default)
+    if parts is None:
+        return type(default) in _PLAIN_TYPES
+    if depth > _DEFAULT_DEPTH_MAX or getattr(type(default), "__deepcopy__", None) not in (None, BaseModel.__deepcopy__):
+        return False
+    return all(_is_plain(part, depth + 1) for part in parts.values())

@@ -82,6 +82,19 @@ def test_code_of_the_application_at_any_depth_may_block(kind: Any) -> None:
     assert used_loader(kind).may_block(EMPTY)
 
 
+class Copied(BaseModel):
+    def __deepcopy__(self, memo: object = None) -> Self:
+        return self
+
+
+@pytest.mark.parametrize(
+    ("default", "expected"),
+    [(Copied(), True), ({"pools": [object()]}, True), (Tree(children=[Tree()]), False), ([Plain(1), "a"], False)],
+)
+def test_default_counts_as_user_code_if_copying_it_may_run_any(default: object, expected: bool) -> None:
+    assert Binding("c", create_model("Settings", value=(Any, default)), "json").runs_user_code is expected
+
+
 def test_blocking_update_runs_the_serializer_of_a_value_on_a_pooled_thread(node: EmbeddedNode) -> None:
     threads = set()
 
