@@ -213,7 +213,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
     ) -> Callback | Callable[[Callback], Callback]:
         """Register ``callback(old, new)`` for changes of a field. A decorator, with or without parentheses.
 
-        The callback may be ``async``. Callbacks run sequentially in a dedicated task, in the order of the changes.
+        The callback may be ``async``. Callbacks run sequentially, in the order of the changes.
         One that raises, or runs for more than ten seconds, is a problem, and the process is not listed as current.
         ``old`` is the last value that the callback applied, so a call that raises does not advance it.
 
