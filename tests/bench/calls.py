@@ -2,7 +2,8 @@
 
 It counts calls as cProfile does, including built-in functions and resumed coroutines, but on all threads of the side
 that is measured. A count runs until those threads are idle again, so it includes the event loop, the transport, and the
-work after the callback. Counts do not depend on the machine's speed. Exits with 1 if a limit is missed.
+work after the callback. That side sets its timers, but they never fire, so the counts do not depend on the machine's
+speed. The limits apply to the dependencies in ``.ci/constraints.txt``. Exits with 1 if a limit is missed.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, ExitStack, closing
 from functools import partial
 from types import CodeType, FrameType
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
+from unittest.mock import patch
 
 from pydantic import BaseModel, field_validator
 
@@ -35,6 +37,7 @@ T = TypeVar("T")
 CHANGES = 15
 TIMEOUT_SECONDS = 60
 POLL_SECONDS = 0.001
+POSTPONED_SECONDS = 3600
 ADDRESS = "127.0.0.1:8000"
 
 
@@ -58,6 +61,12 @@ class Work(NamedTuple):
     requests: int
 
 
+def call_much_later(loop: asyncio.BaseEventLoop, when: float, *args: Any, **options: Any) -> asyncio.TimerHandle:
+    """Replace ``call_at``. On a slow machine, pings, renewals and reader records would add work to every change."""
+    delay = 0 if sys.getprofile() is None else POSTPONED_SECONDS
+    return asyncio.BaseEventLoop.call_at(loop, when + delay, *args, **options)
+
+
 class Profiler:
     """Counts the calls of every thread that starts after it was created, which excludes the main thread."""
 
@@ -69,7 +78,7 @@ class Profiler:
 
     def _record(self, frame: FrameType, event: str, argument: object) -> None:
         code = frame.f_code
-        if event in ("call", "c_call"):
+        if event in ("call", "c_call") and code is not call_much_later.__code__:
             self._calls.append(code if event == "call" else None)
         if code is Channel.unary.__code__:
             self._requests.add(frame)
@@ -248,11 +257,12 @@ def main() -> int:
     has_missed = False
     print("| one change | calls | loop turns | thread hops | requests | limits |\n|---|--:|--:|--:|--:|--:|")
     with ExitStack() as stack:
+        stack.enter_context(patch.object(asyncio.SelectorEventLoop, "call_at", call_much_later))
         sides = stack.enter_context(closing(Sides(endpoint or stack.enter_context(NodeProcess()).endpoint)))
         for number, row in enumerate(ROWS):
             with sides.stack:
                 works = list(row.measure(sides, f"row-{number}"))
-            # Timers add work to some changes, and to more of them on a slow machine, so this takes the lower quartile.
+            # The first changes fill caches, and threads interleave in several ways, so this takes the lower quartile.
             work = Work(*(sorted(counts)[CHANGES // 4] for counts in zip(*works, strict=True)))
             is_missed = any(map(operator.gt, work, row.limits or ()))
             has_missed |= is_missed

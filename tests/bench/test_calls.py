@@ -5,13 +5,22 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
 
 from recipes.testing import EmbeddedNode
 
+ROOT = Path(__file__).parents[2]
 
+
+def has_pinned_dependencies() -> bool:
+    pins = (ROOT / ".ci" / "constraints.txt").read_text().split()
+    return all(f"{name}=={version(name)}" in pins for name in ("pydantic", "protobuf"))
+
+
+@pytest.mark.skipif(not has_pinned_dependencies(), reason="the counts include the calls within dependencies")
 @pytest.mark.skipif(sys.platform != "linux", reason="the event loops of other systems make other calls")
 def test_readers_and_updates_stay_within_their_counts() -> None:
     # It needs a new process, because log handlers, tracing and the threads of other tests would add calls.
@@ -19,7 +28,7 @@ def test_readers_and_updates_stay_within_their_counts() -> None:
     with EmbeddedNode() as node:
         result = subprocess.run(
             [sys.executable, "-m", "tests.bench.calls", "--endpoint", node.endpoint],
-            cwd=Path(__file__).parents[2],
+            cwd=ROOT,
             env={name: value for name, value in os.environ.items() if not name.startswith(adds_calls)},
             capture_output=True,
             text=True,
