@@ -64,7 +64,7 @@ REDIAL_SECONDS_MAX = 16.0
 Without it, a cluster that has lost its quorum would get a handshake for every retry."""
 
 RESTART_DIAL_TIMEOUTS = 3
-"""How many dial timeouts the only endpoint gets after it has refused a connection. A server that has restarted accepts
+"""How many dial timeouts the only endpoint gets after it has refused or closed a connection. A restarted server accepts
 all its clients in order. One that gave up would rejoin that queue at its end, and could lose its leases there."""
 
 SPARE_SECONDS = 30.0

@@ -38,8 +38,8 @@ class Client(BlockingProxy):
             The default, ``127.0.0.1:2379``, ignores the environment: see :meth:`from_env`.
         namespace: A prefix added to every key and stripped from results.
         timeout: The default deadline for each call, in seconds.
-        dial_timeout: The connect timeout for each endpoint, in seconds. A single endpoint that has just refused a
-            connection gets three times as long, because a restarted server has to accept all its clients.
+        dial_timeout: The connect timeout for each endpoint, in seconds. A single endpoint that has just refused or
+            closed a connection gets three times as long, because a restarted server has to accept all its clients.
         tls: A :class:`~recipes.client.transport.tls.Tls` with your certificate paths, or an ``ssl.SSLContext``. By
             default, ``https://`` endpoints are verified against the system trust store.
         user: The user name to authenticate with.
