@@ -332,9 +332,7 @@ MUTANTS = [
         ELECTIONS,
     ),
     Mutant("takes a lagging member for rolled back", _replaced(RawNode, "acknowledged_by", _with_own_commit), COPIED),
-    Mutant(
-        "commits all of a restored log", _replaced(RawNode, "_on_heartbeat", _as_far_as_it_goes), OVERWRITTEN, first=17
-    ),
+    Mutant("commits all of a restored log", _replaced(RawNode, "_on_heartbeat", _as_far_as_it_goes), OVERWRITTEN),
     Mutant("admits a clone", _replaced(Incumbent, "judge", _of_any_other_process(Verdict.ADMIT)), CLONED),
     Mutant(
         "takes a restart for a clone", _replaced(Incumbent, "judge", _of_any_other_process(Verdict.DUPLICATE)), COPIED
