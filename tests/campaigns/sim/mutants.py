@@ -280,7 +280,7 @@ MUTANTS = [
             "answers reads without confirming its leadership": DEPOSED,
         }.items()
     ),
-    Mutant("votes for a candidate whatever its log", _raft("votes for a candidate whatever its log"), SPLITS, first=6),
+    Mutant("votes for a candidate whatever its log", _raft("votes for a candidate whatever its log"), SPLITS, first=17),
     Mutant(
         "takes any answer for the confirmation of a read", _replaced(LinearizableReads, "confirm", _any_answer), SPLITS
     ),
@@ -297,7 +297,7 @@ MUTANTS = [
         "keeps the checkpoint of a renewed lease",
         _replaced(LeaseCheckpoints, "covers", _never_cleared),
         HANDOVERS,
-        first=30,
+        first=45,
     ),
     Mutant(
         "drops a live key in a compaction", _replaced(CompactionJob, "_visit", _drops_live_keys), COMPACTED, first=1
@@ -321,7 +321,7 @@ MUTANTS = [
         _replaced(Authorizer, "_recheck", _told_as_it_is),
         GUARDED,
         seeds=300,
-        first=191,
+        first=228,
     ),
     Mutant("refuses by rights of the past", _replaced(Authorizer, "admit", _refused_at_once), GUARDED, first=17),
     Mutant("forgets that it was fenced", _replaced(Wal, "set_fenced", _never_judged), COPIED),
