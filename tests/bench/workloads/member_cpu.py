@@ -15,27 +15,39 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from statistics import median
 
-from recipes import Client, Lock, Queue, Topic
+from recipes import Client, Job, Lock, Queue, Topic
 from tests.bench.markdown import number, table
 from tests.bench.servers import PROGRAMS, BenchCluster
 from tests.bench.workloads.programs import VALUE
 from tests.released.checkout import LATEST, ROOT, checkout
 
-OPERATIONS = 80
+OPERATIONS = 100
 
 
 async def lock(kv: Client) -> None:
-    async with Lock(kv, "lock"):
-        pass
+    for _ in range(OPERATIONS):
+        async with Lock(kv, "lock"):
+            pass
 
 
 async def publish(kv: Client) -> None:
-    await Topic(kv, "events").publish(VALUE)
+    topic = Topic(kv, "events")
+    for _ in range(OPERATIONS):
+        await topic.publish(VALUE)
 
 
 async def claim(kv: Client) -> None:
-    job = await Queue(kv, "jobs").get()
-    await job.ack()
+    """Drain the queue with a worker, which claims jobs in batches. Its start and stop count too."""
+    handled = asyncio.Semaphore(0)
+
+    async def handle(job: Job) -> None:
+        handled.release()
+
+    async with asyncio.TaskGroup() as tasks:
+        worker = tasks.create_task(Queue(kv, "jobs").run(handle))
+        for _ in range(OPERATIONS):
+            await handled.acquire()
+        worker.cancel()
 
 
 ROWS = {"lock and release": lock, "publish": publish, "claim and acknowledge": claim}
@@ -51,11 +63,10 @@ async def measure(cluster: BenchCluster, row: str) -> list[float]:
     pids = sorted(cluster.pids, key=lambda pid: pid != cluster.process.pid)
     async with Client(cluster.urls[1]) as kv:
         if ROWS[row] is claim:
-            await Queue(kv, "jobs").put_many([VALUE] * (OPERATIONS + 1))
-        await ROWS[row](kv)  # connects, and grants the lease
+            await Queue(kv, "jobs").put_many([VALUE] * OPERATIONS)
+        await kv.put("start", VALUE)  # Every member applies the jobs before this write.
         before = {pid: cpu_microseconds(pid) for pid in pids}
-        for _ in range(OPERATIONS):
-            await ROWS[row](kv)
+        await ROWS[row](kv)
         return [(cpu_microseconds(pid) - before[pid]) / OPERATIONS for pid in pids]
 
 
