@@ -112,7 +112,7 @@ class Connection:
         self._posted.append(data)
 
     def post_later(self, data: bytes) -> None:
-        """Like :meth:`post`, for data that nobody waits for. It is batched for longer, to wake the peer less often."""
+        """Like :meth:`post`, for data that is not urgent. It is batched for longer, to wake the peer less often."""
         if not self._delayed:
             self._loop.call_later(limits.PEER_RECEIPT_DELAY_SECONDS, self._post_delayed)
         self._delayed.append(data)

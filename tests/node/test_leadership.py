@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from kvserver import errors
@@ -37,18 +39,37 @@ def test_step_down_transfers_leadership_to_a_live_member() -> None:
     assert alive.engine.is_leader
 
 
-def test_partitioned_follower_calls_its_no_leader_callbacks_after_three_election_timeouts() -> None:
-    cluster = Cluster()
-    cluster.elect()
-    told: list[int] = []
-    lonely = cluster.followers()[0]
-    lonely.engine.leader.on_leaderless.append(lambda: told.append(1))
-    cluster.isolate(lonely.member_id)
-    cluster.until(lambda: lonely.raft.leader_id == 0)
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_isolated_member_turns_its_clients_away_after_two_election_timeouts(role: str) -> None:
+    cluster, leader = running()
+    isolated = leader if role == "leader" else cluster.followers()[0]
+    endings = set()
+    for member in cluster.members.values():
+        member.service.on_leaderless(partial(endings.add, member.member_id))
+    cluster.isolate(isolated.member_id)
+    cluster.tick(18)
+    assert not endings
+    assert not isolated.service.is_leaderless
+    cluster.tick(4)
+    assert endings == {isolated.member_id}
+    assert isolated.service.is_leaderless
+    cluster.heal()
+    cluster.until(lambda: not isolated.service.is_leaderless)
+    assert endings == {isolated.member_id}
+
+
+def test_member_keeps_its_streams_for_three_election_timeouts_while_it_hears_a_peer() -> None:
+    cluster, leader = running()
+    member, other = cluster.followers()
+    endings = []
+    member.service.on_leaderless(lambda: endings.append(None))
+    cluster.isolate(leader.member_id)
+    cluster.cut.add((member.member_id, other.member_id))  # The other member campaigns, but cannot win.
+    cluster.until(lambda: member.raft.leader_id == 0)
     cluster.tick(29)
-    assert not told
+    assert not endings
     cluster.tick(2)
-    assert told
+    assert endings
 
 
 def test_leadership_transfer_makes_the_target_leader() -> None:

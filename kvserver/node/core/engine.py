@@ -333,6 +333,7 @@ class Engine:
 
     def step(self, messages: Sequence[Message]) -> None:
         """Process Raft messages from a peer."""
+        self.leader.heard_at = self._ticks
         for message in messages:
             self._commit_updates.note_message(message, self._ticks)
             self.raft.step(message)
@@ -413,7 +414,7 @@ class Engine:
         self._group_commit.tick()
         self._watch_disk()
         self._watch_staleness()
-        self.leader.tick(self._ticks, is_stale=bool(self.staleness.reason))
+        self.leader.tick(self._ticks, is_stale=bool(self.staleness.reason) or self._is_isolated)
         self._expire_requests()
         self.machine.watchable.tick(self._ticks)
         self.wake()
@@ -652,8 +653,14 @@ class Engine:
 
     @property
     def is_leaderless(self) -> bool:
-        """Whether there has been no leader for an election timeout."""
-        return self.leader.is_missing(self._ticks)
+        """Whether there has been no leader for an election timeout, or there is no peer to elect one with."""
+        return self.leader.is_missing(self._ticks) or self._is_isolated
+
+    @property
+    def _is_isolated(self) -> bool:
+        # Neither a learner nor the only voter gets messages during an election.
+        voters = self.machine.conf_state.voters
+        return self.leader.is_isolated(self._ticks) and self.member_id in voters and len(voters) > 1
 
     @property
     def is_learner(self) -> bool:

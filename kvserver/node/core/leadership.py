@@ -39,6 +39,8 @@ class LeaderTracker:
         self._election_ticks = election_ticks
         self._unreachable: dict[int, int] = {}
         self._since = 0
+        self.heard_at = 0
+        """The tick of the last Raft message from any peer."""
         self.id = 0
         """The leader's id, or 0 if there is none."""
         self.is_self = False
@@ -47,7 +49,7 @@ class LeaderTracker:
         self.changes = 0
         """The number of leader changes seen."""
         self.on_leaderless: list[Callable[[], None]] = []
-        """Called at every tick while there has been no leader for three election timeouts, or this member is stale."""
+        """Called at every tick while this member is stale, isolated, or leaderless for three election timeouts."""
 
     def note(self, leader_id: int, term: int, now: int) -> None:
         """Record the leader of ``term`` at tick ``now``."""
@@ -71,6 +73,14 @@ class LeaderTracker:
     def is_missing(self, now: int) -> bool:
         """Return whether there has been no leader for an election timeout: longer than an election should take."""
         return not self.id and now - self._since >= self._election_ticks
+
+    def is_isolated(self, now: int) -> bool:
+        """Return whether a voter has neither a leader nor a peer to elect one with.
+
+        A voter campaigns within two election timeouts, and any peer that has lost the leader too responds. So the
+        members of a slow election are not isolated.
+        """
+        return not self.id and now - self.heard_at > 2 * self._election_ticks
 
     def tick(self, now: int, *, is_stale: bool = False) -> None:
         """Run the ``on_leaderless`` callbacks if this member is stale, or has long been without a leader."""

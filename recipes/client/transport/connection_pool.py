@@ -63,6 +63,10 @@ REDIAL_SECONDS_MAX = 16.0
 """Bounds of the exponential backoff between new connections to an endpoint that keeps responding with "no leader".
 Without it, a cluster that has lost its quorum would get a handshake for every retry."""
 
+BALANCER_REDIALS = 5
+"""How often the only endpoint is redialed before that backoff begins. A load balancer needs seconds to notice a faulty
+member, and until then sends it a share of the new connections."""
+
 RESTART_DIAL_TIMEOUTS = 3
 """How many dial timeouts the only endpoint gets after it has refused or closed a connection. A restarted server accepts
 all its clients in order. One that gave up would rejoin that queue at its end, and could lose its leases there."""
@@ -98,7 +102,7 @@ class _LimitedConnection(GrpcConnection):
 class Server:
     """An endpoint with its connection and failure state."""
 
-    __slots__ = ("avoid_until", "connection", "endpoint", "failed_at", "failures", "redial_at", "redial_seconds")
+    __slots__ = ("avoid_until", "connection", "endpoint", "failed_at", "failures", "redial_at", "redials")
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
@@ -107,25 +111,27 @@ class Server:
         self.failed_at = 0.0
         self.avoid_until = 0.0
         self.redial_at = 0.0
-        self.redial_seconds = REDIAL_SECONDS_MIN
+        self.redials = 0
 
     def failed(self, now: float) -> None:
         """Record a failure and avoid the endpoint for a while. Concurrent failures count as one."""
         if now - self.failed_at > FAILURE_RESET_SECONDS:
             self.failures = 0
-            self.redial_seconds = REDIAL_SECONDS_MIN
+            self.redials = 0
         self.failed_at = now
         if now < self.avoid_until:
             return
         self.avoid_until = now + min(AVOID_SECONDS_MAX, AVOID_SECONDS_MIN * (1 << min(self.failures, 16)))
         self.failures += 1
 
-    def take_redial(self, now: float) -> bool:
-        """Return whether a working connection may be replaced now, and back off if so."""
+    def take_redial(self, now: float, immediate: int) -> bool:
+        """Return whether a working connection may be replaced now. The first ``immediate`` redials need no backoff."""
         if now < self.redial_at:
             return False
-        self.redial_at = now + self.redial_seconds
-        self.redial_seconds = min(REDIAL_SECONDS_MAX, 2 * self.redial_seconds)
+        self.redials += 1
+        doublings = self.redials - immediate
+        if doublings >= 0:
+            self.redial_at = now + min(REDIAL_SECONDS_MAX, REDIAL_SECONDS_MIN * (1 << min(doublings, 16)))
         return True
 
     @property
@@ -309,12 +315,13 @@ class Pool:
             Whether the connection will not be used again.
         """
         is_discarded = silent
+        immediate_redials = BALANCER_REDIALS if len(self._servers) == 1 else 1
         now = lease_clock.now()
         for server in self._servers:
             if server.connection is not connection:
                 continue
             server.failed(now)
-            if has_no_leader and self.in_use is server and server.take_redial(now):
+            if has_no_leader and self.in_use is server and server.take_redial(now, immediate_redials):
                 is_discarded = True
             if is_discarded:
                 server.connection = None

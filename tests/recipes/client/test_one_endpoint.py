@@ -124,15 +124,16 @@ async def test_client_behind_a_balancer_dials_again_after_no_leader(is_blocking:
             await call(client.close)
 
 
-async def test_lasting_loss_of_the_leader_does_not_cause_a_connection_for_each_retry(monkeypatch) -> None:
+async def test_only_the_first_retries_after_no_leader_open_a_new_connection(monkeypatch) -> None:
     monkeypatch.setattr(connection_pool, "REDIAL_SECONDS_MIN", NEVER)
+    monkeypatch.setattr(connection_pool, "REDIAL_SECONDS_MAX", NEVER)
     async with FakeMember("a") as member, FaultProxy(member.endpoint) as link, Client(link.endpoint) as client:
         member.mood = "no leader"
         write = asyncio.ensure_future(client.put("k", "v", timeout=SECONDS_MAX))
-        await eventually(lambda: member.calls >= 5)
+        await eventually(lambda: member.calls >= connection_pool.BALANCER_REDIALS + 3)
         member.mood = "answer"
         await write
-        assert link.connections == 2
+        assert link.connections == 1 + connection_pool.BALANCER_REDIALS
 
 
 async def test_interval_between_redials_doubles_and_is_reset_after_a_quiet_minute() -> None:
@@ -140,7 +141,7 @@ async def test_interval_between_redials_doubles_and_is_reset_after_a_quiet_minut
     redials = []
     for second in (*range(50), *range(200, 204)):
         server.failed(second)
-        if server.take_redial(second):
+        if server.take_redial(second, immediate=1):
             redials.append(second)
     assert redials == [0, 1, 3, 7, 15, 31, 47, 200, 201, 203]
 
