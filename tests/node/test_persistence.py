@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from itertools import pairwise
 from random import Random
+from unittest import mock
 
 import pytest
 
@@ -176,6 +177,25 @@ def test_in_memory_raft_log_drops_applied_entries_except_a_tail_for_lagging_foll
     shell.settle()
     kept = shell.raft.last_index() - shell.raft.first_index() + 1
     assert 20 <= kept <= 20 + limits.RAFT_LOG_SLACK_ENTRIES + 1
+
+
+@pytest.mark.parametrize(("is_alone", "tail"), [(True, 0), (False, 20)])
+def test_raft_log_is_checked_for_entries_to_drop_only_when_its_slack_is_used_up(
+    is_alone: bool, tail: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slack = 8
+    monkeypatch.setattr(limits, "RAFT_LOG_SLACK_ENTRIES", slack)
+    shell = Shell(snapshot_catchup_entries=20)
+    shell.engine.is_alone = is_alone
+    for _ in range(2 * (tail + slack)):
+        shell.do(put(b"k"))
+    kept = []
+    with mock.patch.object(shell.engine, "_drop_entries", wraps=shell.engine._drop_entries) as drop_entries:
+        for _ in range(3 * (slack + 1)):
+            shell.do(put(b"k"))
+            kept.append(shell.raft.last_index() - shell.raft.first_index() + 1)
+    assert drop_entries.call_count == 3
+    assert (min(kept), max(kept)) == (tail, tail + slack)
 
 
 def test_raft_entries_kept_in_memory_for_lagging_followers_are_bounded_in_bytes(
