@@ -3,11 +3,15 @@
 Unpacking a txn costs as much as executing it, and most of a recipe's txn never runs: a claim carries a fallback branch
 for each job that another worker may have taken. So the compares are evaluated on the message, and only the chosen
 writes are unpacked. ``txn_execution`` then checks and runs them like any others.
+
+A pruned txn must fail whenever the whole txn does, or the members would diverge. So it keeps the reads that name a
+revision, and the checks that cover all branches (permissions and the NOSPACE alarm) never get a pruned txn. A txn that
+was unpacked for them, or whose compares need several steps, is reduced by ``Txn.drop_reads`` instead.
 """
 
 from __future__ import annotations
 
-from kvserver.limits import APPLY_KEYS_AT_ONCE
+from kvserver.limits import APPLY_KEYS_AT_ONCE, RANGE_KEYS_PER_OPERATION
 from kvserver.mvcc.store import Store
 from kvserver.mvcc.txn import Txn
 from kvserver.mvcc.txn_execution import compare_holds
@@ -27,7 +31,8 @@ def prune(store: Store, request: TxnRequest) -> Txn | None:
         pruner.follow(request)
     except _TooLargeError:
         return None
-    return Txn.of_path(pruner.path, pruner.cost)
+    operations = pruner.cost - pruner.keys
+    return Txn.of_path(pruner.path, operations + pruner.keys // RANGE_KEYS_PER_OPERATION)
 
 
 class _Pruner:
@@ -35,13 +40,15 @@ class _Pruner:
 
     Attributes:
         cost: The number of compares, operations and keys that were visited.
+        keys: How many of those are keys of compared ranges, which take less time than operations.
     """
 
-    __slots__ = ("_store", "cost", "path")
+    __slots__ = ("_store", "cost", "keys", "path")
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self.cost = 0
+        self.keys = 0
         self.path: list[RequestOp] = []
 
     def follow(self, request: TxnRequest) -> None:
@@ -50,11 +57,15 @@ class _Pruner:
         branch = request.success
         compares = request.compare
         self._spend(len(compares))
+        may_have_effect = False
         for compare in compares[:]:
             if compare.range_end:
-                if not self._may_have_effect(request):
+                may_have_effect = may_have_effect or self._may_have_effect(request)
+                if not may_have_effect:
                     return  # Joining a wait queue compares the whole queue, only to choose what to read.
-                self._spend(store.estimate(compare.key, compare.range_end))
+                keys = store.estimate(compare.key, compare.range_end)
+                self.keys += keys
+                self._spend(keys)
             if not compare_holds(store, compare, store.revision):
                 branch = request.failure
                 break

@@ -232,6 +232,15 @@ def test_pruning_gives_up_only_if_the_chosen_path_is_too_large_for_one_step() ->
     assert prune(store, pb.TxnRequest(compare=[queue], success=puts[:1])) is None
 
 
+def test_pruning_searches_a_txn_for_writes_once_for_all_of_its_range_compares() -> None:
+    store, _ = new_store()
+    queue = {"key": b"q/", "range_end": b"q0"}
+    reads = [{"request_range": queue}] * 30
+    pruned = prune(store, pb.TxnRequest(compare=[queue] * 30, success=[*reads, {"request_put": {"key": b"a"}}]))
+    assert pruned is not None  # a search for each compare would exceed the budget of one step
+    assert pruned.success == [pb.PutRequest(key=b"a")]
+
+
 def test_pruned_txn_still_fails_for_a_nested_read_at_a_future_revision() -> None:
     store, _ = new_store()
     reading = {"compare": [{"key": b"a", "range_end": b"z"}], "success": [{"request_range": {"revision": 9}}]}

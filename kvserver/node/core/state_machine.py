@@ -455,11 +455,11 @@ class StateMachine:
         Args:
             who: the user to authorize, or None to skip the check.
             data: the entry data.
-            request: the parsed txn if this member proposed it.
+            request: the unpacked txn or its message, if this member already has either.
             applier: applies the parsed txn.
         """
         if not isinstance(request, Txn):
-            message = TxnRequest.FromString(data[1:])
+            message = request if type(request) is TxnRequest else TxnRequest.FromString(data[1:])
             if is_long(message, len(data)):
                 return LongEntry(self._txn_slices(who, data, message, applier))
             request = Txn(message)
@@ -544,13 +544,19 @@ class StateMachine:
         return apply_delete_range(self.store, request, self.headers.framed)
 
     def _apply_txn(self, data: bytes, request: object) -> Result | Job:
-        if request is None and not self._has_waiter and len(data) <= TXN_BYTES_COUNTED_MAX:
-            request = prune(self.store, TxnRequest.FromString(data[1:]))
-        if not isinstance(request, Txn):
+        if isinstance(request, Txn):
+            # Without a waiter, the txn was unpacked to check permissions or space, or is too large to prune.
+            if not self._has_waiter and request.has_ranges and request.summary.is_plain and not request.is_long:
+                request.drop_reads()
+        elif self._has_waiter or len(data) > TXN_BYTES_COUNTED_MAX:
             return self._apply_txn_of(None, data, request, self._apply_txn)
+        else:
+            message = TxnRequest.FromString(data[1:])
+            pruned = prune(self.store, message)
+            if pruned is None:
+                return self._apply_txn_of(None, data, message, self._apply_txn)
+            request = pruned
         self.txns += 1
-        if not self._has_waiter and request.has_ranges and request.summary.is_plain and not request.is_long:
-            request.drop_reads()
         if request.has_ranges or request.length > APPLY_KEYS_AT_ONCE:
             keys = touched_keys(self.store, request, APPLY_KEYS_AT_ONCE)
             if keys > APPLY_KEYS_AT_ONCE:
