@@ -101,7 +101,7 @@ class Target:
         text = text.replace(str(self.directory), "<DIRECTORY>")
         for secret in sorted(self.secrets, key=len, reverse=True):
             text = text.replace(secret, self.secrets[secret])
-        text = self.mask_ports(text)  # after the ids, which may have the digits of a port in them
+        text = self.mask_ports(text)
         text = re.sub(r"\b[0-9a-f]{15,16}\b", "<ID>", text)
         return re.sub(r"\b\d+(\.\d+)?(ns|µs|ms|s)\b(?!\))", "<DURATION>", text)
 
@@ -187,8 +187,10 @@ class Server(Target):
                 raise StartTimeoutError(f"etcd was not ready in time, see {self.directory}/etcd.log")
 
     def mask_ports(self, text: str) -> str:
-        """Replace its two ports."""
-        return text.replace(str(self.client_port), "<CLIENT>").replace(str(self.peer_port), "<PEER>")
+        """Replace its two ports where they follow a host. A duration, an id or a size may have the same digits."""
+        for port, name in ((self.client_port, "<CLIENT>"), (self.peer_port, "<PEER>")):
+            text = re.sub(rf"(127\.0\.0\.1|localhost):{port}\b", rf"\1:{name}", text)
+        return text
 
     def run(self, program: str, *arguments: str, environ: Mapping[str, str] | None = None) -> Running:
         """Start ``etcdctl`` or ``kvctl`` as a process."""
