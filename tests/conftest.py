@@ -25,7 +25,13 @@ settings.register_profile("explore", derandomize=False, deadline=None, suppress_
 settings.register_profile("seeded", settings.get_profile("explore"), derandomize=True, database=None)
 settings.load_profile("seeded")
 
-pytest_plugins = ["tests.support.crashes", "tests.support.disk_space", "tests.support.reruns", "tests.support.suites"]
+pytest_plugins = [
+    "tests.support.crashes",
+    "tests.support.disk_space",
+    "tests.support.log_noise",
+    "tests.support.reruns",
+    "tests.support.suites",
+]
 
 SERVER_FIXTURES = {"endpoint", "etcd", "pair", "twins"}
 """Fixtures that start servers as processes of their own, or give the address of one."""
