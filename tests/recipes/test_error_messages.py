@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from datetime import UTC, datetime
 
 import pytest
 from pydantic import BaseModel
@@ -60,6 +61,7 @@ async def test_wait_timeout_error_names_what_was_awaited(node: EmbeddedNode) -> 
         kv.watch("app/color") as events,
     ):
         cache_changes, group_changes = cache.changes(), group.changes()
+        distant = f"0 0 1 {(datetime.now(UTC).month + 5) % 12 + 1} *"  # half a year from today
         for waiting, text in (
             (cache.wait_for(lambda cache: False, timeout=SOON), "Cache('app/', 0 keys"),
             (cache_changes.next(timeout=SOON), "nothing changed under 'app/' in 0.05 s"),
@@ -70,7 +72,7 @@ async def test_wait_timeout_error_names_what_was_awaited(node: EmbeddedNode) -> 
             (deliveries.next(timeout=SOON), "no message for group 'billing' in 0.05 s"),
             (events.next(timeout=SOON), "no event in 0.05 s"),
             (Topic(kv, "orders").subscribe().next(timeout=SOON), "no message of topic 'orders' in 0.05 s"),
-            (Cron(kv, "report", "@yearly").next(timeout=SOON), "job 'report': this process claimed no run in 0.05 s"),
+            (Cron(kv, "report", distant).next(timeout=SOON), "job 'report': this process claimed no run in 0.05 s"),
         ):
             with pytest.raises(WaitTimeoutError) as caught:
                 await waiting
