@@ -257,7 +257,8 @@ class BaseService(Generic[Enqueued]):
         Args:
             name: The topic's name.
             prefix: Apply the declaration to each topic whose name starts with ``name``. If several declarations match a
-                topic, the longest one with limits sets its limits, and the longest one with ``shards`` its shards.
+                topic, the longest one applies. If it omits the limits or ``shards``, those come from the next longest
+                one that declares them.
             keep_bytes: Keep the newest messages up to this total payload size. None for no limit.
             keep_messages: Keep this many of the newest messages. None for no limit.
             keep_seconds: Keep each message for this long. None for no limit.
@@ -484,8 +485,8 @@ class BaseService(Generic[Enqueued]):
         Above ``@contextmanager`` or ``@asynccontextmanager``, it holds the lock for the whole ``with`` block.
 
         Args:
-            name: The lock's name, with placeholders for the function's parameters, such as ``"orders/{id}"``. A ``/``
-                or ``%`` in a value is percent-encoded, as in ``svc.lock("orders/{id}", id=id)``.
+            name: The lock's name, with placeholders for the function's parameters, such as ``"locks/orders/{id}"``.
+                A ``/`` or ``%`` in a value is percent-encoded, as in ``svc.lock("locks/orders/{id}", id=id)``.
             timeout: Seconds to wait for the lock before raising ``AcquireTimeoutError``. Defaults to no limit.
             limit: How many calls may run concurrently in the cluster. Above 1 the lock is a semaphore. You can
                 change the limit with a deploy. While the old and the new code both run, the larger limit applies.
@@ -496,7 +497,7 @@ class BaseService(Generic[Enqueued]):
                 Losing the lock still cancels the function. A plain function always finishes.
         """
         if not isinstance(name, str) or not name:
-            raise TypeError('@locked takes a lock name: write @svc.locked("orders/{order_id}")')
+            raise TypeError('@locked takes a lock name: write @svc.locked("locks/orders/{order_id}")')
         if skip and timeout is None:
             timeout = 0
         spec = LockSpec(self._runtime, "@locked", name, timeout, limit, skips=skip, shields=shield)

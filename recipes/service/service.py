@@ -133,7 +133,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
     def lock(
         self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, **values: object
     ) -> ServiceLock:
-        """Return a distributed lock for a block: ``with svc.lock(f"orders/{order_id}") as held:``.
+        """Return a distributed lock for a block: ``with svc.lock("locks/orders/{id}", id=order_id) as held:``.
 
         Use ``with`` in a plain function, and ``async with`` in an async one. The service need not be started. The lock
         excludes any :meth:`locked` function or :class:`~recipes.Lock` with the same name, and is reentrant in the same

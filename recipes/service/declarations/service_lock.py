@@ -64,7 +64,7 @@ def block_spec(
 ) -> LockSpec:
     """Return the spec of ``svc.lock``, and record its name for ``kvctl role grant-service``."""
     if not isinstance(name, str) or not name:
-        raise TypeError('lock() takes a lock name: write svc.lock(f"orders/{order_id}")')
+        raise TypeError('lock() takes a lock name: write svc.lock("locks/orders/{id}", id=order_id)')
     if values:
         template = name
         name = fill_template(template, values)
