@@ -61,8 +61,11 @@ examples/bare-recipes#jobrunner-py: examples/bare-recipes#other-programs
 examples/bare-recipes#lock-py: examples/bare-recipes#other-programs
 examples/bare-recipes#pubsub-py: examples/bare-recipes#other-programs
 examples/bare-recipes#queue-py: examples/bare-recipes#other-programs
+examples/bare-recipes#ratelimiter-py: how-to/rate-limiting#stay-below-a-shared-rate
 examples/bare-recipes#semaphore-py: examples/bare-recipes#other-programs
 examples/bare-recipes#webservice-py: examples/bare-recipes#other-programs
+examples/applications#one-file-with-django: examples/applications#other-programs
+examples/applications#workers-that-report-progress: examples/applications#other-programs
 examples/applications#one-file-with-fastapi: how-to/use-with-web-frameworks#fastapi
 explanation/comparison#how-fast: explanation/speed
 explanation/comparison#libraries-and-the-servers-that-they-need: which-tool#feature-matrix
@@ -169,6 +172,8 @@ how-to/use-with-fastapi#try-it: how-to/use-with-web-frameworks#fastapi
 how-to/use-with-fastapi#workers-outages-and-the-lifespan: how-to/use-with-web-frameworks#fastapi
 how-to/use-with-flask#try-it: how-to/use-with-web-frameworks#flask
 how-to/use-with-gunicorn#worker-classes: how-to/use-with-gunicorn#gevent
+kvctl#change-settings-and-check-the-result: kvctl#inspect-recipes
+kvctl#find-out-what-is-failing: troubleshooting#start-with-kvctl-problems
 kvctl#once-a-day-on-one-of-several-machines: kvctl#run-a-script-once
 kvctl#run-a-daily-job-on-one-machine: kvctl#run-a-script-once
 kvctl#run-in-a-container: kvctl#how-programs-are-run
@@ -253,6 +258,8 @@ troubleshooting#tls-handshake-fails: reference/messages#tls-handshake-fails
 troubleshooting#version-mismatch: reference/messages#version-mismatch
 troubleshooting#writes-are-rejected: troubleshooting#quota-full
 troubleshooting#wrong-or-missing-data-directory: reference/messages#wrong-or-missing-data-directory
+troubleshooting#a-read-or-watch-fails: reference/messages#a-read-or-watch-fails
+troubleshooting#a-recipe-stops-working: reference/messages#a-recipe-stops-working
 troubleshooting-applications#a-new-service-does-not-work: troubleshooting#no-handler-runs
 troubleshooting-applications#items-are-not-processed: how-to/on-call
 troubleshooting-applications#items-are-processed-twice: troubleshooting#a-job-runs-twice

@@ -110,6 +110,8 @@ def browser() -> Iterator[Browser]:
         ("message size", "reference/limits.html"),
         ("encryption at rest", "how-to/secure-a-cluster.html"),
         ("license", "index.html"),
+        ("licence", "index.html"),
+        ("least privilege", "how-to/secure-a-cluster.html"),
         ("Lock.acquire", "reference/locks.html#recipes.Lock.acquire"),
         ("HotConfig", "reference/config.html#recipes.HotConfig"),
         ("put_many", "reference/jobs.html#recipes.Queue.put_many"),
