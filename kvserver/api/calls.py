@@ -63,14 +63,14 @@ class NodeStatus(Protocol):
 
     @property
     def is_leaderless(self) -> bool:
-        """Whether there has been no leader for an election timeout, or this member cannot keep up with it."""
+        """Whether there has been no leader for an election timeout, or this member is stale or isolated."""
 
     @property
     def reaches_leader(self) -> bool:
         """Whether this member can forward a request to the leader, which it may do even while it is stale."""
 
     def on_leaderless(self, callback: Callable[[], None]) -> None:
-        """Register a callback that runs repeatedly while this member is stale, or has long been without a leader."""
+        """Register a callback that runs repeatedly while this member is stale, isolated, or long without a leader."""
 
 
 def metadata_error(node: NodeStatus, metadata: Mapping[bytes, bytes], *, is_forwarded: bool = False) -> KvError | None:

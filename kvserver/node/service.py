@@ -829,7 +829,7 @@ class NodeService:
 
     @property
     def is_leaderless(self) -> bool:
-        """Whether there has been no leader for an election timeout, or this member cannot keep up with it.
+        """Whether there has been no leader for an election timeout, or this member is stale or isolated.
 
         Hot: the library's calls require a leader.
         """
@@ -842,7 +842,7 @@ class NodeService:
         return self.leader_id != 0 and not self._engine.staleness.is_cut_off
 
     def on_leaderless(self, callback: Callable[[], None]) -> None:
-        """Register a callback that runs repeatedly while this member is stale, or has long been without a leader."""
+        """Register a callback that runs repeatedly while this member is stale, isolated, or long without a leader."""
         self._engine.leader.on_leaderless.append(callback)
 
     def healthy(self, serializable: bool, exclude: frozenset[str]) -> tuple[bool, str]:

@@ -7,8 +7,9 @@ from functools import partial
 import pytest
 
 from kvserver import errors
+from kvserver.node.core.membership import Member, addition
 from tests.node.cluster import LEARNER, Cluster, request, running
-from tests.node.shell import Ticket, failed
+from tests.node.shell import Shell, Ticket, failed
 
 
 def test_writes_succeed_during_a_leadership_transfer() -> None:
@@ -58,18 +59,37 @@ def test_isolated_member_turns_its_clients_away_after_two_election_timeouts(role
     assert endings == {isolated.member_id}
 
 
-def test_member_keeps_its_streams_for_three_election_timeouts_while_it_hears_a_peer() -> None:
-    cluster, leader = running()
-    member, other = cluster.followers()
+def assert_streams_end_after_three_election_timeouts(cluster: Cluster, member: Shell) -> None:
     endings = []
     member.service.on_leaderless(lambda: endings.append(None))
-    cluster.isolate(leader.member_id)
-    cluster.cut.add((member.member_id, other.member_id))  # The other member campaigns, but cannot win.
     cluster.until(lambda: member.raft.leader_id == 0)
     cluster.tick(29)
     assert not endings
     cluster.tick(2)
     assert endings
+
+
+def test_member_keeps_its_streams_for_three_election_timeouts_while_it_hears_a_peer() -> None:
+    cluster, leader = running()
+    member, other = cluster.followers()
+    cluster.isolate(leader.member_id)
+    cluster.cut.add((member.member_id, other.member_id))  # The other member campaigns, but cannot win.
+    assert_streams_end_after_three_election_timeouts(cluster, member)
+
+
+def test_learner_keeps_its_streams_for_three_election_timeouts_although_it_hears_no_peer() -> None:
+    cluster, leader = running()
+    cluster.see_through(request(leader, LEARNER))
+    learner = cluster.start(4)
+    cluster.until(lambda: learner.engine.is_serving)
+    cluster.isolate(learner.member_id)
+    assert_streams_end_after_three_election_timeouts(cluster, learner)
+
+
+def test_first_member_keeps_its_streams_for_three_election_timeouts_while_the_second_starts() -> None:
+    cluster, first = running(1)
+    cluster.see_through(request(first, addition(Member(2, ("http://127.0.0.1:2",)))))
+    assert_streams_end_after_three_election_timeouts(cluster, first)
 
 
 def test_leadership_transfer_makes_the_target_leader() -> None:

@@ -658,9 +658,12 @@ class Engine:
 
     @property
     def _is_isolated(self) -> bool:
-        # Neither a learner nor the only voter gets messages during an election.
-        voters = self.machine.conf_state.voters
-        return self.leader.is_isolated(self._ticks) and self.member_id in voters and len(voters) > 1
+        if not self.leader.is_isolated(self._ticks):
+            return False
+        # Silence is normal for a learner during an election, and for the only voter that has started (and has a name).
+        members = self.machine.membership.members()
+        started_voters = [member.member_id for member in members if member.name and not member.is_learner]
+        return self.member_id in started_voters and len(started_voters) > 1
 
     @property
     def is_learner(self) -> bool:

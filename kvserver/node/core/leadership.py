@@ -83,7 +83,10 @@ class LeaderTracker:
         return not self.id and now - self.heard_at > 2 * self._election_ticks
 
     def tick(self, now: int, *, is_stale: bool = False) -> None:
-        """Run the ``on_leaderless`` callbacks if this member is stale, or has long been without a leader."""
+        """Run the ``on_leaderless`` callbacks if this member has long been without a leader.
+
+        With ``is_stale``, which also covers an isolated member, they run without that wait.
+        """
         if is_stale or (not self.id and now - self._since >= 3 * self._election_ticks):
             for callback in self.on_leaderless:
                 callback()

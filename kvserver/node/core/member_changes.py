@@ -193,7 +193,7 @@ class MemberChanges:
         self._advance()
 
     def tick(self, is_leaderless: bool) -> None:
-        """Advance by one tick. ``is_leaderless`` means that there has been no leader for an election timeout."""
+        """Advance by one tick. ``is_leaderless`` means that an election is overdue, or this member is isolated."""
         for local in list(self._local_requests):
             self._tick_local(local, is_leaderless)
         if not self._requests:

@@ -323,6 +323,8 @@ class Pool:
             server.failed(now)
             if has_no_leader and self.in_use is server and server.take_redial(now, immediate_redials):
                 is_discarded = True
+                if len(self._servers) == 1:
+                    self._retire_idle_spares()
             if is_discarded:
                 server.connection = None
             if self.in_use is server:
@@ -334,6 +336,12 @@ class Pool:
         """Keep an unused connection open until its calls in flight have finished."""
         self._spares.add(connection)
         asyncio.get_running_loop().call_later(SPARE_SECONDS, self._retire, connection, context=Context())
+
+    def _retire_idle_spares(self) -> None:
+        """Close what earlier redials have left behind, or a fleet's redials could use up a member's open files."""
+        for connection in list(self._spares):
+            if not connection.stream_count:
+                self._retire(connection)
 
     def _retire(self, connection: GrpcConnection) -> None:
         if connection not in self._spares:

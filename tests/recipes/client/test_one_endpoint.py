@@ -136,6 +136,24 @@ async def test_only_the_first_retries_after_no_leader_open_a_new_connection(monk
         assert link.connections == 1 + connection_pool.BALANCER_REDIALS
 
 
+async def test_redials_close_the_idle_connections_but_keep_one_with_a_pending_write(monkeypatch) -> None:
+    monkeypatch.setattr(connection_pool, "REDIAL_SECONDS_MIN", NEVER)
+    monkeypatch.setattr(connection_pool, "REDIAL_SECONDS_MAX", NEVER)
+    monkeypatch.setattr(connection_pool, "SPARE_SECONDS", NEVER)
+    async with FakeMember("a") as member, Client(member.endpoint, timeout=SECONDS_MAX) as client:
+        member.mood = "hang"
+        pending = asyncio.ensure_future(client.put("k", "pending"))
+        await eventually(lambda: member.calls == 1)
+        member.mood = "no leader"
+        write = asyncio.ensure_future(client.put("k", "v"))
+        await eventually(lambda: member.calls >= connection_pool.BALANCER_REDIALS + 3)
+        member.mood = "answer"
+        await write
+        assert len(client._core.channel._pool._all()) == 3  # the first one and the last two
+        assert not pending.done()
+        pending.cancel()
+
+
 async def test_interval_between_redials_doubles_and_is_reset_after_a_quiet_minute() -> None:
     server = connection_pool.Server(None)
     redials = []
