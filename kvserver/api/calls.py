@@ -70,7 +70,10 @@ class NodeStatus(Protocol):
         """Whether this member can forward a request to the leader, which it may do even while it is stale."""
 
     def on_leaderless(self, callback: Callable[[], None]) -> None:
-        """Register a callback that runs repeatedly while this member is stale, isolated, or long without a leader."""
+        """Register a callback that runs repeatedly while this member is stale, or has long been without a leader."""
+
+    def on_isolated(self, callback: Callable[[], None]) -> None:
+        """Register a callback that runs repeatedly while this voter has no leader and hears no other member."""
 
 
 def metadata_error(node: NodeStatus, metadata: Mapping[bytes, bytes], *, is_forwarded: bool = False) -> KvError | None:

@@ -87,6 +87,9 @@ class LeaderRequiredCalls:
 
     They fail after a long time without one, or when this member cannot keep up with it, so that clients fail over.
     If the method ``is_forwarded`` to the leader, its calls continue for as long as this member reaches the leader.
+
+    An isolated member ends the calls sooner if their client says that it resumes them. Others, such as
+    ``etcdctl watch``, would exit, so they get as much time as on etcd.
     """
 
     def __init__(self, node: NodeStatus, *, is_forwarded: bool = False) -> None:
@@ -95,6 +98,7 @@ class LeaderRequiredCalls:
         self._calls: list[StreamCall] = []
         self._size_after_prune = 0
         node.on_leaderless(self._end_all)
+        node.on_isolated(self._end_resumable)
 
     def add(self, call: StreamCall) -> None:
         """Track a call. Closed calls are pruned each time the list has doubled."""
@@ -102,6 +106,11 @@ class LeaderRequiredCalls:
             self._calls = [known for known in self._calls if not known.stream.closed]
             self._size_after_prune = len(self._calls)
         self._calls.append(call)
+
+    def _end_resumable(self) -> None:
+        for call in self._calls:
+            if not call.stream.closed and b"kvserver-resumes" in call.stream.head.metadata:
+                call.end(NoLeaderError())
 
     def _end_all(self) -> None:
         if self._is_forwarded and self._node.reaches_leader:

@@ -842,8 +842,12 @@ class NodeService:
         return self.leader_id != 0 and not self._engine.staleness.is_cut_off
 
     def on_leaderless(self, callback: Callable[[], None]) -> None:
-        """Register a callback that runs repeatedly while this member is stale, isolated, or long without a leader."""
+        """Register a callback that runs repeatedly while this member is stale, or has long been without a leader."""
         self._engine.leader.on_leaderless.append(callback)
+
+    def on_isolated(self, callback: Callable[[], None]) -> None:
+        """Register a callback that runs repeatedly while this voter has no leader and hears no other member."""
+        self._engine.leader.on_isolated.append(callback)
 
     def healthy(self, serializable: bool, exclude: frozenset[str]) -> tuple[bool, str]:
         """Return whether this member is healthy: no alarms except ``exclude``, and current unless serializable.

@@ -131,6 +131,9 @@ class FakeNode:
         """Keep who wants to know that there is no leader."""
         self.leaderless.append(callback)
 
+    def on_isolated(self, callback: Callable[[], None]) -> None:
+        """Do nothing, because this node is never isolated."""
+
     def _answer(self, done: Done) -> None:
         if self.hold:
             self.waiting.append(done)

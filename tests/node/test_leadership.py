@@ -46,7 +46,7 @@ def test_isolated_member_turns_its_clients_away_after_two_election_timeouts(role
     isolated = leader if role == "leader" else cluster.followers()[0]
     endings = set()
     for member in cluster.members.values():
-        member.service.on_leaderless(partial(endings.add, member.member_id))
+        member.service.on_isolated(partial(endings.add, member.member_id))
     cluster.isolate(isolated.member_id)
     cluster.tick(18)
     assert not endings
@@ -62,6 +62,7 @@ def test_isolated_member_turns_its_clients_away_after_two_election_timeouts(role
 def assert_streams_end_after_three_election_timeouts(cluster: Cluster, member: Shell) -> None:
     endings = []
     member.service.on_leaderless(lambda: endings.append(None))
+    member.service.on_isolated(lambda: endings.append(None))
     cluster.until(lambda: member.raft.leader_id == 0)
     cluster.tick(29)
     assert not endings

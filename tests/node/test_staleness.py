@@ -182,13 +182,27 @@ def test_leader_whose_main_connections_stall_is_replaced_although_it_confirms_re
     assert any(member.raft.is_leader for member in followers)
 
 
-def send_renewal(member: Shell, lease_id: int) -> FakeStream:
+def send_renewal(member: Shell, lease_id: int, *flags: bytes) -> FakeStream:
     """Open a keepalive stream that requires a leader, as the library does, and send one renewal."""
     method = lease.methods(member.service)[lease.PREFIX + b"LeaseKeepAlive"]
     assert isinstance(method, StreamMethod)
-    stream = FakeStream(FakeHead({b"hasleader": b"true"}))
+    stream = FakeStream(FakeHead(dict.fromkeys((b"hasleader", *flags), b"true")))
     method.factory(as_stream(stream)).on_message(pb.LeaseKeepAliveRequest(ID=lease_id).SerializeToString())
     return stream
+
+
+def test_isolated_member_ends_a_stream_early_only_if_its_client_resumes_it() -> None:
+    cluster, _ = running()
+    member = cluster.followers()[0]
+    plain = send_renewal(member, 7)
+    resumable = send_renewal(member, 7, b"kvserver-resumes")
+    cluster.tick()
+    cluster.isolate(member.member_id)
+    cluster.tick(3 * ELECTION_TICKS)
+    assert resumable.ending == (14, "etcdserver: no leader")
+    assert plain.ending is None
+    cluster.tick(2 * ELECTION_TICKS)
+    assert plain.ending == resumable.ending
 
 
 @pytest.mark.parametrize("hears_leader", [True, False])

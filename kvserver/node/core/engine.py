@@ -414,7 +414,7 @@ class Engine:
         self._group_commit.tick()
         self._watch_disk()
         self._watch_staleness()
-        self.leader.tick(self._ticks, is_stale=bool(self.staleness.reason) or self._is_isolated)
+        self.leader.tick(self._ticks, is_stale=bool(self.staleness.reason), is_isolated=self._is_isolated)
         self._expire_requests()
         self.machine.watchable.tick(self._ticks)
         self.wake()

@@ -49,7 +49,9 @@ class LeaderTracker:
         self.changes = 0
         """The number of leader changes seen."""
         self.on_leaderless: list[Callable[[], None]] = []
-        """Called at every tick while this member is stale, isolated, or leaderless for three election timeouts."""
+        """Called at every tick while this member is stale, or has had no leader for three election timeouts."""
+        self.on_isolated: list[Callable[[], None]] = []
+        """Called at every tick while this member is isolated."""
 
     def note(self, leader_id: int, term: int, now: int) -> None:
         """Record the leader of ``term`` at tick ``now``."""
@@ -82,11 +84,11 @@ class LeaderTracker:
         """
         return not self.id and now - self.heard_at > 2 * self._election_ticks
 
-    def tick(self, now: int, *, is_stale: bool = False) -> None:
-        """Run the ``on_leaderless`` callbacks if this member has long been without a leader.
-
-        With ``is_stale``, which also covers an isolated member, they run without that wait.
-        """
+    def tick(self, now: int, *, is_stale: bool = False, is_isolated: bool = False) -> None:
+        """Run the ``on_isolated`` and ``on_leaderless`` callbacks that are due."""
+        if is_isolated:
+            for callback in self.on_isolated:
+                callback()
         if is_stale or (not self.id and now - self._since >= 3 * self._election_ticks):
             for callback in self.on_leaderless:
                 callback()

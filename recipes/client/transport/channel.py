@@ -101,6 +101,9 @@ Metadata = tuple[tuple[bytes, bytes], ...]
 _WITH_LEADER: Metadata = ((b"hasleader", b"true"),)
 """Makes a member without a leader reject the call immediately instead of letting it time out."""
 
+_RESUMES: Metadata = ((b"kvserver-resumes", b"true"),)
+"""Lets a member end a stream as soon as it is cut off from its cluster. etcd ignores it."""
+
 
 class Channel:
     """Unary calls and streams over the configured endpoints.
@@ -378,13 +381,16 @@ class Channel:
         if self._in_background:
             self._write_order.add(call, path)
 
-    async def stream(self, path: bytes, *, timeout: float | None = None, local: bool = False) -> ClientStream:
+    async def stream(
+        self, path: bytes, *, timeout: float | None = None, local: bool = False, resumes: bool = False
+    ) -> ClientStream:
         """Open a stream. It is bound to one connection and ends with it.
 
         Args:
             path: ``/package.Service/Method``.
             timeout: Seconds to wait for a connection. Defaults to the channel's timeout.
             local: A single member can serve the stream, even without a leader.
+            resumes: The caller opens another stream if this one fails.
 
         Raises:
             ClientError: the credentials were rejected, or no server is reachable.
@@ -396,7 +402,8 @@ class Channel:
         connection = self._connection
         if connection is None or connection.closed or asyncio.get_running_loop() is not self._loop:
             connection = await self.connection(timeout)
-        return connection.stream(path, metadata=self._local_metadata if local else self._metadata)
+        metadata = self._local_metadata if local else self._metadata
+        return connection.stream(path, metadata=metadata + _RESUMES if resumes else metadata)
 
     def stream_failed(self, stream: ClientStream, error: GrpcError) -> bool:
         """Handle a stream's failure: make the next stream use another server or a new token, as the error requires.

@@ -322,7 +322,7 @@ class KeepaliveHub:
         try:
             while self._keepers:
                 try:
-                    stream = await self._channel.stream(_KEEPALIVE)
+                    stream = await self._channel.stream(_KEEPALIVE, resumes=True)
                 except Exception as error:  # of any type, such as a mocked clock's: renewals must go on
                     logger.warning("keepalive: %s", error.message if isinstance(error, ClientError) else repr(error))
                     await backoff.wait()

@@ -347,7 +347,7 @@ class WatchHub:
         try:
             while self._subscriptions and not self._closed:
                 try:
-                    stream = await self._channel.stream(_WATCH)
+                    stream = await self._channel.stream(_WATCH, resumes=True)
                 except UnavailableError as error:
                     logger.warning("watch: %s", error.message)
                     self._interrupt()

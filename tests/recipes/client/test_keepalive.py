@@ -76,7 +76,7 @@ async def test_lease_keepalive_recovers_from_an_unexpected_error_while_opening_i
 ) -> None:
     open_stream = Channel.stream
 
-    async def fail_once(*_: object) -> None:
+    async def fail_once(*_: object, **options: object) -> None:
         monkeypatch.setattr(Channel, "stream", open_stream)
         raise RuntimeError("coroutine raised StopIteration")  # as with an exhausted mock of the clock
 

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from kvserver.wire.client import GrpcConnection
 from recipes import Cache, Client, Registry, Session, Topic, sync
 from recipes.client.retry import AttemptTimeout
 from recipes.client.transport import _repeat_log, _silence, channel, connection_pool, health_check
@@ -122,6 +123,20 @@ async def test_client_behind_a_balancer_dials_again_after_no_leader(is_blocking:
             assert (await call(client.get, "k")).text == "good"
         finally:
             await call(client.close)
+
+
+async def test_watches_and_renewals_tell_the_server_that_they_resume(client: Client, monkeypatch) -> None:
+    open_stream = GrpcConnection.stream
+    resumable = set()
+
+    def record(connection, path, *, metadata):
+        if b"kvserver-resumes" in dict(metadata):
+            resumable.add(path.rpartition(b"/")[2])
+        return open_stream(connection, path, metadata=metadata)
+
+    monkeypatch.setattr(GrpcConnection, "stream", record)
+    async with Session(client), client.watch("k"):
+        await eventually(lambda: resumable == {b"Watch", b"LeaseKeepAlive"})
 
 
 async def test_only_the_first_retries_after_no_leader_open_a_new_connection(monkeypatch) -> None:
