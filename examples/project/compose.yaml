@@ -20,6 +20,10 @@ services:
     <<: *app
     command: [uvicorn, "shop.web:app", --host=0.0.0.0, --port=8000]
     ports: ["127.0.0.1:8000:8000"]
+    healthcheck: # without one, "up --wait" does not wait for the port
+      test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:8000/ready')"]
+      interval: 5s
+      start_period: 60s
   worker:
     <<: *app
     command: [kvctl, serve, "shop.service:svc"]
@@ -28,6 +32,10 @@ services:
     command: [uvicorn, "pricing:app", --host=0.0.0.0, --port=8000]
     environment:
       KVCTL_ENDPOINTS: store:2379
+    healthcheck:
+      test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', 8000))"]
+      interval: 5s
+      start_period: 60s
   database:
     image: postgres:17
     environment:

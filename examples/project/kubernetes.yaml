@@ -57,6 +57,9 @@ spec:
           volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
           readinessProbe:
             httpGet: {path: /ready, port: 8000}
+          lifecycle: # keep serving until a Service or an Ingress has stopped sending requests
+            preStop:
+              exec: {command: [sleep, "5"]}
       volumes: [{name: certificate, secret: {secretName: shop-kvserver}}]
 ---
 apiVersion: apps/v1

@@ -42,6 +42,7 @@ def boot(
     assert process.stdout is not None
     line = process.stdout.readline()
     assert line, f"{script[0]} ended before its machine was up"
+    stack.callback(process.wait)  # after Ctrl-C, Popen does not wait, and busy control groups cannot be removed
     stack.callback(os.kill, int(line), signal.SIGKILL)
     return int(line)
 

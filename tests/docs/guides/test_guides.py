@@ -28,7 +28,7 @@ NOT_RUN = {
     "publish-settings-from-git",  # as does its walkthrough
     "environments#use-a-namespace",  # these two have walkthroughs too
     "fastapi-with-a-database",
-    # These need a container engine. tests/examples/test_project_deploy.py runs the manifests' commands without one.
+    # These need a container engine. The shop_steps.py files in tests/foreign run them, except for the push.
     "deploy-your-application#build-the-image",
     "deploy-your-application#run-the-application-with-docker-compose",
     "deploy-your-application#run-the-application-on-kubernetes",

@@ -62,12 +62,13 @@ class Host:
 
 
 @contextmanager
-def prepared(programs: Programs) -> Iterator[Path]:
+def prepared(*needed: Programs) -> Iterator[Path]:
     """Install the programs, and give a folder for a host, which stays if the trial fails."""
     require("micromamba")
     if os.geteuid() or not shutil.which("apt-get") or "memory" not in own_cgroups():
         raise SystemExit("this needs root on Debian 12, with control groups of version 1")
-    programs.install()
+    for programs in needed:
+        programs.install()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     folder = Path(tempfile.mkdtemp(prefix="containers-"))
     print(f"If a step fails, logs and data stay in {folder}", flush=True)

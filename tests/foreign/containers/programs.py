@@ -14,6 +14,12 @@ from pathlib import Path
 RUNTIME = ("containerd", "runc", "debootstrap")
 
 
+def install_from_conda(folder: Path, *arguments: str) -> None:
+    """Install packages of conda-forge in a new folder."""
+    where = [f"--prefix={folder}", "--override-channels", "--channel=conda-forge"]
+    subprocess.run(["micromamba", "create", "-qy", *where, *arguments], check=True)
+
+
 @dataclass(frozen=True)
 class Programs:
     """What a trial needs.
@@ -38,8 +44,7 @@ class Programs:
         if (self.folder / "complete").exists():
             return
         shutil.rmtree(self.folder, ignore_errors=True)
-        where = [f"--prefix={self.folder}", "--override-channels", "--channel=conda-forge"]
-        subprocess.run(["micromamba", "create", "-qy", *where, *self.from_conda], check=True)
+        install_from_conda(self.folder, *self.from_conda)
         with tempfile.TemporaryDirectory() as folder:
             os.chmod(folder, 0o777)  # apt downloads as a user of its own
             subprocess.run(["apt-get", "download", "-qq", *RUNTIME, *self.from_debian], cwd=folder, check=True)

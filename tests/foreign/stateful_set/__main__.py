@@ -1,15 +1,17 @@
-"""Follows "Run on Kubernetes" on a real node: updates, lost volumes, scaling and a restore, under a writer."""
+"""Follows the Kubernetes guides on a real node: releases of the application, lost volumes, scaling and a restore."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
 from tests import CACHE
+from tests.foreign.containers.engine import DOCKER
 from tests.foreign.containers.host import booted, prepared, take
 from tests.foreign.containers.programs import Programs
 from tests.foreign.control_plane.processes import KUBERNETES_VERSION
-from tests.foreign.stateful_set import image
-from tests.foreign.stateful_set.steps import IMAGE, StatefulSetTrial
+from tests.foreign.stateful_set import images
+from tests.foreign.stateful_set.shop_steps import ShopTrial
+from tests.foreign.stateful_set.steps import StatefulSetTrial
 
 NFTABLES = ("nftables", "libnftables1", "libnftnl11", "libxtables12", "libjansson4", "libedit2")
 PROGRAMS = Programs(
@@ -21,11 +23,13 @@ PROGRAMS = Programs(
 
 def main() -> None:
     """Run the command."""
-    with prepared(PROGRAMS) as folder:
-        image.build(PROGRAMS, folder / "image.tar", IMAGE)
+    with prepared(DOCKER, PROGRAMS) as folder:
+        images.build(folder / "docker", folder / "image.tar")
         own = {"KUBECONFIG": str(folder / "kubeconfig"), "CNI_PLUGINS": str(PROGRAMS.debian / "usr/lib/cni")}
         with booted(folder, Path(__file__).with_name("services.sh"), PROGRAMS.environment(folder) | own) as node:
-            take(StatefulSetTrial(node).steps())
+            store = StatefulSetTrial(node)
+            shop = ShopTrial(node)
+            take({"start": store.start, **shop.steps(), **store.steps(), "shop: recovery": shop.check_recovery})
 
 
 if __name__ == "__main__":

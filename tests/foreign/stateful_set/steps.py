@@ -27,9 +27,8 @@ class StatefulSetTrial:
         self._failed = 0
 
     def steps(self) -> Steps:
-        """Return them."""
+        """Return the steps that follow ``start``."""
         return {
-            "start": self._start,
             "rolling update": self._roll,
             "all volumes in turn": self._replace_volumes,
             "scale up": self._scale_up,
@@ -47,7 +46,8 @@ class StatefulSetTrial:
         text = json.dumps({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
         self._node.run(f"kubectl create --filename - <<'END'\n{text}\nEND")
 
-    def _start(self) -> str:
+    def start(self) -> str:
+        """Deploy the StatefulSet and the writer."""
         folder = self._node.folder
         here = {"key": "kubernetes.io/hostname", "operator": "Exists"}
         for path in (folder / f"volume-{number}" for number in range(VOLUMES)):
