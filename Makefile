@@ -159,10 +159,10 @@ test-kubernetes: $(VENV)/.dev ## a control plane of Kubernetes on the node and o
 	$(BIN)/python -m tests.foreign.build kubernetes
 	TESTS_KUBERNETES=1 $(BIN)/python -m pytest -q tests/foreign/test_kubernetes.py
 
-test-stateful-set: $(VENV)/.dev ## the guide for Kubernetes on a real node; needs root, Debian 12, micromamba, cgroup v1
+test-stateful-set: $(VENV)/.dev ## the guides for Kubernetes on a real node; needs root, Debian 12, micromamba, cgroup v1
 	$(BIN)/python -m tests.foreign.stateful_set
 
-test-compose: $(VENV)/.dev ## the Containerfile and the compose file on a real Docker engine; needs the same
+test-compose: $(VENV)/.dev ## the Compose files of the cluster and the application on a real Docker engine; needs the same
 	$(BIN)/python -m tests.foreign.compose
 
 test-newest: $(VENV)/.dev ## recipes, client, HTTP/2 and storage on Python 3.15; needs micromamba
