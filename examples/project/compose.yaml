@@ -21,7 +21,8 @@ services:
     command: [uvicorn, "shop.web:app", --host=0.0.0.0, --port=8000]
     ports: ["127.0.0.1:8000:8000"]
     healthcheck: # without one, "up --wait" does not wait for the port
-      test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:8000/ready')"]
+      test:
+        [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:8000/ready')"]
       interval: 5s
       start_period: 60s
   worker:
