@@ -110,7 +110,7 @@ def test_empty_probe_is_acknowledged(cluster):
     assert MessageType.APPEND_RESPONSE in sent_by(follower)
 
 
-def test_reader_is_served_first_and_only_the_commit_update_of_an_idle_follower_is_deferred():
+def test_only_the_commit_update_of_an_idle_follower_is_deferred():
     updates = CommitUpdates()
     updates.note_message(Message(MessageType.READ_INDEX, 1, 3, 1), now=100)
     heartbeat = Message(MessageType.HEARTBEAT, 2, 1, 1, force=True)
@@ -118,5 +118,5 @@ def test_reader_is_served_first_and_only_the_commit_update_of_an_idle_follower_i
     for_reader = Message(MessageType.APPEND, 3, 1, 1, force=True)
     transport = Mock()
     updates.send([heartbeat, for_idle, for_reader], transport, now=100)
-    transport.send.assert_called_once_with([for_reader, heartbeat])
+    transport.send.assert_called_once_with([heartbeat, for_reader])
     transport.send_soon.assert_called_once_with([for_idle])

@@ -18,14 +18,12 @@ class CommitUpdates:
     def __init__(self) -> None:
         self._requested_at: dict[int, int] = {}
         """The tick at which each peer last made a request on behalf of a client."""
-        self._last_requester = 0
         self._has_watchers: dict[int, bool] = {}
         """What each follower said in its last acknowledgement. Releases up to 0.8.0 never report watchers."""
 
     def note_request(self, member_id: int, now: int) -> None:
         """Record that a peer has forwarded a client's request."""
         self._requested_at[member_id] = now
-        self._last_requester = member_id
 
     def note_message(self, message: Message, now: int) -> None:
         """Record what a peer's message says about its clients."""
@@ -35,22 +33,19 @@ class CommitUpdates:
             self.note_request(message.from_id, now)
 
     def send(self, messages: list[Message], transport: Transport, now: int) -> None:
-        """Send messages, starting with those for the last requester. Defer the commit updates that nobody awaits."""
+        """Send messages, but defer the commit updates for followers that have no waiting client."""
         recent_since = now - limits.RECENT_FORWARD_TICKS
-        first = []
-        others = []
+        urgent = []
         deferred = []
         for message in messages:
             member_id = message.to_id
             is_awaited = self._has_watchers.get(member_id) or self._requested_at.get(member_id, 0) >= recent_since
             if message.force and not is_awaited and message.type is MessageType.APPEND:
                 deferred.append(message)
-            elif member_id == self._last_requester:
-                first.append(message)
             else:
-                others.append(message)
-        if first or others:
-            transport.send(first + others)
+                urgent.append(message)
+        if urgent:
+            transport.send(urgent)
         if deferred:
             transport.send_soon(deferred)
 
