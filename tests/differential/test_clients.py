@@ -136,10 +136,11 @@ GATEWAY = Scenario(
 def _once(client: Etcd3Client) -> Any:
     import threading
 
+    start_revision = 1 + int(client.status()["header"]["revision"])  # the put may overtake the watch
     timer = threading.Timer(0.2, lambda: client.put("once", "1"))
     timer.start()
     try:
-        return client.watch_once("once", timeout=STEP_SECONDS_MAX)
+        return client.watch_once("once", timeout=STEP_SECONDS_MAX, start_revision=start_revision)
     finally:
         timer.join()
 

@@ -222,7 +222,7 @@ REST = Scenario(
             request(
                 "POST",
                 "/v3/watch",
-                *("-H", "Grpc-Timeout: 100m", "-d", '{"create_request":{"key":"YQ=="}}'),
+                *("-H", "Grpc-Timeout: 1500m", "-d", '{"create_request":{"key":"YQ=="}}'),
                 hide=(r'(?<="code":4,"message":)"[^"]*"',),  # whose word is first, etcd's or its gateway's, is a race
             ),
         ),

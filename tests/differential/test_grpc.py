@@ -454,6 +454,9 @@ LEASES = Scenario(
 LOCK = "v3lockpb.Lock/"
 ELECTION = "v3electionpb.Election/"
 
+WAITER_SECONDS = 1.5
+"""A waiter must write its key before this deadline on both servers, or all later revisions differ."""
+
 
 def leader_key(side: Side) -> election_pb2.LeaderKey:
     return election_pb2.LeaderKey(name=b"vote", key=b"vote/1001", rev=int(side.captured["rev"], 16), lease=0x1001)
@@ -478,7 +481,7 @@ LOCKS = Scenario(
             LOCK + "Lock",
             lock_pb2.LockRequest(name=b"m", lease=0x1002),
             lock_pb2.LockResponse,
-            timeout_seconds=0.3,
+            timeout_seconds=WAITER_SECONDS,
             times_out=True,
         ),
         Step("waiter leaves no key", lambda side: _wait_count(side, b"m/", 1)),
@@ -530,7 +533,7 @@ LOCKS = Scenario(
             ELECTION + "Campaign",
             election_pb2.CampaignRequest(name=b"vote", lease=0x1002, value=b"second"),
             election_pb2.CampaignResponse,
-            timeout_seconds=0.3,
+            timeout_seconds=WAITER_SECONDS,
             times_out=True,
         ),
         Step("campaigner leaves no key", lambda side: _wait_count(side, b"vote/", 1)),

@@ -72,11 +72,13 @@ async def test_data_corruption_raises_an_alarm_that_names_the_member_and_blocks_
     async with three_members(tmp_path, **flags) as servers:
         bad = next(server for server in servers if server.service.leader_id != server.service.member_id)
         await put(servers[0], b"1")
-        corrupt(bad)
+        await eventually(lambda: all(server.service._store.revision == 2 for server in servers))
         with caplog.at_level(logging.CRITICAL):
-            await put(servers[0], b"2")
-            compaction = pb.CompactionRequest(revision=2)
-            await servers[0].service.call(servers[0].service.compact, compaction.SerializeToString(), compaction)
+            for server in servers:  # without a request, which the periodic check's alarm could overtake
+                server.service._store.put(b"k", b"corrupt" if server is bad else b"2")
+            if "compact_hash_check" in flags:
+                compaction = pb.CompactionRequest(revision=2)
+                await servers[0].service.call(servers[0].service.compact, compaction.SerializeToString(), compaction)
             await eventually(lambda: all(alarmed(server) for server in servers))
         assert alarmed(servers[0]) == [bad.service.member_id]
         assert f"member {bad.service.member_id:x} differs from the others" in caplog.text

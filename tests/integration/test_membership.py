@@ -36,6 +36,7 @@ def names(member: MemberProcess) -> list[str]:
 def test_last_member_of_a_lost_quorum_forces_a_new_cluster_that_grows_again() -> None:
     with ClusterProcesses() as cluster:
         ctl(cluster["m1"], "put", "k", "before")
+        assert ctl(cluster["m2"], "get", "k", "--print-value-only") == "before\n"  # the put needs only m1 and m3
         for member in cluster.members.values():
             member.kill()
         last, lost = cluster["m2"], cluster["m1"]

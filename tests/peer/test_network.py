@@ -6,6 +6,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Awaitable, Callable
+from unittest.mock import Mock, patch
 
 import pytest
 from tornado.tcpclient import TCPClient
@@ -327,13 +328,15 @@ async def test_peer_connection_that_does_not_answer_pings_is_redialled(monkeypat
         two.url = f"http://127.0.0.1:{silent.getsockname()[1]}"
         one.start(two)
         socks = []
+        dials = 0
         try:
-            for _ in range(2):
-                async with asyncio.timeout(60):
+            async with asyncio.timeout(60):
+                while dials < 2:
                     sock, _ = await loop.sock_accept(silent)
-                socks.append(sock)
-                await loop.sock_recv(sock, 65536)
-                await loop.sock_sendall(sock, b"HTTP/1.1 101 Switching Protocols\r\n\r\n")
+                    socks.append(sock)
+                    if MESSAGES_PATH.encode() in await loop.sock_recv(sock, 65536):  # not the urgent connection
+                        dials += 1
+                        await loop.sock_sendall(sock, b"HTTP/1.1 101 Switching Protocols\r\n\r\n")
         finally:
             for sock in socks:
                 sock.close()
@@ -397,8 +400,11 @@ async def test_commit_index_update_is_piggybacked_on_the_next_append_or_sent_aft
 async def test_delayed_commit_index_update_is_not_sent_early_by_the_timer_of_a_previous_update() -> None:
     async with cluster() as (one, two):
         news = Message(MessageType.APPEND, 2, 1, 1, 5, 1, commit=5)
-        one.network.send_soon([news])
-        one.network._send_commit_updates()  # the time of earlier news is over, which went along with entries
+        loop = asyncio.get_running_loop()
+        stopped_clock = Mock(wraps=loop, time=Mock(return_value=loop.time()))
+        with patch.object(one.network, "_loop", stopped_clock):
+            one.network.send_soon([news])
+            one.network._send_commit_updates()  # the time of earlier news is over, which went along with entries
         one.network.send([Message(MessageType.HEARTBEAT, 2, 1, 1)])
         await eventually(lambda: len(two.messages) == 2)
         assert [message.type for message in two.messages] == [MessageType.HEARTBEAT, MessageType.APPEND]

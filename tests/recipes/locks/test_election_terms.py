@@ -119,7 +119,7 @@ async def test_revoked_sees_a_loss_that_only_the_clock_knows(harness: Harness) -
 
 
 async def test_revoked_is_set_before_the_function_of_a_stopping_leader_is_cancelled(
-    harness: Harness, election: Election
+    harness: Harness, election: Election, monkeypatch
 ) -> None:
     async def lead(leadership: Leadership) -> None:
         election.stop()
@@ -129,6 +129,7 @@ async def test_revoked_is_set_before_the_function_of_a_stopping_leader_is_cancel
             await harness.other.get("a round trip")
             at_the_end.append((leadership.revoked.is_set(), await harness.own_keys() == [leadership.key]))
 
+    monkeypatch.setattr("recipes.client.cancellation.CLEANUP_SECONDS", TTL)  # The stop waits for a slow revocation.
     at_the_end = []
     leases = set(await harness.other.leases())
     tasks = asyncio.all_tasks()

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import create_engine, make_url, text
 
 from recipes.errors import RecipeError
-from recipes.integrations._outbox import ownership
+from recipes.integrations._outbox import monitor, ownership
 from recipes.sync.bridge import run
 from recipes.testing import EmbeddedNode, FaultProxy
 from recipes.testing.plugin import kv_env, kv_service  # noqa: F401
@@ -56,7 +56,8 @@ def warnings_with(caplog, words: str) -> list[str]:
     return [one.getMessage() for one in caplog.records if one.levelname == "WARNING" and words in one.getMessage()]
 
 
-def test_other_store_takes_nothing_during_a_deploy(open_shop, url, other_node):
+def test_other_store_takes_nothing_during_a_deploy(open_shop, url, other_node, monkeypatch):
+    monkeypatch.setattr(monitor, "STALLED_SECONDS", 3600)  # Otherwise a slow election would be reported as a problem.
     production, laptop = open_shop(url), open_shop(url, endpoints=other_node.endpoint)
     serve_once(production)
     production.publish("second")
