@@ -29,6 +29,7 @@ from recipes._base.environment import DEFAULT_ENDPOINT, EMBEDDED_HINT
 from recipes._base.loggers import get_logger
 from recipes.client import lease_clock
 from recipes.client.event_loops.forking import disown, keep
+from recipes.client.retry import _doubled
 from recipes.client.transport.embedded import EmbeddedDialer
 from recipes.client.transport.endpoints import Endpoint
 from recipes.client.transport.settings import (
@@ -121,7 +122,7 @@ class Server:
         self.failed_at = now
         if now < self.avoid_until:
             return
-        self.avoid_until = now + min(AVOID_SECONDS_MAX, AVOID_SECONDS_MIN * (1 << min(self.failures, 16)))
+        self.avoid_until = now + _doubled(AVOID_SECONDS_MIN, self.failures, AVOID_SECONDS_MAX)
         self.failures += 1
 
     def take_redial(self, now: float, immediate: int) -> bool:
@@ -131,7 +132,7 @@ class Server:
         self.redials += 1
         doublings = self.redials - immediate
         if doublings >= 0:
-            self.redial_at = now + min(REDIAL_SECONDS_MAX, REDIAL_SECONDS_MIN * (1 << min(doublings, 16)))
+            self.redial_at = now + _doubled(REDIAL_SECONDS_MIN, doublings, REDIAL_SECONDS_MAX)
         return True
 
     @property
