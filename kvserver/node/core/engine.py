@@ -658,7 +658,7 @@ class Engine:
 
     @property
     def _is_isolated(self) -> bool:
-        if not self.leader.is_isolated(self._ticks):
+        if not self.leader.are_peers_silent(self._ticks):
             return False
         # Silence is normal for a learner during an election, and for the only voter that has started (and has a name).
         members = self.machine.membership.members()

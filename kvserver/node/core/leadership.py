@@ -76,11 +76,11 @@ class LeaderTracker:
         """Return whether there has been no leader for an election timeout: longer than an election should take."""
         return not self.id and now - self._since >= self._election_ticks
 
-    def is_isolated(self, now: int) -> bool:
-        """Return whether a voter has neither a leader nor a peer to elect one with.
+    def are_peers_silent(self, now: int) -> bool:
+        """Return whether there is no leader, and no peer has sent a message for two election timeouts.
 
         A voter campaigns within two election timeouts, and any peer that has lost the leader too responds. So the
-        members of a slow election are not isolated.
+        members of a slow election are not silent.
         """
         return not self.id and now - self.heard_at > 2 * self._election_ticks
 
