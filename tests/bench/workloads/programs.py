@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any
 
-from recipes import Client, Lock, Queue, Semaphore, sync
+from recipes import Client, Lock, Queue, Semaphore, Topic, sync
 
 Done = Callable[[], object]
 Step = Callable[[Client, int], Awaitable[object]]
@@ -49,17 +49,25 @@ async def in_tasks(endpoint: str, done: Done, *, step: Step, tasks: int) -> None
         await asyncio.gather(*map(repeat, range(tasks)))
 
 
-async def producer(endpoint: str, done: Done, *, tasks: int) -> None:
-    """Put items into one queue from concurrent tasks."""
-
+async def _send_from_tasks(send: Callable[[str], Awaitable[object]], done: Done, tasks: int) -> None:
     async def repeat() -> None:
         while True:
-            await queue.put(VALUE)
+            await send(VALUE)
             done()
 
+    await asyncio.gather(*(repeat() for _ in range(tasks)))
+
+
+async def producer(endpoint: str, done: Done, *, tasks: int) -> None:
+    """Put items into one queue from concurrent tasks."""
     async with Client(endpoint) as kv:
-        queue = Queue(kv, NAME)
-        await asyncio.gather(*(repeat() for _ in range(tasks)))
+        await _send_from_tasks(Queue(kv, NAME).put, done, tasks)
+
+
+async def publisher(endpoint: str, done: Done, *, tasks: int) -> None:
+    """Publish messages to one topic from concurrent tasks."""
+    async with Client(endpoint) as kv:
+        await _send_from_tasks(Topic(kv, NAME).publish, done, tasks)
 
 
 def fill_queue(endpoint: str, items: int) -> None:

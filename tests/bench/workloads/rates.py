@@ -77,6 +77,7 @@ ASYNC_LOCK = Rate("`async with Lock(kv, name)`", _tasks(programs.lock, 1))
 LOCKS = Rate("100 tasks with a lock each", _tasks(programs.lock, 100))
 PERMITS_10 = Rate("semaphore of 10, 100 tasks, held 10 ms", _tasks(partial(programs.permit, limit=10), 100))
 PERMITS_100 = Rate("semaphore of 100, 1,000 tasks, held 10 ms", _tasks(partial(programs.permit, limit=100), 1000))
+PUBLISHES = Rate("`Topic.publish`, 100 tasks", partial(programs.publisher, tasks=100))
 QUEUE_PUTS = Rate("`Queue.put`, 100 tasks", partial(programs.producer, tasks=100))
 QUEUE_PRODUCERS = Rate("`Queue.put`, 10 processes", partial(programs.producer, tasks=1), 10)
 QUEUE_32 = Rate(
@@ -106,7 +107,7 @@ QUEUE_TASKS = Rate(
     "queue, 10 processes x 100 tasks, 1 s an item", partial(programs.worker, tasks=100, seconds=1), 10, 10_000, 1
 )
 
-OPERATIONS = (PUT, PUTS, ASYNC_LOCK, LOCKS, PERMITS_10, PERMITS_100)
+OPERATIONS = (PUT, PUTS, PUBLISHES, ASYNC_LOCK, LOCKS, PERMITS_10, PERMITS_100)
 QUEUES = (
     *(QUEUE_PUTS, QUEUE_PRODUCERS),
     *(QUEUE_1, QUEUE_32, QUEUE_10, QUEUE_SERVICE, QUEUE_PREFETCH, QUEUE_100, QUEUE_THREADS, QUEUE_TASKS),
