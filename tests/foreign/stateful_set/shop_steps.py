@@ -41,13 +41,17 @@ class ShopTrial:
 
     def check_recovery(self) -> str:
         """Check that the application works after all that happened to the store, and that no container restarted."""
-        for _ in attempts("the registrations"):
-            if self._node.attempt(f"curl --fail {ADDRESS}/ready").returncode == 0:
-                break
+        self._wait_for("the registrations", f"curl --fail {ADDRESS}/ready")
         self._node.run(f"kubectl wait {PODS} --for=condition=Ready --timeout=5m")
         outcome = self._order("recovered")
         assert self._of_pods("status.containerStatuses[*].restartCount") == {"0"}
         return outcome
+
+    def _wait_for(self, subject: str, command: str) -> None:
+        """Repeat a command until it succeeds."""
+        for _ in attempts(subject):
+            if self._node.attempt(command).returncode == 0:
+                return
 
     def _deploy_script(self, release: int) -> str:
         """Set a release's tag in the manifest; return the guide's commands, less those that provide the image."""
@@ -65,17 +69,13 @@ class ShopTrial:
     def _start(self) -> str:
         variables = "--env=POSTGRES_USER=shop --env=POSTGRES_PASSWORD=secret"
         self._node.run(f"kubectl run database --image={POSTGRES_IMAGE} {variables} --port=5432 --expose")
-        for _ in attempts("the database"):
-            if self._node.attempt("kubectl exec database -- pg_isready --host=database").returncode == 0:
-                break
+        self._wait_for("the database", "kubectl exec database -- pg_isready --host=database")
         create_secret, _ = blocks(SECTION)
         self._node.run(f"DATABASE_URL={DATABASE_URL}\n{create_secret}")
         self._deploy(1)
         ip, port = ADDRESS.split(":")
         self._node.run(f"kubectl expose deployment/shop-web --cluster-ip={ip} --port={port}")
-        for _ in attempts("kube-proxy to route the Service"):
-            if self._node.attempt(f"curl --max-time 2 {ADDRESS}/ready").returncode == 0:
-                break
+        self._wait_for("kube-proxy to route the Service", f"curl --max-time 2 {ADDRESS}/ready")
         return self._order("first")
 
     def _release(self) -> str:
