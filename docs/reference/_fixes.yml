@@ -722,6 +722,7 @@
     - the outbox in DATABASES[…] was used inside a transaction on DATABASES[…]
     - an … for … was used in a transaction on …
     - the inbox's claim of … commits although the item was returned
+    - the inbox's claim of … commits with the writes that followed it
     - the writes between the inbox's claim of
     - an … was used in a session with several engines
     - an … was used on a connection with AUTOCOMMIT

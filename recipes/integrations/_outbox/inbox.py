@@ -82,6 +82,7 @@ class InboxCore:
             Returns how many it found.
         name: The table's name.
         keep: How long a claim is kept.
+        is_strict: Whether a claim may commit only with a success.
     """
 
     def __init__(
@@ -91,10 +92,13 @@ class InboxCore:
         delete_expired: Callable[[int, int], int],
         name: str,
         keep: float | timedelta,
+        *,
+        is_strict: bool,
     ) -> None:
         runtime = service._runtime
         self._keep_ms = int(duration("keep", keep, most=KEEP_SECONDS_MAX) * 1000)
         self._namespace = to_text(runtime.client.namespace)
+        self._is_strict = is_strict
         self._database = database
         self._delete_expired = delete_expired
         self._problem = ProblemReporter(
@@ -113,7 +117,9 @@ class InboxCore:
             job_claim_id, claim_id = claim_id, digest(claim_id, called_ms, item.value.hex())
             insert = partial(self._insert_call, claim_id, job_claim_id, called_ms, transaction)
         delete = partial(transaction.delete, claim_id)
-        return transaction.open_claims.insert(claim_id, item, insert, delete, transaction.has_unsent_changes)
+        return transaction.open_claims.insert(
+            claim_id, item, insert, delete, transaction.has_unsent_changes, is_strict=self._is_strict
+        )
 
     def _id_of(self, item: Delivery | Job) -> str:
         """Return a digest, which fits every index."""

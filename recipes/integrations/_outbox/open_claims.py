@@ -1,12 +1,13 @@
 """The claims in one connection's open transaction, and what becomes of them at its commit. No I/O.
 
-A claim commits only with a success. If the handler has returned the item, with a nack, a reject or a release, the
-outcome depends on what the transaction wrote between the claim and that call:
+If the handler has returned the item, with a nack, a reject or a release, the outcome depends on what the transaction
+wrote between the claim and that call:
 
 - If it wrote nothing, the claim is deleted, and the rest commits. That may be the other messages of a batch.
-- Otherwise the commit is refused. Those writes may be the item's effect, or only a part of it. Without the claim the
-  redelivery would repeat them, and with the claim it would never complete them.
-- A reject causes no redelivery, so its writes commit, as they always have. The claim is deleted, with a warning.
+- Otherwise those writes may be the item's effect, or only a part of it. Without the claim the redelivery would repeat
+  them, and with the claim it would never complete them. By default they commit with the claim and a warning, because
+  programs written for 0.8.0 may rely on that. A strict inbox refuses the commit.
+- A reject causes no redelivery, so a strict inbox commits its writes too, but deletes the claim, with a warning.
 
 A batch also returns the later messages with the same key. The handler may have applied those at any time, so every
 write up to the commit counts for them.
@@ -41,6 +42,7 @@ class _Claim:
 
     Attributes:
         delete: Deletes its row in the transaction.
+        is_strict: Whether it may commit only with a success.
         writes_before: The number of the transaction's writes before the claim.
         writes_at_return: Their number when the handler returned the item, or None if it has not.
     """
@@ -48,6 +50,7 @@ class _Claim:
     id: str
     item: Delivery | Job
     delete: Callable[[], None]
+    is_strict: bool
     writes_before: int
     writes_at_return: int | None = None
 
@@ -83,6 +86,8 @@ class OpenClaims:
         insert: Callable[[], bool],
         delete: Callable[[], None],
         has_unsent_changes: Callable[[], bool],
+        *,
+        is_strict: bool,
     ) -> bool:
         """Insert a claim, and return whether it is new. An item that was already returned gets none.
 
@@ -90,6 +95,7 @@ class OpenClaims:
             insert: Inserts its row, and returns whether the item is still to be applied.
             delete: Deletes that row.
             has_unsent_changes: Returns whether an ORM holds changes that it will write later.
+            is_strict: Whether the claim may commit only with a success.
         """
         if item._return_signal.is_set:
             return False
@@ -97,7 +103,7 @@ class OpenClaims:
         is_new = insert() or self._can_take_over(claim_id, item)
         self._writes = writes  # A claim is not the effect of an earlier item.
         if is_new:
-            claim = _Claim(claim_id, item, delete, writes)
+            claim = _Claim(claim_id, item, delete, is_strict, writes)
             self._claims.append(claim)
             item._return_signal.add_callback(partial(self._note_return, claim, has_unsent_changes))
         return is_new
@@ -144,7 +150,7 @@ class OpenClaims:
         """Delete the claims of returned items. If this raises, the caller must roll the transaction back.
 
         Raises:
-            RuntimeError: The transaction may contain the effect of such an item.
+            RuntimeError: The transaction may contain the effect of such an item, and its inbox is strict.
         """
         claims, writes = self._latest_claims().values(), self._writes
         self.clear()
@@ -153,6 +159,13 @@ class OpenClaims:
                 continue
             if not claim.has_effect(writes):
                 claim.delete()
+            elif not claim.is_strict:
+                logger.warning(
+                    "the inbox's claim of %r commits with the writes that followed it, although the item was returned, "
+                    "so claim() returns False for its next delivery; to apply it then, create the inbox with "
+                    "strict=True, or to keep this result, return the item only after the commit",
+                    claim.item,
+                )
             elif claim.item._return_signal.is_final:
                 claim.delete()
                 logger.warning(

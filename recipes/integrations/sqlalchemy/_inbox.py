@@ -29,11 +29,20 @@ class _Claimer:
     """Inserts claims in the caller's transaction, for both kinds of inbox."""
 
     def __init__(
-        self, binding: Binding, service: BaseService[Any], metadata: MetaData, table: str, keep: float | timedelta
+        self,
+        binding: Binding,
+        service: BaseService[Any],
+        metadata: MetaData,
+        table: str,
+        keep: float | timedelta,
+        *,
+        is_strict: bool,
     ) -> None:
         self.transactions = TransactionFinder(binding)
         self._table = InboxTable(binding, metadata, table_name(table))
-        self._core = InboxCore(service, binding.database, self._table.delete_expired, self._table.table.fullname, keep)
+        self._core = InboxCore(
+            service, binding.database, self._table.delete_expired, self._table.table.fullname, keep, is_strict=is_strict
+        )
 
     def claim(self, item: Claimable, transaction: Transaction) -> bool:
         inner = item_of(item)
@@ -69,10 +78,12 @@ class Inbox:
         table: The table's name. All consumer groups and tasks can share one.
         keep: How long a claim is kept. It must be longer than the ``keep`` of the handlers' dead letters, and than the
             age of any message that you may replay.
+        strict: Roll back and raise ``RuntimeError`` at the commit if the handler has written anything between a claim
+            and a nack or a release. This is recommended, because the redelivery would otherwise be skipped.
 
     ::
 
-        inbox = Inbox(svc, engine, metadata=Base.metadata)
+        inbox = Inbox(svc, engine, metadata=Base.metadata, strict=True)
 
         @svc.subscribe("orders", max_tries=None)
         def record(event: OrderPlaced, delivery: Delivery) -> None:
@@ -89,8 +100,10 @@ class Inbox:
         metadata: MetaData,
         table: str = "recipes_inbox",
         keep: float | timedelta = KEEP_CLAIMS,
+        strict: bool = False,
     ) -> None:
-        self._claimer = _Claimer(Binding("Inbox", service, engine, is_async=False), service, metadata, table, keep)
+        binding = Binding("Inbox", service, engine, is_async=False)
+        self._claimer = _Claimer(binding, service, metadata, table, keep, is_strict=strict)
 
     def claim(self, session: Transaction, item: Claimable) -> bool:
         """Record a message or a job in the transaction. Return False if a committed transaction has done so before.
@@ -98,9 +111,9 @@ class Inbox:
         A rollback removes the claim, so the next attempt gets True again. If another transaction has an uncommitted
         claim for the same item, this call waits for its outcome.
 
-        If the handler nacks, rejects or releases the item before the commit, the claim is not committed, and this
-        method returns False from then on. If it has written anything between the claim and a nack or a release, the
-        commit rolls back and raises ``RuntimeError``.
+        If the handler nacks, rejects or releases the item before it writes, the claim is not committed, and this
+        method returns False for the rest of the attempt. If it does so after a write, the claim commits with a
+        warning, unless the inbox is ``strict``.
 
         Args:
             session: The ``Session`` or ``Connection`` of the transaction that makes the handler's changes.
@@ -123,9 +136,10 @@ class AsyncInbox:
         metadata: MetaData,
         table: str = "recipes_inbox",
         keep: float | timedelta = KEEP_CLAIMS,
+        strict: bool = False,
     ) -> None:
         binding = Binding("AsyncInbox", service, engine, is_async=True)
-        self._claimer = _Claimer(binding, service, metadata, table, keep)
+        self._claimer = _Claimer(binding, service, metadata, table, keep, is_strict=strict)
 
     async def claim(self, session: AsyncTransaction, item: Claimable) -> bool:
         """Record a message or a job in the transaction; see :meth:`Inbox.claim`."""

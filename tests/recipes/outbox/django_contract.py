@@ -193,8 +193,12 @@ def test_delay_counts_from_the_call_on_the_clock_of_the_database(svc):
     assert abs(task.status(job_id).due_at - datetime.now(UTC) - timedelta(hours=2)) < timedelta(minutes=5)
 
 
-def test_job_that_is_nacked_in_its_transaction_takes_effect_once(svc):
-    inbox = Inbox(svc)
+@pytest.mark.parametrize(
+    ("options", "later_outcomes", "effective_attempt"),
+    [({}, [False, False], 2), ({"strict": True}, ["the transaction was rolled back", True, False], 3)],
+)
+def test_job_that_is_nacked_in_its_transaction_takes_effect_once(svc, options, later_outcomes, effective_attempt):
+    inbox = Inbox(svc, **options)
     outcomes = []
     with connections["default"].cursor() as cursor:
         cursor.execute("CREATE TABLE refunds (attempt INTEGER)")
@@ -223,15 +227,16 @@ def test_job_that_is_nacked_in_its_transaction_takes_effect_once(svc):
                 outcomes.append(str(error).partition(",")[0])
             if job.tries == 3:
                 job.nack()
-    assert outcomes == [True, True, "the transaction was rolled back", True, False]
+    assert outcomes == [True, True, *later_outcomes]
     with connections["default"].cursor() as cursor:
         cursor.execute("SELECT attempt FROM refunds")
-        assert list(cursor.fetchall()) == [(3,)]
+        assert list(cursor.fetchall()) == [(effective_attempt,)]
+        cursor.execute("DROP TABLE refunds")
 
 
 @pytest.mark.parametrize("ending", ["rollback", "close"])
 def test_nack_after_an_aborted_transaction_does_not_affect_the_next_one(svc, ending):
-    outbox, inbox = Outbox(svc), Inbox(svc)
+    outbox, inbox = Outbox(svc), Inbox(svc, strict=True)
     queue = Queue(svc.client, "refunds")
     queue.put("x")
     with queue.consumer(ttl=60) as consumer:

@@ -1,4 +1,4 @@
-"""A claim commits only with a success. See also ``django_contract``, and the pairwise tests."""
+"""What becomes of the claim of a returned item. See also ``django_contract``, and the pairwise tests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import recipes
 from recipes.errors import NotHeldError
-from recipes.integrations.sqlalchemy import AsyncInbox
+from recipes.integrations.sqlalchemy import AsyncInbox, Inbox
 from recipes.sync import Delivery, Job, Queue, Topic
 from tests.recipes.outbox.conftest import SERVERS
 from tests.recipes.outbox.shop import Shop, define_models
@@ -26,6 +26,7 @@ pytestmark = pytest.mark.usefixtures("no_checks")
 OPEN_ACCOUNT = text("INSERT INTO accounts VALUES (1, 0)")
 
 slow = pytest.mark.slow
+strict = pytest.mark.usefixtures("strict_inbox")
 each_database = pytest.mark.parametrize("shop", ["sqlite", *SERVERS], indirect=True)
 both_kinds = pytest.mark.parametrize("item", ["message", pytest.param("job", marks=slow)], indirect=True)
 
@@ -35,6 +36,11 @@ def shop(request, open_shop, sqlite_url) -> Shop:
     """The application on SQLite, or on the database that the test asks for."""
     kind = getattr(request, "param", "sqlite")
     return open_shop(sqlite_url if kind == "sqlite" else request.getfixturevalue(kind).create_database())
+
+
+@pytest.fixture
+def strict_inbox(shop) -> None:
+    shop.inbox = Inbox(shop.svc, shop.engine, metadata=shop.metadata, strict=True)
 
 
 @pytest.fixture
@@ -80,7 +86,19 @@ def test_returned_item_leaves_no_claim_and_the_other_changes_commit(shop, item, 
     assert (claims(shop), accounts(shop)) == (0, [1, 2])
 
 
+@both_kinds
+@pytest.mark.parametrize("method", ["nack", "reject", "release"])
+def test_by_default_a_write_commits_with_its_claim_and_a_warning(shop, item, method, caplog):
+    with shop.begin() as session:
+        assert shop.inbox.claim(session, item)
+        session.execute(OPEN_ACCOUNT)
+        getattr(item, method)()
+    assert (claims(shop), accounts(shop)) == (1, [1])
+    assert "create the inbox with strict=True" in caplog.text
+
+
 @pytest.mark.parametrize("is_sent", [True, False])
+@strict
 def test_commit_is_refused_after_a_write_between_claim_and_nack(shop, item, is_sent):
     session = scoped_session(sessionmaker(shop.engine))
     assert shop.inbox.claim(session, item)
@@ -93,6 +111,7 @@ def test_commit_is_refused_after_a_write_between_claim_and_nack(shop, item, is_s
 
 
 @both_kinds
+@strict
 def test_failure_note_before_a_reject_commits_without_the_claim_and_with_a_warning(shop, item, caplog):
     with shop.begin() as session:
         assert shop.inbox.claim(session, item)
@@ -103,6 +122,7 @@ def test_failure_note_before_a_reject_commits_without_the_claim_and_with_a_warni
 
 
 @each_database
+@strict
 def test_refused_commit_leaves_no_transaction_in_the_pool(shop, item):
     with shop.engine.connect() as connection:
         assert shop.inbox.claim(connection, item)
@@ -114,6 +134,7 @@ def test_refused_commit_leaves_no_transaction_in_the_pool(shop, item):
 
 
 @each_database
+@strict
 def test_writes_of_a_rolled_back_savepoint_do_not_refuse_the_commit(shop, item):
     with shop.begin() as session:
         session.execute(OPEN_ACCOUNT)
@@ -142,6 +163,7 @@ def test_claim_in_a_savepoint_does_not_outlive_a_nack(shop, item, ending):
 
 
 @pytest.mark.parametrize("ending", ["commit", pytest.param("rollback", marks=slow)])
+@strict
 def test_nack_after_the_transaction_does_not_affect_the_next_one(shop, item, ending):
     with shop.engine.connect() as connection:
         assert shop.inbox.claim(connection, item)
@@ -154,6 +176,7 @@ def test_nack_after_the_transaction_does_not_affect_the_next_one(shop, item, end
 
 
 @both_kinds
+@strict
 def test_nack_after_an_ack_keeps_the_claim(shop, item):
     with shop.begin() as session:
         assert shop.inbox.claim(session, item)
@@ -268,8 +291,18 @@ def test_nack_in_a_batch_withdraws_the_claims_of_its_key_and_no_others(shop):
     assert run_batches(shop, ["a", "b", "b"], first_call) == []
 
 
+def test_by_default_a_batch_applies_a_message_behind_a_nacked_one_once(shop):
+    def first_call(session, deliveries):
+        nacked, held_back = deliveries
+        nacked.nack()
+        apply(shop, session, held_back)
+
+    assert run_batches(shop, ["a", "a"], first_call) == []
+
+
 @slow
 @pytest.mark.parametrize("skips_key", [False, True])
+@strict
 def test_batch_that_applies_a_message_behind_a_nacked_one_is_refused_until_it_skips_it(shop, skips_key):
     def first_call(session, deliveries):
         nacked, held_back, other = deliveries
@@ -283,6 +316,7 @@ def test_batch_that_applies_a_message_behind_a_nacked_one_is_refused_until_it_sk
 
 
 @slow
+@strict
 def test_batch_with_an_acknowledged_message_is_not_rolled_back(shop, caplog):
     def first_call(session, deliveries):
         for delivery in deliveries:
@@ -301,7 +335,7 @@ async def test_async_nack_leaves_no_claim(url, node, namespace, has_written):
     svc = recipes.Service("shop", endpoints=node.endpoint, namespace=namespace, ttl=60)
     engine = create_async_engine(async_url(url))
     metadata, account = define_models()
-    inbox = AsyncInbox(svc, engine, metadata=metadata)
+    inbox = AsyncInbox(svc, engine, metadata=metadata, strict=True)
     begin = async_sessionmaker(engine).begin
     try:
         async with engine.begin() as connection:

@@ -23,10 +23,12 @@ class Inbox:
         using: The alias of the database that the handlers change.
         keep: How long a claim is kept. It must be longer than the ``keep`` of the handlers' dead letters, and than the
             age of any message that you may replay.
+        strict: Roll back and raise ``RuntimeError`` at the commit if the handler has written anything between a claim
+            and a nack or a release. This is recommended, because the redelivery would otherwise be skipped.
 
     ::
 
-        inbox = Inbox(svc)
+        inbox = Inbox(svc, strict=True)
 
         @svc.subscribe("orders", max_tries=None)
         def record(event: OrderPlaced, delivery: Delivery) -> None:
@@ -36,13 +38,20 @@ class Inbox:
     """
 
     def __init__(
-        self, service: BaseService[Any], *, using: str = DEFAULT_DB_ALIAS, keep: float | timedelta = KEEP_CLAIMS
+        self,
+        service: BaseService[Any],
+        *,
+        using: str = DEFAULT_DB_ALIAS,
+        keep: float | timedelta = KEEP_CLAIMS,
+        strict: bool = False,
     ) -> None:
         check_service(service)
         self._using = using
         self._table = InboxTable(using)
         self._check = TransactionCheck(using, INBOX_TABLE)
-        self._core = InboxCore(service, database_of(using), self._table.delete_expired, INBOX_TABLE, keep)
+        self._core = InboxCore(
+            service, database_of(using), self._table.delete_expired, INBOX_TABLE, keep, is_strict=strict
+        )
 
     def claim(self, item: Claimable) -> bool:
         """Record a message or a job in the transaction. Return False if a committed transaction has done so before.
@@ -50,9 +59,9 @@ class Inbox:
         A rollback removes the claim, so the next attempt gets True again. If another transaction has an uncommitted
         claim for the same item, this call waits for its outcome.
 
-        If the handler nacks, rejects or releases the item before the commit, the claim is not committed, and this
-        method returns False from then on. If it has written anything between the claim and a nack or a release, the
-        commit rolls back and raises ``RuntimeError``.
+        If the handler nacks, rejects or releases the item before it writes, the claim is not committed, and this
+        method returns False for the rest of the attempt. If it does so after a write, the claim commits with a
+        warning, unless the inbox is ``strict``.
 
         Args:
             item: The handler's ``Delivery`` or ``Job``. Each consumer group and each queue has claims of its own.
