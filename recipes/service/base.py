@@ -320,8 +320,7 @@ class BaseService(Generic[Enqueued]):
             on_gap: Called if this process may have missed a message, or if the function failed on one. It may take a
                 ``Resync``. This requires ``broadcast``.
             retry_on: The exceptions to retry; any other dead-letters the message immediately. Defaults to all. A
-                timeout is a ``TimeoutError``, but is always retried with ``max_tries=None``. A message whose process
-                died is always redelivered.
+                timeout is a ``TimeoutError``. A message whose process died is always redelivered.
             match: The field that names a message's kind, such as ``"kind"``. The function gets the kinds that its
                 model declares there, with a ``Literal`` or an enum. Several functions may then share the topic and the
                 group, and a key's order holds across them. A kind that no live member declares is ignored.

@@ -212,7 +212,7 @@ class BatchAttempt(GroupAttempt[Batch]):
         if failure is None:
             return
         shard = next(iter(self.item.parts))
-        is_retried = not isinstance(failure, Exception) or self._is_always_retried(shard) or self._is_retried(failure)
+        is_retried = not isinstance(failure, Exception) or self._is_retried(failure)
         if len(self.item.messages) > 1 and not self._skipped and not self._is_drained:
             if self._has_timed_out:
                 self._pacing.timed_out(len(self.item.messages))

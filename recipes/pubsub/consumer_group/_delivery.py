@@ -239,10 +239,6 @@ class GroupAttempt(Attempt[T]):
     def _has_timed_out(self) -> bool:
         return self._signal.reason is StopReason.TIMEOUT
 
-    def _is_always_retried(self, shard: Shard) -> bool:
-        """With ``max_tries=None`` the caller has chosen order, so ``retry_on`` does not apply to a timeout."""
-        return self._has_timed_out and shard.settings.tries is None
-
     @property
     def _is_alone(self) -> bool:
         return True
@@ -278,12 +274,6 @@ class DeliveryAttempt(GroupAttempt[T]):
     def _unsettled(self) -> dict[Shard, list[Message]]:
         delivery = self._delivery
         return {} if delivery._settled else {delivery._shard: [delivery.message]}
-
-    async def _recover_or_report(self, error: Exception) -> bool:
-        if not self._is_always_retried(self._delivery._shard):
-            return await super()._recover_or_report(error)
-        self._report(error)
-        return False
 
     async def _settle(self, failure: BaseException | None) -> None:
         await self._delivery._exit(failure)

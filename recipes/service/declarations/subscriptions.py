@@ -8,6 +8,7 @@ from dataclasses import fields, replace
 from functools import cache, partial
 
 from recipes._base.arguments import in_seconds, whole_number
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.attempt import Handler
 from recipes.jobs.queue.retry_filter import RetryFilter
 from recipes.pubsub.consumer_group._batch import Batch
@@ -27,6 +28,8 @@ from recipes.service.topics._unmatched_messages import UnmatchedMessages
 from recipes.service.topics.registry import TopicRegistry
 from recipes.service.topics.subscription import MessageParser, settle_invalid_batch, settle_without_retry
 
+logger = for_recipe(get_logger("recipes.service.subscription"), "pubsub")
+
 PER_HANDLER_OPTIONS = ("timeout", "retry_on")
 """The options in which the handlers that share a member may differ."""
 
@@ -43,6 +46,12 @@ def declare_subscription(
     parser = MessageParser(signature, is_batch=batch is not None)
     seconds = Handler.checked(function, options.timeout).timeout
     is_retried = RetryFilter(Exception if options.retry_on is None else options.retry_on)
+    if seconds is not None and options.max_tries is None and not is_retried(TimeoutError()):
+        logger.warning(
+            "%s dead-letters a message that times out, despite max_tries=None, so later messages with its key overtake "
+            "it; to retry it instead, add TimeoutError to retry_on",
+            signature.label,
+        )
     concurrency = whole_number("concurrency", options.concurrency)
     hook = dead_letter_hook(runtime, options.on_dead_letter, topic)
 

@@ -88,8 +88,8 @@ def fate_of(row: Row) -> Fate:
         return Fate.RETRIED if ending == "drain" else Fate.DROPPED
     if declaration in GROUPS and ending == "crash":  # A message whose process died is always redelivered.
         return Fate.RETRIED
-    if ending == "timeout" and (declaration == "batch" or row["max_tries"] == "None"):
-        return Fate.RETRIED  # A batch is split without using an attempt, and max_tries=None asks for order.
+    if ending == "timeout" and declaration == "batch":
+        return Fate.RETRIED  # A batch is split without using an attempt.
     is_unlisted = ending in ("raise", "timeout") and row["retry_on"] == "unlisted"
     return Fate.DEAD if is_unlisted or row["max_tries"] == "1" else Fate.RETRIED
 

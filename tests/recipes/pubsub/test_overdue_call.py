@@ -92,7 +92,7 @@ def catalogue(kv, endpoint, namespace, monkeypatch):
 )
 async def test_key_waits_for_the_call_while_other_keys_use_its_slot(catalogue, form, publish_id, caplog):
     await catalogue.publish(key="teapot", id=publish_id)
-    async with catalogue.service(form, max_tries=None, retry_on=KeyError) as svc:
+    async with catalogue.service(form, max_tries=None, retry_on=TimeoutError) as svc:
         await eventually(lambda: causes(svc, "handler_overdue"))
         await svc.publish("orders", Price(value=OTHER), key="kettle")
         await eventually(lambda: catalogue.writes)
@@ -102,6 +102,7 @@ async def test_key_waits_for_the_call_while_other_keys_use_its_slot(catalogue, f
     assert catalogue.writes[-1] == 3
     assert await catalogue.dead_letters() == []
     assert GIVEN_UP not in caplog.text
+    assert "add TimeoutError" not in caplog.text
 
 
 @pytest.mark.parametrize("form", ["single", "batch"])
@@ -156,9 +157,11 @@ async def test_shard_is_handed_over_only_after_the_call_has_returned(catalogue, 
     assert GIVEN_UP not in caplog.text
 
 
-async def test_timeout_that_retry_on_does_not_list_dead_letters_with_a_warning(catalogue, caplog):
+@pytest.mark.parametrize("max_tries", [5, None])
+async def test_timeout_that_retry_on_does_not_list_dead_letters_with_a_warning(catalogue, max_tries, caplog):
     await catalogue.publish(key="teapot")
-    async with catalogue.service("single", retry_on=KeyError):
+    async with catalogue.service("single", max_tries=max_tries, retry_on=KeyError):
+        assert ("add TimeoutError to retry_on" in caplog.text) == (max_tries is None)
         await eventually(lambda: 3 in catalogue.writes)
     assert await catalogue.dead_letters() == [(1, 1)]
     assert GIVEN_UP in caplog.text
