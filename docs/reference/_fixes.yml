@@ -921,9 +921,9 @@
     - messages:
         - "configuration … ignores part of a base: …"
       fix: |
-        The process runs without the named field or group of a base. If a validator is the cause, make it skip unknown
-        fields and prefer the declared name to a legacy one. If a union is the cause, remove the stray field, or choose
-        the variant with a `Literal` field. See [how bases are merged](config.md#how-bases-are-merged).
+        If a validator is the cause, make it skip unknown
+        fields and prefer the declared name to a legacy one. If a union is the cause, follow the message's advice.
+        See [how bases are merged](config.md#how-bases-are-merged).
     - messages:
         - "configuration … uses an ambiguous value: …"
         - "…: … is … in YAML 1.1 and text in YAML 1.2"

@@ -87,35 +87,47 @@ def sources(layers: Mapping[T, Json], schema: Schema) -> dict[Path, T]:
     return {path: suppliers[path] for path, value in leaves(merged) if path in suppliers and value != {}}
 
 
-def implicit_switches(layers: Sequence[Json], schema: Schema) -> Iterator[str]:
-    """Yield a warning for each group that a stronger layer replaces because of its field names, and not by a tag."""
+def variant_warnings(layers: Sequence[Json], schema: Schema) -> Iterator[str]:
+    """Yield a warning for each effect of a stronger layer's other variant that its author may not expect."""
     merged: Json = None
     root = FieldType.of(schema)
     for layer in layers:
         weaker = merged
         merged, supplied = _overlaid(weaker, layer, root)
-        for path in _switched_groups(weaker, supplied, root, ()):
-            yield (
-                f"{'.'.join(path) or 'document'}: a stronger document has a field of another variant; "
-                "remove that field, or choose the variant with a Literal field"
-            )
+        yield from _variant_warnings(weaker, supplied, root, ())
 
 
-def _switched_groups(weak: Json, strong: Json, kind: FieldType, path: Path) -> Iterator[Path]:
+def _variant_warnings(weak: Json, strong: Json, kind: FieldType, path: Path) -> Iterator[str]:
     if not (isinstance(weak, dict) and isinstance(strong, dict)):
         return
     if not kind.are_different_variants(weak, strong):
         kind = kind.narrowed(strong).narrowed(weak)
         for name, value in strong.items():
-            yield from _switched_groups(weak.get(name), value, kind.field(name), (*path, name))
-    elif kind.tags_allow(weak, strong):
-        yield path
+            yield from _variant_warnings(weak.get(name), value, kind.field(name), (*path, name))
+        return
+    if kind.tags_allow(weak, strong):
+        yield (
+            f"{'.'.join(path) or 'document'}: a stronger document has a field of another variant; "
+            "remove that field, or choose the variant with a Literal field"
+        )
+    for shared in kind.shared_fields(weak, strong):
+        yield (
+            f"{'.'.join((*path, *shared))}: a stronger document chooses another variant, which inherits this field "
+            "only if it has no default; set the field in that document"
+        )
 
 
 def _overlaid(weak: Json, strong: Json, kind: FieldType) -> tuple[Json, Json]:
     """Return the merged value, and the stronger value with the names that it has in the merged one."""
-    if not (isinstance(weak, dict) and isinstance(strong, dict)) or kind.are_different_variants(weak, strong):
+    if not (isinstance(weak, dict) and isinstance(strong, dict)):
         return strong, strong
+    if kind.are_different_variants(weak, strong):
+        # 0.8.0 merged variants by key, so a stored document may be invalid without the shared fields.
+        completed = strong
+        for path, is_required in kind.shared_fields(weak, strong).items():
+            if is_required:
+                completed = _with_value(completed, path, field_at(weak, path))
+        return completed, strong
     kind = kind.narrowed(strong).narrowed(weak)
     # If two layers spelled one field differently, the model would choose by spelling and not by strength.
     for field, synonyms in kind.synonyms():

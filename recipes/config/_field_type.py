@@ -174,6 +174,19 @@ class FieldType:
         """Return whether the tags of the stronger group, if it has any, allow the variant of the weaker one."""
         return bool(set(self._chosen_by(weak)) & set(self._matching_tags(strong)))
 
+    def shared_fields(self, weak: dict[str, Json], strong: dict[str, Json]) -> dict[Path, bool]:
+        """Map each field that only the weaker group sets, and both variants declare alike, to whether it is required.
+
+        Such a field usually comes from a common base class.
+        """
+        weak_fields = [field for variant in self._chosen_by(weak) for field in variant.fields]
+        return {
+            path: field.name in _list(variant.rules.get("required"))
+            for variant in self._chosen_by(strong)
+            for field in variant.fields
+            if field in weak_fields and (path := field.path_in(weak)) and not field.path_in(strong)
+        }
+
     def _chosen_by(self, group: dict[str, Json]) -> list[_Variant]:
         """Return the variants that a group may mean. Without a discriminator, its names count as well as its tags."""
         variants = self._matching_tags(group)

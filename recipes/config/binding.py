@@ -24,10 +24,10 @@ from recipes.client.types import Json
 from recipes.config._bases import (
     Base,
     declared_only,
-    implicit_switches,
     merge,
     sources,
     undeclared_paths,
+    variant_warnings,
     without_extra_values,
 )
 from recipes.config._field_type import FieldType
@@ -134,11 +134,11 @@ class Binding(Generic[Model]):
         # Whether a field of a base is meant for another model may depend on a validator, or on the variant that another
         # layer chooses. Such a field is still here, and is removed if the model forbids it.
         merged = without_fields(merged, self._only_in_bases(self._forbidden_paths(merged), bases, own))
-        foreign = self._only_in_bases(self._raw_input_paths(merged), bases, own)
+        foreign = self._only_in_bases(self._visible_extra_paths(merged), bases, own)
         withheld = withheld_fields(merged, foreign, partial(self._own_values, own)) if foreign else {}
 
         warnings = [f"{'.'.join(path)}: {reason}" for path, reason in withheld.items()]
-        warnings += implicit_switches(plains, self.own_schema)
+        warnings += variant_warnings(plains, self.own_schema)
         for base in bases:
             warnings = self._scrubbed(warnings, base)
         return _Merged(without_fields(merged, withheld), warnings)
@@ -158,10 +158,14 @@ class Binding(Generic[Model]):
             and not any(path[: len(one)] == one[: len(path)] for one in own_paths)
         ]
 
-    def _raw_input_paths(self, plain: Json) -> list[Path]:
-        """Return the undeclared fields that a validator sees before pydantic does."""
-        groups = FieldType.of(self._raw_input_schema).groups_in(plain) if self.traits.met_parser else ()
-        return [(*path, name) for path, group, kind in groups if kind.is_raw for name in group if kind.is_extra(name)]
+    def _visible_extra_paths(self, plain: Json) -> list[Path]:
+        """Return the undeclared fields that the model allows, or that a validator sees before pydantic does."""
+        return [
+            (*path, name)
+            for path, group, kind in FieldType.of(self._raw_input_schema).groups_in(plain)
+            for name in group
+            if kind.is_extra(name) and (kind.is_raw or kind.reads(name))
+        ]
 
     def _own_values(self, own: ParsedDocument | None, plain: Json) -> Values:
         """Validate merged data, and return what the model makes of each value that the own document sets."""

@@ -102,6 +102,36 @@ def test_replaced_variant_supplies_no_value() -> None:
     assert sources(layers, Settings.model_json_schema()) == {("storage", "kind"): "own"}
 
 
+def test_other_variant_inherits_only_required_shared_fields_and_warns() -> None:
+    class Storage(BaseModel):
+        timeout: int
+        retries: int = 1
+
+    class Bucket(Storage, S3):
+        pass
+
+    class Archive(Storage, Ftp):
+        pass
+
+    model = dict[str, Annotated[Bucket | Archive, Field(discriminator="kind")]]
+    base = {"a": {"kind": "s3", "port": 9000, "timeout": 30, "retries": 5}}
+    loaded = load(model, base, {"a": {"kind": "ftp"}})
+    assert loaded.model == {"a": Archive(timeout=30)}
+    assert [one.partition(": ")[0] for one in loaded.omissions] == ["a.timeout", "a.retries"]
+    assert load(model, base, {"a": {"kind": "ftp", "timeout": 30, "retries": 5}}).omissions == ()
+
+
+def test_field_of_a_base_that_does_not_fit_the_type_of_the_extras_is_withheld() -> None:
+    class Switches(BaseModel, extra="allow"):
+        __pydantic_extra__: dict[str, bool]
+
+    document = {"level": "DEBUG", "search": True}
+    loaded = load(Switches, document, {})
+    assert loaded.model.model_dump() == {"search": True}
+    assert [one.partition(": ")[0] for one in loaded.omissions] == ["level"]
+    assert isinstance(load(Switches, {}, document), Invalid)
+
+
 def test_field_of_another_variant_is_ignored_only_in_a_base() -> None:
     untagged = {"storage": {"bucket": "a", "port": 1}}
     tagged = {"storage": {"kind": "ftp"}}
