@@ -1320,7 +1320,7 @@
     - a Client cannot be pickled or deep-copied
     - "unclosed Client(…): use it as a context manager"
     - "topic …: replay=True has no effect on a broadcast"
-    - dead-letters a message that times out, despite max_tries=None
+    - … dead-letters a message that times out, despite max_tries=None
     - topic names have no wildcards or placeholders
 
 - heading: "## A supervised program stops"
