@@ -723,6 +723,7 @@
     - an … for … was used in a transaction on …
     - the inbox's claim of … commits although the item was returned
     - the inbox's claim of … commits with the writes that followed it
+    - the inbox's claim of … is removed because the item was returned
     - the writes between the inbox's claim of
     - an … was used in a session with several engines
     - an … was used on a connection with AUTOCOMMIT
@@ -778,6 +779,7 @@
       fix: |
         A consumer group [gave up on a call](pubsub.md#timeouts) that may still write. Check the data of its keys after it has
         ended. Give the handler's own requests a timeout that is shorter than `timeout=`, or pass `max_tries=None` to wait for it.
+        If you set `retry_on`, list `TimeoutError` there.
     - messages:
         - …; to store it once
         - the history of topic … could not be read before the timeout

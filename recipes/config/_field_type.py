@@ -175,17 +175,30 @@ class FieldType:
         return bool(set(self._chosen_by(weak)) & set(self._matching_tags(strong)))
 
     def shared_fields(self, weak: dict[str, Json], strong: dict[str, Json]) -> dict[Path, bool]:
-        """Map each field that only the weaker group sets, and both variants declare alike, to whether it is required.
+        """Map each field that only the weaker group sets to whether the stronger group's variant requires it.
 
-        Such a field usually comes from a common base class.
+        An optional field is listed only if both variants declare it alike, as they do with a common base class.
         """
         weak_fields = [field for variant in self._chosen_by(weak) for field in variant.fields]
-        return {
-            path: field.name in _list(variant.rules.get("required"))
-            for variant in self._chosen_by(strong)
-            for field in variant.fields
-            if field in weak_fields and (path := field.path_in(weak)) and not field.path_in(strong)
-        }
+        shared: dict[Path, bool] = {}
+        for variant in self._chosen_by(strong):
+            for field in variant.fields:
+                if (path := field.path_in(weak)) is None:
+                    continue
+                value = field_at(weak, path)
+                own_value = field_at(strong, path) if has_field(strong, path) else None
+                if isinstance(value, dict) and isinstance(own_value, dict):
+                    nested = self._inner([field.rules]).shared_fields(value, own_value)
+                    shared |= {(*path, *inner): is_required for inner, is_required in nested.items()}
+                elif field.path_in(strong) is None and self._literals_allow(field, value):
+                    is_required = field.name in _list(variant.rules.get("required"))
+                    if is_required or field in weak_fields:
+                        shared[path] = is_required
+        return shared
+
+    def _literals_allow(self, field: Field, value: Json) -> bool:
+        allowed = self._literals(field)
+        return not allowed or str(value) in allowed
 
     def _chosen_by(self, group: dict[str, Json]) -> list[_Variant]:
         """Return the variants that a group may mean. Without a discriminator, its names count as well as its tags."""

@@ -17,7 +17,7 @@ from recipes.config.merging import with_field
 
 Values = dict[Path, Json]
 
-_REJECTED = "the model's validator fails on it; make the validator skip unknown fields, or correct the value"
+_REJECTED = "the model's validator fails on it; correct the value, declare the field, or make the validator skip it"
 _OVERRIDES = "the model's validator lets it override the own document; make the validator prefer the declared name"
 
 

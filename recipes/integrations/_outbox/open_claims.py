@@ -159,6 +159,13 @@ class OpenClaims:
                 continue
             if not claim.has_effect(writes):
                 claim.delete()
+                if not claim.is_strict and writes != claim.writes_before:
+                    logger.warning(
+                        "the inbox's claim of %r is removed because the item was returned, but the later writes "
+                        "commit; if they apply that item, return it only after the commit, and otherwise create the "
+                        "inbox with strict=True",
+                        claim.item,
+                    )
             elif not claim.is_strict:
                 logger.warning(
                     "the inbox's claim of %r commits with the writes that followed it, although the item was returned, "

@@ -28,7 +28,7 @@ from recipes.service.topics._unmatched_messages import UnmatchedMessages
 from recipes.service.topics.registry import TopicRegistry
 from recipes.service.topics.subscription import MessageParser, settle_invalid_batch, settle_without_retry
 
-logger = for_recipe(get_logger("recipes.service.subscription"), "pubsub")
+logger = for_recipe(get_logger("recipes.service.topics.subscription"), "pubsub")
 
 PER_HANDLER_OPTIONS = ("timeout", "retry_on")
 """The options in which the handlers that share a member may differ."""

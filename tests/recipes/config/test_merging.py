@@ -121,6 +121,25 @@ def test_other_variant_inherits_only_required_shared_fields_and_warns() -> None:
     assert load(model, base, {"a": {"kind": "ftp", "timeout": 30, "retries": 5}}).omissions == ()
 
 
+def test_other_variant_inherits_required_fields_that_are_nested_or_declared_differently() -> None:
+    class Login(BaseModel):
+        user: str
+        realm: str
+
+    class Bucket(S3):
+        login: Login
+        timeout: int = 5
+
+    class Archive(Ftp):
+        login: Login
+        timeout: int
+
+    base = {"a": {"kind": "s3", "timeout": 30, "login": {"user": "all", "realm": "eu"}}}
+    loaded = load(dict[str, Bucket | Archive], base, {"a": {"kind": "ftp", "login": {"user": "shop"}}})
+    assert loaded.model == {"a": Archive(timeout=30, login=Login(user="shop", realm="eu"))}
+    assert [one.partition(": ")[0] for one in loaded.omissions] == ["a.login.realm", "a.timeout"]
+
+
 def test_field_of_a_base_that_does_not_fit_the_type_of_the_extras_is_withheld() -> None:
     class Switches(BaseModel, extra="allow"):
         __pydantic_extra__: dict[str, bool]

@@ -97,6 +97,17 @@ def test_by_default_a_write_commits_with_its_claim_and_a_warning(shop, item, met
     assert "create the inbox with strict=True" in caplog.text
 
 
+@pytest.mark.parametrize(("is_strict", "writes"), [(False, True), (False, False), (True, True)])
+def test_write_after_a_nack_warns_unless_the_inbox_is_strict(shop, item, is_strict, writes, caplog):
+    inbox = Inbox(shop.svc, shop.engine, metadata=shop.metadata, strict=is_strict)
+    with shop.begin() as session:
+        assert inbox.claim(session, item)
+        item.nack()
+        if writes:
+            session.execute(OPEN_ACCOUNT)
+    assert ("but the later writes commit" in caplog.text) == (writes and not is_strict)
+
+
 @pytest.mark.parametrize("is_sent", [True, False])
 @strict
 def test_commit_is_refused_after_a_write_between_claim_and_nack(shop, item, is_sent):
