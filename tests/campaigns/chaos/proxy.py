@@ -91,6 +91,9 @@ class Proxy:
                         if SLOW.encode() in data:
                             await asyncio.sleep(SLOW_SECONDS)
                         server.write(data)
+                    # An interrupted client half-closes, and takes the other side's close to mean that it has read all.
+                    server.write_eof()
+                    await responding
                 finally:
                     responding.cancel()
                     server.close()

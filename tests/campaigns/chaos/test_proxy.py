@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import closing
+
 import pytest
 
 from recipes import Client, OutcomeUnknownError
@@ -24,3 +27,20 @@ async def test_chaos_proxy_delivers_a_matching_request_without_its_response(kind
             await kv.put("hit", "")
         await eventually(lambda: kv.get("hit"))
         assert proxy.injected == {kind: 1}
+
+
+@pytest.mark.asyncio
+async def test_half_closed_connection_stays_open_until_the_server_closes_it() -> None:
+    async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            writer.write(await reader.read())
+
+    async with (
+        await asyncio.start_server(echo, "127.0.0.1", 0) as server,
+        Proxy([f"127.0.0.1:{server.sockets[0].getsockname()[1]}"]) as proxy,
+    ):
+        reader, writer = await asyncio.open_connection(*proxy.endpoints.split(":"))
+        with closing(writer):
+            writer.write(b"request")
+            writer.write_eof()
+            assert await reader.read() == b"request"
