@@ -14,13 +14,13 @@ import pytest
 
 from kvserver.proto import kv_pb2
 from recipes import Client, ClientError
-from recipes.client import retry
 from recipes.client.core import Core
 from recipes.client.event_loops import forking
 from recipes.client.lease_clock import now
 from recipes.client.transport import watch
 from recipes.client.transport.channel import Channel
 from recipes.client.transport.watch import Subscription, WatchSink
+from tests.support.backoff import patch_backoff
 from tests.support.manual_timer import ManualTimer
 from tests.support.waiting import eventually
 
@@ -54,7 +54,7 @@ class Requests:
             return await self._handle(path.decode().rpartition("/")[2], send)
 
         monkeypatch.setattr(Channel, "unary", unary)
-        monkeypatch.setattr(retry, "backoff_seconds", self._back_off)
+        patch_backoff(monkeypatch, self._back_off)
         monkeypatch.setattr(watch, "LEARN_SECONDS", NEVER)  # Otherwise a slow test would count that read too.
 
     def _back_off(self, failures: int, *args: Any, **options: Any) -> float:

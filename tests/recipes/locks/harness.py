@@ -29,6 +29,7 @@ from recipes.locks import acquirable
 from recipes.locks.contender import Contender
 from recipes.locks.countdown import CROWD, Countdown, waiting_in
 from tests.recipes.unreliable import Deliver
+from tests.support.backoff import patch_backoff
 from tests.support.waiting import eventually
 
 T = TypeVar("T")
@@ -204,7 +205,7 @@ class Harness:
             return 0
 
         self._patch.setattr(Channel, "unary", intercepted)
-        self._patch.setattr(retry, "backoff_seconds", no_delay)
+        patch_backoff(self._patch, no_delay)
 
     # keys
 
