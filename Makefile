@@ -194,8 +194,9 @@ $(VENV)/.pyright: $(VENV)/.dev
 pyright: $(VENV)/.pyright ## a second type checker on the types of Service's decorators
 	$(BIN)/pyright --pythonpath $(BIN)/python tests/recipes/service/typing_sample.py
 
+# Without -a, a rebuild drops the index entries of unchanged pages from the search.
 docs: $(VENV)/.docs ## build the documentation into docs/_build/html
-	$(BIN)/sphinx-build -n -W --keep-going -q -b html docs docs/_build/html
+	$(BIN)/sphinx-build -a -n -W --keep-going -q -b html docs docs/_build/html
 	@echo 'Open docs/_build/html/index.html. For excerpts in search results, serve it instead:'
 	@echo '  python3 -m http.server --bind 127.0.0.1 --directory docs/_build/html'
 
