@@ -125,7 +125,7 @@ def main() -> int:
     exceeded = False
     for name, (budget_mib, _) in SCENARIOS.items():
         if options.only in name:
-            before = asyncio.run(_peak_mib(name, checkout.server(checkout.FOURTH)))
+            before = asyncio.run(_peak_mib(name, checkout.server(checkout.V0_4)))
             now = asyncio.run(_peak_mib(name, (sys.executable, "-m", "kvserver")))
             print(f"{name:<40} {budget_mib:6} {before:6} {now:6}", flush=True)
             exceeded = exceeded or now > budget_mib

@@ -11,7 +11,7 @@ from kvserver.security.cert_directory import CertDirectory
 from kvserver.security.settings import client_environment
 from recipes.sync import Client
 from tests.cluster.machines import Machines, context_of, kvserver
-from tests.released.checkout import SECOND, server
+from tests.released.checkout import V0_2, server
 from tests.released.test_upgrade import run_with
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
 from tests.support.waiting import until
@@ -25,7 +25,7 @@ def metrics_of(member: MemberProcess) -> str:
 
 
 def test_plaintext_cluster_can_create_a_join_token_only_after_all_members_are_upgraded(tmp_path: Path) -> None:
-    old = server(SECOND)
+    old = server(V0_2)
     cluster = ClusterProcesses(OURS)
     first, second, third = cluster.members.values()
     third.program = old

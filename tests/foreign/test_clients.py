@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from tests.foreign.build import program
-from tests.released.checkout import FIRST, server
+from tests.released.checkout import V0_1, server
 from tests.support.clusters import ClusterProcesses
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
@@ -29,5 +29,5 @@ def test_go_client_packages_behave_as_on_etcd() -> None:
 
 
 def test_go_client_with_reject_old_cluster_refuses_to_connect_to_an_old_server_release() -> None:
-    with ClusterProcesses(server(FIRST), 1) as cluster:
+    with ClusterProcesses(server(V0_1), 1) as cluster:
         assert said(cluster["m1"].endpoint) == "refused: etcdclient: old cluster version\n"

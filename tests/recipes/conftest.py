@@ -23,7 +23,7 @@ import pytest_asyncio
 from recipes import Client
 from recipes.testing import EmbeddedNode
 from tests.recipes.leases import in_use, revoke_all
-from tests.released.checkout import FIRST, checkout
+from tests.released.checkout import V0_1, checkout
 from tests.support.etcd import ETCDCTL, GenuineEtcd
 from tests.support.grpcproxy import GrpcProxy
 from tests.support.processes import free_port
@@ -151,7 +151,7 @@ def etcdctl() -> str:
 @pytest.fixture(scope="session")
 def released_code() -> Path:
     """A folder with the code of the first release, to run programs on."""
-    return checkout(FIRST)
+    return checkout(V0_1)
 
 
 @pytest.fixture

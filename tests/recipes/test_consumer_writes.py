@@ -34,7 +34,7 @@ from recipes.jobs.queue.cancel import cancel_job
 from recipes.jobs.queue.status import read_status
 from recipes.pubsub.consumer_group import _delivery, backlog, offsets
 from tests.recipes.pubsub import groups
-from tests.released.checkout import FOURTH, checkout, server
+from tests.released.checkout import V0_4, checkout, server
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
@@ -377,7 +377,7 @@ async def test_queue_that_fills_the_store_with_failing_jobs_drains_and_leaves_ro
 async def test_queue_drains_on_a_store_that_the_previous_release_left_full(tmp_path: Path) -> None:
     class PreviousRelease(NodeProcess):
         def command(self) -> list[str]:
-            return [*server(FOURTH), *super().command()[3:]]
+            return [*server(V0_4), *super().command()[3:]]
 
     with PreviousRelease(data_dir=tmp_path, args=ARGS) as old:
         async with Client(old.endpoint, timeout=SECONDS) as kv:
@@ -414,9 +414,7 @@ async def test_queue_drains_and_locks_work_after_workers_of_the_previous_release
     await kv.put("mail server", "")
     await kv.put("ballast", bytes(QUOTA_BYTES * 8 // 10))
     await until_rejected(lambda _: queue.put_many([""] * 50))
-    old = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", FAILING_WORKER, endpoint, log, cwd=checkout(FOURTH)
-    )
+    old = await asyncio.create_subprocess_exec(sys.executable, "-c", FAILING_WORKER, endpoint, log, cwd=checkout(V0_4))
     try:
         await eventually(lambda: "space exceeded" in log.read_text())
         await kv.put("mail server", "up")

@@ -19,37 +19,21 @@ from tests.support.archives import extract
 
 ROOT = Path(__file__).resolve().parents[2]
 
-FIRST = "7c9e6f3"
-"""The commit of 0.1.0."""
+# The commit of each release.
+V0_1 = "7c9e6f3"
+V0_2 = "0abf4b2"
+V0_3 = "16f5236"  # reports its version as 0.2.0
+V0_4 = "5775b6d"
+V0_5 = "45238b2"
+V0_6 = "cbe93b8"  # reports its version as 0.7.0.dev0
+V0_7 = "427f012"
+V0_8 = "7b24841e"
+V0_9 = "11aeecef"
 
-SECOND = "0abf4b2"
-"""The commit of 0.2.0."""
+RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9)
 
-THIRD = "16f5236"
-"""The commit of 0.3.0, which reports its version as 0.2.0."""
-
-FOURTH = "5775b6d"
-"""The commit of 0.4.0."""
-
-FIFTH = "45238b2"
-"""The commit of 0.5.0."""
-
-SIXTH = "cbe93b8"
-"""The commit of 0.6.0, which reports its version as 0.7.0.dev0."""
-
-SEVENTH = "427f012"
-"""The commit of 0.7.0."""
-
-EIGHTH = "7b24841e"
-"""The commit of 0.8.0."""
-
-NINTH = "11aeecef"
-"""The commit of 0.9.0."""
-
-RELEASES = (FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH, SEVENTH, EIGHTH, NINTH)
-
-LATEST = EIGHTH
-LATEST_VERSION = "0.8.0"
+LATEST = V0_9
+LATEST_VERSION = "0.9.0"
 """The last release before this checkout's version. The benchmarks compare with it, and many tests run beside it."""
 
 

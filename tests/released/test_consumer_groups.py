@@ -18,7 +18,7 @@ from recipes.service.topics import _subscription_record
 from recipes.sync import Client, Service, Topic
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_commands import kvctl
-from tests.released.checkout import EIGHTH, FOURTH, LATEST, LATEST_VERSION, ROOT, SEVENTH, checkout
+from tests.released.checkout import LATEST, LATEST_VERSION, ROOT, V0_4, V0_7, V0_8, checkout
 from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -102,7 +102,7 @@ def check_balanced(kv: Client, members: int) -> None:
 
 @pytest.mark.parametrize(
     ("release", "is_first_assignor"),
-    [(FOURTH, True), (FOURTH, False), (LATEST, True)],
+    [(V0_4, True), (V0_4, False), (LATEST, True)],
     ids=["0.4.0 first", "0.4.0 second", f"{LATEST_VERSION} first"],
 )
 def test_consumer_group_rebalances_shards_across_members_of_an_old_and_the_current_release(
@@ -121,9 +121,7 @@ def test_consumer_group_rebalances_shards_across_members_of_an_old_and_the_curre
             check_balanced(kv, len(fleet))
 
 
-@pytest.mark.parametrize(
-    ("release", "ignores_pause"), [(SEVENTH, True), (LATEST, False)], ids=["0.7.0", LATEST_VERSION]
-)
+@pytest.mark.parametrize(("release", "ignores_pause"), [(V0_7, True), (LATEST, False)], ids=["0.7.0", LATEST_VERSION])
 def test_pause_names_only_the_members_that_ignore_it(release: str, ignores_pause: bool) -> None:
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv, ExitStack() as stack:
         old, current = (stack.enter_context(instance(code, node.endpoint)) for code in (checkout(release), ROOT))
@@ -155,7 +153,7 @@ def test_member_with_kinds_shares_a_group_with_0_8_0_and_warns_that_it_would_ign
             for key in KEYS:
                 svc.publish("orders", {"kind": kind}, key=key)
 
-        old = stack.enter_context(instance(checkout(EIGHTH), node.endpoint, KINDS_PROGRAM))
+        old = stack.enter_context(instance(checkout(V0_8), node.endpoint, KINDS_PROGRAM))
         until(lambda: has_owners(1))
         with svc:
             [warning] = [text for text in caplog.messages if "does not record its kinds" in text]

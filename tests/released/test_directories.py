@@ -9,27 +9,27 @@ import pytest
 from kvserver.version import DATA_FORMAT
 from recipes.sync import Client
 from tests.bbolt.stores import file_of, store_of
-from tests.released.checkout import EIGHTH, FIFTH, FIRST, FOURTH, RELEASES, SECOND, SEVENTH, SIXTH, THIRD, server
+from tests.released.checkout import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, server
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.processes
 
-OLDER_FORMATS = (FIRST, SECOND, THIRD, FOURTH)
+OLDER_FORMATS = (V0_1, V0_2, V0_3, V0_4)
 """The releases that must refuse an upgraded directory: later ones have the current format."""
 
 
 @pytest.mark.parametrize(
     ("releases", "restored"),
     [
-        pytest.param((FIRST,), False, id="from 0.1.0"),
-        pytest.param((SECOND,), True, id="restored by 0.2.0"),
-        pytest.param((THIRD,), True, id="restored by 0.3.0"),
-        pytest.param((FOURTH,), True, id="restored by 0.4.0"),
-        pytest.param((FIFTH,), True, id="restored by 0.5.0"),
-        pytest.param((SIXTH,), True, id="restored by 0.6.0"),
-        pytest.param((SEVENTH,), True, id="restored by 0.7.0"),
-        pytest.param((EIGHTH,), True, id="restored by 0.8.0"),
+        pytest.param((V0_1,), False, id="from 0.1.0"),
+        pytest.param((V0_2,), True, id="restored by 0.2.0"),
+        pytest.param((V0_3,), True, id="restored by 0.3.0"),
+        pytest.param((V0_4,), True, id="restored by 0.4.0"),
+        pytest.param((V0_5,), True, id="restored by 0.5.0"),
+        pytest.param((V0_6,), True, id="restored by 0.6.0"),
+        pytest.param((V0_7,), True, id="restored by 0.7.0"),
+        pytest.param((V0_8,), True, id="restored by 0.8.0"),
         pytest.param(RELEASES, False, id="through every release"),
     ],
 )

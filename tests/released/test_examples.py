@@ -13,7 +13,7 @@ import pytest
 
 from recipes.testing import EmbeddedNode
 from recipes.testing.plugin import kv_node
-from tests.released.checkout import EIGHTH, FIRST, FOURTH, ROOT, SECOND, SEVENTH, SIXTH, THIRD, checkout
+from tests.released.checkout import ROOT, V0_1, V0_2, V0_3, V0_4, V0_6, V0_7, V0_8, checkout
 
 __all__ = ["kv_node"]
 
@@ -46,7 +46,7 @@ PROGRAMS = (
 )
 
 
-def run(name: str, node: EmbeddedNode, release: str = FIRST) -> str:
+def run(name: str, node: EmbeddedNode, release: str = V0_1) -> str:
     """Run an example of a release with the library of this tree; return what it prints."""
     command = [sys.executable, "-P", "-m", f"examples.{name}", "--endpoints", node.endpoint]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(checkout(release, "examples")), str(ROOT)))}
@@ -73,17 +73,17 @@ def valid_outputs(program: Path) -> list[str]:
 
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_first_release_examples_print_their_documented_output(name: str, kv_node: EmbeddedNode) -> None:
-    assert run(name, kv_node) in valid_outputs(checkout(FIRST, "examples") / f"examples/{name}.py")
+    assert run(name, kv_node) in valid_outputs(checkout(V0_1, "examples") / f"examples/{name}.py")
 
 
 @pytest.mark.parametrize(
     ("release", "name"),
     [
-        *((SECOND, name) for name in ("multilock", "pubsub", "queue", "ratelimiter")),
-        (THIRD, "cron"),
-        *((SIXTH, name) for name in ("consumergroup", "discovery", "election", "hotconfig", "lock", "pubsub")),
-        (SEVENTH, "discovery"),  # the only program that 0.7.0 changed
-        *(pytest.param(FOURTH, name, marks=pytest.mark.slow) for name in (*PROGRAMS, "queue", "ratelimiter")),
+        *((V0_2, name) for name in ("multilock", "pubsub", "queue", "ratelimiter")),
+        (V0_3, "cron"),
+        *((V0_6, name) for name in ("consumergroup", "discovery", "election", "hotconfig", "lock", "pubsub")),
+        (V0_7, "discovery"),  # the only program that 0.7.0 changed
+        *(pytest.param(V0_4, name, marks=pytest.mark.slow) for name in (*PROGRAMS, "queue", "ratelimiter")),
     ],
 )
 def test_examples_of_later_releases_print_their_documented_output(
@@ -104,7 +104,7 @@ def test_released_worker_pool_example_prints_the_correct_prime_count(kv_node: Em
 
 @pytest.mark.parametrize("name", ["config", "discovery", "election", "locks", "pubsub"])
 def test_released_service_examples_print_their_documented_output(name: str, kv_node: EmbeddedNode) -> None:
-    examples = checkout(EIGHTH, "examples")
+    examples = checkout(V0_8, "examples")
     environment = {
         **os.environ,
         "PYTHONPATH": os.pathsep.join((str(examples), str(ROOT))),
@@ -118,7 +118,7 @@ def test_released_service_examples_print_their_documented_output(name: str, kv_n
 
 @pytest.mark.slow
 # The shop of 0.6.0 and 0.7.0 differs from that of 0.8.0 only in one subscription, which it declares as 0.4.0 did.
-@pytest.mark.parametrize("release", [FOURTH, EIGHTH], ids=["0.4.0", "0.8.0"])
+@pytest.mark.parametrize("release", [V0_4, V0_8], ids=["0.4.0", "0.8.0"])
 def test_released_shop_of_five_service_processes_prints_its_documented_output(release: str) -> None:
     examples = checkout(release, "examples")
     done = subprocess.run(

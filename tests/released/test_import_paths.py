@@ -20,7 +20,7 @@ import recipes
 import recipes.sync
 from kvserver import _moved_modules
 from recipes._base import moved_modules
-from tests.released.checkout import EIGHTH, FIFTH, FOURTH, RELEASES, ROOT, SEVENTH, SIXTH, THIRD, checkout
+from tests.released.checkout import RELEASES, ROOT, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, checkout
 
 MOVED = {**_moved_modules.MOVED, **moved_modules.MOVED}
 
@@ -55,13 +55,13 @@ def modules_in(root: Path) -> dict[str, Path]:
     }
 
 
-@pytest.mark.parametrize("commit", [THIRD, FOURTH, FIFTH, SIXTH, SEVENTH])  # later releases promise no further paths
+@pytest.mark.parametrize("commit", [V0_3, V0_4, V0_5, V0_6, V0_7])  # later releases promise no further paths
 def test_every_module_of_a_recent_release_imports(commit: str) -> None:
     assert len([import_module(name) for name in modules(commit)]) > 550
 
 
 def test_new_modules_are_private() -> None:
-    added = modules_in(ROOT).keys() - modules(SEVENTH).keys()
+    added = modules_in(ROOT).keys() - modules(V0_7).keys()
     assert {name for name in added if "._" not in name} == NEW_PUBLIC_MODULES, "begin a new module's name with _"
 
 
@@ -134,7 +134,7 @@ def test_pickle_with_an_old_import_path_still_loads() -> None:
     assert pickle.loads(b"crecipes.instance\nStatus\n(Vup\ntR.") is recipes.Status.UP
 
 
-@pytest.mark.parametrize("commit", [THIRD, FIFTH, SEVENTH, EIGHTH])
+@pytest.mark.parametrize("commit", [V0_3, V0_5, V0_7, V0_8])
 def test_moved_modules_keep_the_logger_names_of_earlier_releases(commit: str) -> None:
     changed = []
     for name, path in modules(commit).items():

@@ -9,7 +9,7 @@ import sys
 import pytest
 
 import recipes
-from tests.released.checkout import SEVENTH, checkout
+from tests.released.checkout import V0_7, checkout
 
 IMPORTS = "import sys, kvserver, recipes; from recipes.sync import Service; from recipes import Service\n"
 
@@ -36,7 +36,7 @@ def run(program: str, *arguments: str, **variables: str) -> str:
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="each name is tried in a forked child")
 def test_modules_that_service_used_to_load_are_attributes_of_their_packages() -> None:
-    released = run(LIST_MODULES, PYTHONPATH=str(checkout(SEVENTH))).split()
+    released = run(LIST_MODULES, PYTHONPATH=str(checkout(V0_7))).split()
     lazy = {name for name in released if "._" not in name} - set(run(LIST_MODULES).split())
     assert "recipes.formats" in lazy
     one_per_package = {name.rpartition(".")[0]: name for name in sorted(lazy)}

@@ -19,7 +19,7 @@ from sqlalchemy import NullPool, create_engine
 from recipes.sync import Client, Delivery, Job, Queue, Topic
 from recipes.testing import EmbeddedNode
 from tests.recipes.outbox.shop import Shop
-from tests.released.checkout import EIGHTH, ROOT, checkout
+from tests.released.checkout import ROOT, V0_8, checkout
 from tests.support.databases import PostgreSQL
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
@@ -62,7 +62,7 @@ print(json.dumps(ids))
 def test_rows_and_claims_of_0_8_0_take_effect_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
     url = f"sqlite:///{tmp_path / 'shop.db'}"
-    environment = {**os.environ, "PYTHONPATH": str(checkout(EIGHTH))}
+    environment = {**os.environ, "PYTHONPATH": str(checkout(V0_8))}
     messages = []
     jobs = {}
     with EmbeddedNode() as node:
@@ -175,7 +175,7 @@ def postgresql() -> Iterator[PostgreSQL]:
 
 @pytest.fixture(scope="module")
 def processes() -> Iterator[dict[str, Process]]:
-    with running(checkout(EIGHTH)) as old, running(ROOT) as new:
+    with running(checkout(V0_8)) as old, running(ROOT) as new:
         yield {"old": old, "new": new}
 
 

@@ -14,7 +14,7 @@ import pytest
 from recipes.sync import Topic
 from recipes.testing import EmbeddedNode
 from tests.recipes.outbox.shop import Shop
-from tests.released.checkout import EIGHTH, checkout
+from tests.released.checkout import V0_8, checkout
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -43,7 +43,7 @@ with svc:
 def test_relay_of_0_8_0_stores_rows_with_limits_and_due_times(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
     url = f"sqlite:///{tmp_path / 'shop.db'}"
-    environment = {**os.environ, "PYTHONPATH": str(checkout(EIGHTH))}
+    environment = {**os.environ, "PYTHONPATH": str(checkout(V0_8))}
     hour = timedelta(hours=1)
     due_at = datetime.now(UTC) + hour
     with EmbeddedNode() as node, closing(Shop(url, endpoints=node.endpoint)) as shop:

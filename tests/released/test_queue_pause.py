@@ -11,7 +11,7 @@ import pytest
 from recipes.sync import Client, Queue
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_commands import kvctl
-from tests.released.checkout import FOURTH, checkout
+from tests.released.checkout import V0_4, checkout
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -37,7 +37,7 @@ def test_kvctl_queue_pause_warns_that_consumers_of_an_old_release_ignore_the_pau
         queue = Queue(kv, "mail")
         queue.put("a")
         command = [sys.executable, "-P", "-c", PROGRAM, node.endpoint]
-        with subprocess.Popen(command, env={**os.environ, "PYTHONPATH": str(checkout(FOURTH))}) as process:
+        with subprocess.Popen(command, env={**os.environ, "PYTHONPATH": str(checkout(V0_4))}) as process:
             try:
                 until(lambda: queue.stats().waiting, lambda: str(queue.stats()))
                 warning = "warning: outdated consumers ignore the pause; stop or upgrade busy, idle\n"

@@ -21,13 +21,13 @@ import pytest
 
 from recipes import Client, Queue, WatchEvent
 from recipes._core.prefetch_policy import ADAPTIVE_ITEMS_MAX
-from tests.released.checkout import FOURTH, LATEST, ROOT, SECOND, THIRD, checkout
+from tests.released.checkout import LATEST, ROOT, V0_2, V0_3, V0_4, checkout
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
-COMMITS = (None, THIRD, None, SECOND, None, FOURTH, LATEST)
+COMMITS = (None, V0_3, None, V0_2, None, V0_4, LATEST)
 """The release of each process, or None for this one. Further processes repeat the sequence."""
 
 WORKERS = 35

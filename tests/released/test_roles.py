@@ -13,7 +13,7 @@ from recipes.errors import ClientError
 from recipes.sync import Client
 from recipes.testing import EmbeddedNode
 from tests.docs.guides.reader import blocks
-from tests.released.checkout import FOURTH, checkout
+from tests.released.checkout import V0_4, checkout
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -27,7 +27,7 @@ def test_documented_upgrade_commands_make_an_old_overly_wide_config_role_read_on
             environ = {**os.environ, "PATH": path, "ETCDCTL_ENDPOINTS": node.endpoint, **variables}
             return subprocess.check_output(["sh", "-ec", script], cwd=tmp_path, env=environ, text=True, timeout=120)
 
-        shell("kvctl role add app; kvctl role grant-recipe app config config/", PYTHONPATH=str(checkout(FOURTH)))
+        shell("kvctl role add app; kvctl role grant-recipe app config config/", PYTHONPATH=str(checkout(V0_4)))
         assert "[config/, config0)" in shell(find)
         shell(narrow)
         assert "[config/, config0)" not in shell(find)

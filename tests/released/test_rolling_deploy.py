@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from recipes.sync import Client
-from tests.released.checkout import FOURTH, LATEST, ROOT, SEVENTH, SIXTH, checkout
+from tests.released.checkout import LATEST, ROOT, V0_4, V0_6, V0_7, checkout
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 from tests.support.waiting import SECONDS_MAX, until
@@ -159,7 +159,7 @@ def endpoint(request: pytest.FixtureRequest) -> Iterator[str]:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("release", "endpoint", "has_auth"),
-    [(FOURTH, "etcd", False), *((release, "kvserver", True) for release in (FOURTH, SIXTH, SEVENTH, LATEST))],
+    [(V0_4, "etcd", False), *((release, "kvserver", True) for release in (V0_4, V0_6, V0_7, LATEST))],
     indirect=["endpoint"],
 )
 def test_rolling_deploy_loses_no_work_and_repeats_no_cron_run(
@@ -204,6 +204,6 @@ def test_rolling_deploy_loses_no_work_and_repeats_no_cron_run(
         log = deploy.log(name)
         assert "Traceback" not in log
         warnings = [log.count(text) for text in NEW_KEY_WARNINGS]
-        assert max(warnings) == (1 if has_auth and release == FOURTH else 0), log
+        assert max(warnings) == (1 if has_auth and release == V0_4 else 0), log
         unexpected = [line for line in log.splitlines() if not any(text in line for text in NEW_KEY_WARNINGS)]
         assert "denied" not in "\n".join(unexpected)

@@ -14,7 +14,7 @@ import pytest
 from recipes import Client, Lock, Session
 from recipes.testing import EmbeddedNode
 from tests.recipes.unreliable import lose_response
-from tests.released.checkout import EIGHTH, checkout
+from tests.released.checkout import V0_8, checkout
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes, pytest.mark.slow]
@@ -44,7 +44,7 @@ async def test_service_works_with_its_role_of_0_8_0(tmp_path: Path, monkeypatch:
         monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
         kvctl = Path(sys.executable).with_name("kvctl")
         grant = [kvctl, "role", "grant-service", "shop", "shop:svc", "--publish=orders", "--write=own/"]
-        environment = {**os.environ, "PYTHONPATH": str(checkout(EIGHTH))}
+        environment = {**os.environ, "PYTHONPATH": str(checkout(V0_8))}
         await asyncio.to_thread(subprocess.run, grant, cwd=tmp_path, env=environment, check=True)
         async with Client(node.endpoint, timeout=SECONDS_MAX) as root:
             for name in ("root", "shop"):

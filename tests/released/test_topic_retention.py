@@ -12,7 +12,7 @@ from recipes.pubsub import handled_messages
 from recipes.pubsub.keys import TopicKeys
 from recipes.sync import Client, Service, Topic
 from recipes.testing import EmbeddedNode
-from tests.released.checkout import LATEST, LATEST_VERSION, SIXTH, checkout
+from tests.released.checkout import LATEST, LATEST_VERSION, V0_6, checkout
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -41,7 +41,7 @@ def run_old_publisher(release: str, endpoint: str, keep_bytes: int = 0) -> str:
 def test_publisher_without_limits_respects_those_of_an_old_publisher(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handled_messages, "HANDLED_BYTES_MAX", 1)
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
-        run_old_publisher(SIXTH, node.endpoint)
+        run_old_publisher(V0_6, node.endpoint)
         declared = kv.get(KEYS.policy).value
         topic = Topic(kv, "orders")
         with topic.consume("billing", replay=False), Service("importer", endpoints=node.endpoint) as svc:
@@ -49,7 +49,7 @@ def test_publisher_without_limits_respects_those_of_an_old_publisher(monkeypatch
         assert (len(topic.messages()), kv.get(KEYS.policy).value) == (4, declared)
 
 
-@pytest.mark.parametrize("release", [SIXTH, LATEST], ids=["0.6.0", LATEST_VERSION])
+@pytest.mark.parametrize("release", [V0_6, LATEST], ids=["0.6.0", LATEST_VERSION])
 def test_old_and_current_publishers_share_buckets_and_the_size_index(release: str) -> None:
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
         topic = Topic(kv, "orders", keep_seconds=600_000, keep_bytes=15)

@@ -16,7 +16,7 @@ from recipes import Get, Put
 from recipes.errors import ClientError
 from recipes.sync import Client
 from tests.cluster.machines import JoiningProcess, Machines, context_of
-from tests.released.checkout import FIFTH, FIRST, FOURTH, LATEST, LATEST_VERSION, SECOND, SEVENTH, SIXTH, THIRD, server
+from tests.released.checkout import LATEST, LATEST_VERSION, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, server
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
 from tests.support.small_disk import small_disk
 from tests.support.waiting import SECONDS_MAX, until
@@ -53,7 +53,7 @@ def assert_every_member_has(cluster: ClusterProcesses, acknowledged: list[int]) 
 
 
 def test_upgrade_from_0_1_0_keeps_writes_and_allows_rollback_until_complete() -> None:
-    old = server(FIRST)
+    old = server(V0_1)
     with ClusterProcesses(old) as cluster:
         first, second, third = cluster.members.values()
         with writing(cluster.endpoints) as acknowledged:
@@ -75,7 +75,7 @@ def test_upgrade_from_0_1_0_keeps_writes_and_allows_rollback_until_complete() ->
         until(lambda: REFUSED.search(third.log_tail()), third.log_tail)
 
 
-@pytest.mark.parametrize("release", [SECOND, THIRD, FOURTH], ids=["0.2.0", "0.3.0", "0.4.0"])
+@pytest.mark.parametrize("release", [V0_2, V0_3, V0_4], ids=["0.2.0", "0.3.0", "0.4.0"])
 def test_a_rolling_upgrade_loses_no_write_and_can_be_rolled_back_until_it_is_complete(release: str) -> None:
     old = server(release)
     with ClusterProcesses(old, args=["--snapshot-count=15"]) as cluster:
@@ -96,7 +96,7 @@ def test_a_rolling_upgrade_loses_no_write_and_can_be_rolled_back_until_it_is_com
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", [FIFTH, SEVENTH, LATEST], ids=["0.5.0", "0.7.0", LATEST_VERSION])
+@pytest.mark.parametrize("release", [V0_5, V0_7, LATEST], ids=["0.5.0", "0.7.0", LATEST_VERSION])
 def test_every_member_renews_and_reads_during_a_rolling_upgrade_and_back(release: str) -> None:
     old = server(release)
     with ClusterProcesses(old) as cluster:
@@ -114,7 +114,7 @@ def test_every_member_renews_and_reads_during_a_rolling_upgrade_and_back(release
                     assert len(kv.range("n/", prefix=True)) == step + 1
 
 
-@pytest.mark.parametrize("release", [SIXTH, LATEST], ids=["0.6.0", LATEST_VERSION])
+@pytest.mark.parametrize("release", [V0_6, LATEST], ids=["0.6.0", LATEST_VERSION])
 def test_rolling_upgrade_and_a_complete_rollback_lose_no_write(release: str) -> None:
     old = server(release)
     with ClusterProcesses(old, args=["--snapshot-count=15"]) as cluster:
@@ -142,7 +142,7 @@ def put_until_full(kv: Client, prefix: str) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("leader", ["m1", "m3"], ids=["0.4.0 leads", "this release leads"])
 def test_mixed_release_cluster_limits_writes_to_its_smallest_disk_and_does_not_diverge(leader: str) -> None:
-    cluster = ClusterProcesses(server(FOURTH))
+    cluster = ClusterProcesses(server(V0_4))
     old, new, small = cluster.members.values()
     new.program = OURS
     small.program = OURS
@@ -163,7 +163,7 @@ def test_mixed_release_cluster_limits_writes_to_its_smallest_disk_and_does_not_d
             kv.delete("old/", prefix=True)
             assert put_until_full(other, "again/") > 30
             until(lambda: len(set(map(store_hash, (old, new, small)))) == 1, small.log_tail)
-            run_with(new, server(FOURTH))  # the log and the snapshots are still of format 4
+            run_with(new, server(V0_4))  # the log and the snapshots are still of format 4
             until(lambda: store_hash(new) == store_hash(small), "the members differ")
 
 
@@ -177,7 +177,7 @@ def store_hash(member: MemberProcess) -> tuple[str, str]:
 def test_cluster_formed_with_a_join_token_keeps_members_and_writes_in_a_rolling_upgrade(tmp_path: Path) -> None:
     machines = Machines(tmp_path)
     for machine in machines:
-        machine.program = server(THIRD)
+        machine.program = server(V0_3)
     with machines:
         endpoints = ",".join(machine.client_url for machine in machines)
         members = {member["ID"] for member in machines["m1"].members()}
@@ -194,7 +194,7 @@ def test_cluster_formed_with_a_join_token_keeps_members_and_writes_in_a_rolling_
 
 
 def test_auth_needs_all_members_upgraded_and_a_downgraded_member_serves_no_protected_data() -> None:
-    old = server(FIRST)
+    old = server(V0_1)
     with ClusterProcesses(old) as cluster:
         first, second, third = cluster.members.values()
         with writing(cluster.endpoints) as acknowledged:

@@ -15,10 +15,10 @@ from tests.bench.fleet.dead_holder import seconds_until_free
 from tests.bench.fleet.handler_scenario import HandlerScenario
 from tests.bench.fleet.registered_scenario import RegisteredScenario
 from tests.bench.fleet.report import COMPARED_RELEASE, CURRENT, FAILURE_LABELS, Results, missed_targets, table
-from tests.released.checkout import FIFTH, LATEST, LATEST_VERSION, SEVENTH, checkout, server
+from tests.released.checkout import LATEST, LATEST_VERSION, V0_5, V0_7, checkout, server
 from tests.support.clusters import OURS, ClusterProcesses
 
-COMMITS = {CURRENT: "", LATEST_VERSION: LATEST, "0.7.0": SEVENTH, COMPARED_RELEASE: FIFTH}
+COMMITS = {CURRENT: "", LATEST_VERSION: LATEST, "0.7.0": V0_7, COMPARED_RELEASE: V0_5}
 
 RECENT_RELEASES = [release for release in COMMITS if release != COMPARED_RELEASE]
 

@@ -27,7 +27,7 @@ from tests.campaigns.chaos.campaign import Campaign
 from tests.campaigns.chaos.names import OVERFILLED
 from tests.campaigns.chaos.planted import BUGS
 from tests.campaigns.summary import print_summary
-from tests.released.checkout import FOURTH, checkout
+from tests.released.checkout import V0_4, checkout
 from tests.support.clusters import OURS
 from tests.support.etcd import newest
 
@@ -44,7 +44,7 @@ def run(options: argparse.Namespace, planted: str = "") -> bool:
         f"{planted or 'chaos'} on {server}, seed {options.seed}; logs in {directory} stay after a failure", flush=True
     )
     began, cpu_before = time.monotonic(), sum(os.times()[:4])
-    library = str(checkout(FOURTH)) if options.released else ""
+    library = str(checkout(V0_4)) if options.released else ""
     history = Campaign(directory, options.seed, program=program, planted=planted, library=library).run(options.seconds)
     seconds, violations = time.monotonic() - began, history.violations()
     print(history)

@@ -10,7 +10,7 @@ import pytest
 
 from recipes.errors import ClientError
 from recipes.sync import Client
-from tests.released.checkout import FOURTH, server
+from tests.released.checkout import V0_4, server
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
 from tests.support.small_disk import fill_disk, small_disk
 from tests.support.waiting import SECONDS_MAX, until
@@ -72,7 +72,7 @@ def test_server_recovers_a_data_dir_that_release_0_4_0_left_on_a_full_disk(disk:
     (disk / "foreign").write_bytes(bytes(2 * MIB))
     acknowledged = {}
     # The quota is far above the disk, and gives segments of 4 MiB.
-    with ClusterProcesses(server(FOURTH), 1, args=[f"--quota-backend-bytes={32 * MIB}"], directory=disk) as cluster:
+    with ClusterProcesses(server(V0_4), 1, args=[f"--quota-backend-bytes={32 * MIB}"], directory=disk) as cluster:
         member = cluster["m1"]
         with Client(member.endpoint, timeout=5) as kv:
             for number in range(200):

@@ -13,7 +13,7 @@ import pytest
 from recipes import Client, Queue, Topic, Work
 from recipes._core.metadata import HEADER_BYTES_MAX
 from tests.recipes.unreliable import Deliver, lose_response
-from tests.released.checkout import THIRD, checkout
+from tests.released.checkout import V0_3, checkout
 
 pytestmark = pytest.mark.asyncio
 
@@ -191,7 +191,7 @@ async def test_previous_library_release_can_consume_queue_items_and_messages_tha
         await queue.put(VALUE, id=name, headers=HEADERS)
         await topic.publish(VALUE, id=name, key="k", headers=HEADERS)
     await topic.publish(VALUE, id="plain")
-    environ = {**os.environ, "PYTHONPATH": str(checkout(THIRD))}
+    environ = {**os.environ, "PYTHONPATH": str(checkout(V0_3))}
     command = sys.executable, "-P", "-c", RELEASED, endpoint, namespace
     process = await asyncio.create_subprocess_exec(*command, env=environ, stdout=asyncio.subprocess.PIPE)
     output, _ = await process.communicate()

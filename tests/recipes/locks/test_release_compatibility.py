@@ -11,7 +11,7 @@ import pytest
 
 from recipes import Client, Session
 from tests.recipes.exclusion_checker import checking
-from tests.released.checkout import FOURTH, LATEST, ROOT, SECOND, THIRD, checkout
+from tests.released.checkout import LATEST, ROOT, V0_2, V0_3, V0_4, checkout
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
@@ -52,7 +52,7 @@ async def test_mutual_exclusion_holds_between_clients_of_different_releases(
         await asyncio.create_subprocess_exec(
             *command, env={**os.environ, "PYTHONPATH": str(code)}, stdin=subprocess.PIPE
         )
-        for code in (checkout(SECOND), checkout(THIRD), checkout(FOURTH), checkout(LATEST), ROOT)
+        for code in (checkout(V0_2), checkout(V0_3), checkout(V0_4), checkout(LATEST), ROOT)
     ]
     processes = list(programs)
     leases: set[int] = set()

@@ -16,7 +16,7 @@ from recipes.integrations._outbox.tables import identity_of
 from recipes.integrations.sqlalchemy import Outbox
 from recipes.sync import Service
 from tests.recipes.inventory.guarded_cluster import cluster  # noqa: F401
-from tests.released.checkout import EIGHTH, checkout
+from tests.released.checkout import V0_8, checkout
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("frequent_checks")
@@ -87,7 +87,7 @@ def test_table_in_another_database_keeps_the_election_of_0_8_0(open_shop, mariad
     url = mariadb.create_database()
     schema = shop.engine.url.database
     command = [sys.executable, "-c", RELEASED_RELAY, node.endpoint, namespace, url, schema]
-    with subprocess.Popen(command, cwd=checkout(EIGHTH), stdin=subprocess.PIPE):
+    with subprocess.Popen(command, cwd=checkout(V0_8), stdin=subprocess.PIPE):
         released = elections(shop.svc, 1)
         name_schema(url, schema).start()
         assert elections(shop.svc, 2) == released

@@ -14,7 +14,7 @@ from recipes._core.crash_isolation import Isolation, Suspicion
 from recipes.pubsub.consumer_group.backlog import FAILING_MAX, Backlog
 from recipes.pubsub.consumer_group.offsets import LEFT_MAX, SPAN_MAX, ShardProgress
 from recipes.pubsub.subscriber import Message
-from tests.released.checkout import FOURTH, checkout
+from tests.released.checkout import V0_4, checkout
 
 TRIES_MAX = 3
 
@@ -177,7 +177,7 @@ def test_previous_release_skips_no_pending_message_in_an_offset_record_with_huge
         "    print(any(map(ShardProgress.decode(record.encode()).has_handled, left)))\n"
     )
     records = json.dumps([(progress.encode().decode(), progress.left) for progress in WIDE_RECORDS])
-    output = subprocess.check_output([sys.executable, "-c", program], input=records, text=True, cwd=checkout(FOURTH))
+    output = subprocess.check_output([sys.executable, "-c", program], input=records, text=True, cwd=checkout(V0_4))
     assert output.split() == ["False"] * len(WIDE_RECORDS)
 
 

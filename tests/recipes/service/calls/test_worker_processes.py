@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from recipes import CancelResult, TaskStats, sync
-from tests.released.checkout import FOURTH, ROOT, checkout
+from tests.released.checkout import ROOT, V0_4, checkout
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -65,7 +65,7 @@ class Shop:
         self.work = sync.Service("shop", endpoints=endpoint).task(name="work")(lambda name: None)
 
     def start(self, style: str) -> int:
-        packages = checkout(FOURTH) if style == "released" else ROOT
+        packages = checkout(V0_4) if style == "released" else ROOT
         environ = {**self._environ, "PYTHONPATH": str(packages)}
         process = self._stack.enter_context(subprocess.Popen([sys.executable, "-P", "-c", WORKER, style], env=environ))
         self._stack.callback(process.kill)
