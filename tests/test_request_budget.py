@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvserver import limits
 from kvserver.request_budget import RequestBudget, RequestShares, Reservation
-from tests.support.manual_timer import ManualTimer
+from tests.support.clock import Clock
 
 MB = 1_000_000
 
@@ -13,7 +13,7 @@ class Requests:
     """A budget for four requests of 1 MB. The first letter of a request's name is its sender."""
 
     def __init__(self) -> None:
-        self.timer = ManualTimer()
+        self.timer = Clock()
         self.backlog = 0
         self.budget = RequestBudget(RequestShares(4 * MB, 3 * MB), self.timer.call_later, lambda: self.backlog)
         self.admitted: list[str] = []
@@ -64,7 +64,7 @@ def test_stalled_sender_loses_its_share_but_may_finish() -> None:
     requests.budget.complete(slow)
     assert requests.budget.used_bytes == 5 * MB
     requests.timer.advance(1)
-    assert requests.timer.is_idle
+    assert not requests.timer.pending
 
 
 def test_request_that_has_arrived_waits_only_for_those_being_handled() -> None:

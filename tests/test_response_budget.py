@@ -7,7 +7,7 @@ from collections.abc import Callable
 from kvserver import limits
 from kvserver.errors import KvError, TooManyRequestsError
 from kvserver.response_budget import Charge, ResponseBudget
-from tests.support.manual_timer import ManualTimer
+from tests.support.clock import Clock
 
 MIB = 1 << 20
 
@@ -16,7 +16,7 @@ class Scene:
     """A budget of 100 MiB that records admissions, rejections and evictions."""
 
     def __init__(self) -> None:
-        self.timer = ManualTimer()
+        self.timer = Clock()
         self.budget = ResponseBudget(100 * MIB, self.timer.call_later)
         self.events: list[str] = []
 
@@ -134,4 +134,4 @@ def test_response_memory_limiter_polls_the_size_of_a_growing_reservation_until_i
     charge.release()
     scene.timer.advance(1)
     assert scene.budget.used_bytes == 0
-    assert scene.timer.is_idle
+    assert not scene.timer.pending

@@ -20,7 +20,7 @@ from kvserver.mvcc.store import Store
 from kvserver.proto.rpc_pb2 import RangeRequest, WatchCreateRequest, WatchRequest
 from kvserver.response_budget import Charge, ResponseBudget
 from recipes import Client, ClientError, Get, Put
-from tests.support.manual_timer import ManualTimer
+from tests.support.clock import Clock
 from tests.support.stalled import stalled_http1, stalled_http2
 from tests.support.waiting import eventually
 
@@ -41,7 +41,7 @@ JSON_WATCH = {"create_request": {**JSON_RANGE, "start_revision": 1}}
 class Node:
     """A server whose budget has a manual clock, and a client."""
 
-    def __init__(self, running: server.Server, timer: ManualTimer, kv: Client) -> None:
+    def __init__(self, running: server.Server, timer: Clock, kv: Client) -> None:
         self.service = running.service
         self.budget = running.service.responses
         self.port = int(running.client_url.rpartition(":")[2])
@@ -67,7 +67,7 @@ class Node:
 
 @pytest_asyncio.fixture
 async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
-    timer = ManualTimer()
+    timer = Clock()
 
     def call_later(seconds: float, callback: Callable[[], None]) -> None:
         if seconds:

@@ -39,8 +39,6 @@ def unary(
     capture: dict[str, str] | None = None,
     metadata: Metadata | Callable[[Side], Metadata] = (),
     hide: Sequence[str] = (),
-    timeout_seconds: float = STEP_SECONDS_MAX,
-    times_out: bool = False,
 ) -> Step:
     """Call a unary method.
 
@@ -52,8 +50,6 @@ def unary(
         capture: fields of the answer to remember and mask, by name: dotted paths.
         metadata: of the call.
         hide: patterns masked in this step.
-        timeout_seconds: the call's deadline.
-        times_out: the call fails by its deadline; whose word is first, the server's or this client's, is a race.
     """
 
     def run(side: Side) -> Outcome:
@@ -63,10 +59,8 @@ def unary(
             f"/{method}", request_serializer=_bytes_of, response_deserializer=response.FromString
         )
         try:
-            answer = call(made, timeout=timeout_seconds, metadata=sent)
+            answer = call(made, timeout=STEP_SECONDS_MAX, metadata=sent)
         except grpc.RpcError as error:
-            if times_out:
-                return {"failed": "yes"}
             return {"code": error.code().name, "message": hide_in(error.details() or "", hide)}
         for key, path in (capture or {}).items():
             value: Any = answer

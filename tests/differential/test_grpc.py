@@ -24,7 +24,7 @@ from tests.differential.calls import (
     send,
     unary,
 )
-from tests.differential.harness import Pair, Scenario, Side, Step, cases, newer
+from tests.differential.harness import STEP_SECONDS_MAX, Pair, Scenario, Side, Step, cases, newer
 
 UNMARSHAL = [r"(?<=unmarshalling request).*", r"(?<=unmarshal the received message).*"]
 
@@ -454,8 +454,16 @@ LEASES = Scenario(
 LOCK = "v3lockpb.Lock/"
 ELECTION = "v3electionpb.Election/"
 
-WAITER_SECONDS = 1.5
-"""A waiter must write its key before this deadline on both servers, or all later revisions differ."""
+
+def abandoned_wait(name: str, method: str, request: Message, prefix: bytes) -> Step:
+    """Call a method that waits behind one holder, and cancel it once its key is in the queue."""
+
+    def run(side: Side) -> dict[str, str]:
+        call = side.channel.unary_unary(f"/{method}").future(request.SerializeToString(), timeout=STEP_SECONDS_MAX)
+        queued = _wait_count(side, prefix, 2)
+        return {**queued, "was waiting": str(call.cancel())}
+
+    return Step(name, run)
 
 
 def leader_key(side: Side) -> election_pb2.LeaderKey:
@@ -476,13 +484,11 @@ LOCKS = Scenario(
         ),
         unary("lock", LOCK + "Lock", lock_pb2.LockRequest(name=b"m", lease=0x1001), lock_pb2.LockResponse),
         unary("lock again", LOCK + "Lock", lock_pb2.LockRequest(name=b"m", lease=0x1001), lock_pb2.LockResponse),
-        unary(
+        abandoned_wait(
             "lock held by another",
             LOCK + "Lock",
             lock_pb2.LockRequest(name=b"m", lease=0x1002),
-            lock_pb2.LockResponse,
-            timeout_seconds=WAITER_SECONDS,
-            times_out=True,
+            b"m/",
         ),
         Step("waiter leaves no key", lambda side: _wait_count(side, b"m/", 1)),
         unary(
@@ -528,13 +534,11 @@ LOCKS = Scenario(
             election_pb2.CampaignResponse,
         ),
         receive("observe the new value", "observe", 1),
-        unary(
+        abandoned_wait(
             "campaign of another",
             ELECTION + "Campaign",
             election_pb2.CampaignRequest(name=b"vote", lease=0x1002, value=b"second"),
-            election_pb2.CampaignResponse,
-            timeout_seconds=WAITER_SECONDS,
-            times_out=True,
+            b"vote/",
         ),
         Step("campaigner leaves no key", lambda side: _wait_count(side, b"vote/", 1)),
         unary(
@@ -600,7 +604,7 @@ LOCKS = Scenario(
 def _wait_count(side: Side, prefix: bytes, count: int) -> dict[str, str]:
     """Wait until so many keys are below a prefix."""
     request = pb.RangeRequest(key=prefix, range_end=prefix[:-1] + bytes((prefix[-1] + 1,)), count_only=True)
-    deadline = time.monotonic() + 5
+    deadline = time.monotonic() + STEP_SECONDS_MAX
     while (found := side.call("KV/Range", request, pb.RangeResponse).count) != count and time.monotonic() < deadline:
         time.sleep(0.01)
     return {"count": str(found)}

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 import pytest
 
 from kvserver.errors import Code
 from recipes import OutcomeUnknownError
-from recipes.client.transport.channel import Channel
+from tests.support.interceptor import Request, intercept
 
 Deliver = Callable[[], Awaitable[bytes]]
 
@@ -21,15 +20,14 @@ def lose_response(
 
     The request reaches the server only when ``deliver`` is called. The returned list gets that function too.
     """
-    original = Channel.unary
     lost: list[Deliver] = []
 
-    async def unary(self: Channel, path: bytes, message: bytes, *args: Any, **options: Any) -> bytes:
-        if lost or containing not in message:
-            return await original(self, path, message, *args, **options)
-        lost.append(lambda: original(self, path, message, *args, **options))
-        await meanwhile(lost[0])
+    async def handle(request: Request) -> bytes:
+        if lost or containing not in request.message:
+            return await request.send()
+        lost.append(request.send)
+        await meanwhile(request.send)
         raise OutcomeUnknownError(Code.UNAVAILABLE, "the response was lost")
 
-    monkeypatch.setattr(Channel, "unary", unary)
+    intercept(monkeypatch, None, handle)
     return lost

@@ -9,7 +9,7 @@ import pytest
 
 from kvserver import limits
 from kvserver.request_budget import RequestBudget, RequestShares, Reservation
-from tests.support.manual_timer import ManualTimer
+from tests.support.clock import Clock
 from tests.support.waiting import eventually
 from tests.web.support import Served, serving
 from tests.web.test_http2 import connected
@@ -48,7 +48,7 @@ class SpentBudget:
     """A budget whose room for large requests is taken."""
 
     def __init__(self) -> None:
-        self.timer = ManualTimer()
+        self.timer = Clock()
         self.budget = RequestBudget(RequestShares(200_000, 1_000_000), self.timer.call_later)
         self.holder = Reservation(self, pytest.fail, pytest.fail)
         self.budget.update(self.holder, 200_000, 200_000)

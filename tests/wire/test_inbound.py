@@ -12,7 +12,7 @@ from kvserver.request_budget import RequestBudget, RequestShares
 from kvserver.wire import client_connection
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.server_connection import ServerConnection
-from tests.support.manual_timer import ManualTimer
+from tests.support.clock import Clock
 from tests.wire.raw import Server, message
 from tests.wire.test_client_connection import Outcome, Recorder
 
@@ -25,7 +25,7 @@ class Network:
 
     def __init__(self, shares: RequestShares, wire_limits: WireLimits = LIMITS) -> None:
         self.limits = wire_limits
-        self.timer = ManualTimer()
+        self.timer = Clock()
         self.budget = RequestBudget(shares, self.timer.call_later)
         self.server = Server()
         self.links: dict[client_connection.ClientConnection, ServerConnection] = {}

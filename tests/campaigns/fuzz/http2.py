@@ -24,7 +24,7 @@ from kvserver.wire.handlers import StreamMethod, UnaryMethod
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.server_connection import ServerConnection
 from tests.campaigns.fuzz.choices import Choices, pieces
-from tests.support.manual_timer import ManualTimer
+from tests.support.clock import Clock
 from tests.web.support import FakeNode
 from tests.wire import raw
 
@@ -113,7 +113,7 @@ class _Script:
     """The server side, and the steps that concern all connections."""
 
     def __init__(self) -> None:
-        self.timer = ManualTimer()
+        self.timer = Clock()
         self.backlog_bytes = 0
         self.requests = RequestBudget(SHARES, self.timer.call_later, lambda: self.backlog_bytes)
         self.responses = ResponseBudget(1 << 20, self.timer.call_later)
@@ -182,7 +182,7 @@ class _Script:
         assert not self.errors
         assert (self.requests.used_bytes, self.requests.waiting, self.requests._buffered_bytes) == (0, 0, 0)
         assert self.responses.used_bytes == 0
-        assert self.timer.is_idle
+        assert not self.timer.pending
 
 
 async def _run(choices: Choices) -> None:

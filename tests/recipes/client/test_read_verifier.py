@@ -11,7 +11,9 @@ from recipes import Client
 from recipes.client import _read_verifier
 from recipes.client._read_verifier import TXN_READS_MAX, ExpectedRead
 from recipes.client.internals import raw_records
-from tests.recipes.discovery.interception import NEVER, Requests, round_trips
+from tests.recipes.discovery.interception import round_trips
+from tests.support.clock import NEVER
+from tests.support.interceptor import Requests
 
 pytestmark = pytest.mark.asyncio
 

@@ -15,7 +15,6 @@ from recipes.client.transport import channel
 from recipes.client.transport.connection_pool import Pool
 from recipes.errors import UnavailableError
 from tests.recipes.client.members import FakeMember
-from tests.support.backoff import patch_backoff
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
@@ -57,7 +56,7 @@ async def test_dials_in_the_first_second_of_an_outage(
     async with FakeMember("a") as member, Client(member.endpoint, timeout=SECONDS_MAX) as client:
         if was_connected:
             await client.get("k")
-        patch_backoff(monkeypatch, skip_backoff, channel)
+        monkeypatch.setattr(channel, "backoff_seconds", skip_backoff)
         monkeypatch.setattr(Pool, "connect", AsyncMock(side_effect=UnavailableError("connection refused")))
         while sum(delays) < 1:
             with pytest.raises(UnavailableError):
@@ -70,7 +69,7 @@ async def test_short_call_waits_for_neither_a_restart_nor_renewals_after_one_ref
 ) -> None:
     monkeypatch.setattr(channel, "SHORT_CALL_SECONDS", SECONDS_MAX)
     monkeypatch.setattr(channel, "YIELD_SECONDS_MAX", HOUR)
-    patch_backoff(monkeypatch, lambda failures, *_: 0 if failures == 1 else HOUR, channel)
+    monkeypatch.setattr(channel, "backoff_seconds", lambda failures, *_: 0 if failures == 1 else HOUR)
     async with FakeMember("a") as member, Client(member.endpoint, timeout=HOUR) as client:
         await client.get("k", timeout=SECONDS_MAX)
         requests = client._core.channel

@@ -23,7 +23,6 @@ from recipes.errors import (
     UnavailableError,
     may_pass,
 )
-from tests.support.backoff import patch_backoff
 
 logger = logging.getLogger(__name__)
 
@@ -36,7 +35,7 @@ DENIED = ClientError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
 def failures(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The failure count at each backoff, which takes no time."""
     counts: list[int] = []
-    patch_backoff(monkeypatch, lambda count, most: counts.append(count) or 0.0)
+    monkeypatch.setattr(policy, "backoff_seconds", lambda count, most: counts.append(count) or 0.0)
     return counts
 
 
@@ -91,7 +90,7 @@ async def test_retry_resets_its_backoff_and_warning_after_a_success(failures, ca
 @pytest.mark.parametrize("limit", ["stop", "seconds"])
 @pytest.mark.asyncio
 async def test_retry_backoff_ends_early_when_stopped_or_at_the_time_limit(monkeypatch, limit):
-    patch_backoff(monkeypatch, lambda _, most: 1e6)
+    monkeypatch.setattr(policy, "backoff_seconds", lambda _, most: 1e6)
     stop = asyncio.Event()
     asyncio.get_running_loop().call_soon(stop.set)
     retry = Retry(logger, "job", stop=stop) if limit == "stop" else Retry(logger, "job", seconds=0.05)
@@ -102,7 +101,7 @@ async def test_retry_backoff_ends_early_when_stopped_or_at_the_time_limit(monkey
 @pytest.mark.asyncio
 async def test_retry_max_backoff_overrides_the_default_cap(monkeypatch: pytest.MonkeyPatch) -> None:
     limits = []
-    patch_backoff(monkeypatch, lambda _, most: limits.append(most) or 0.0)
+    monkeypatch.setattr(policy, "backoff_seconds", lambda _, most: limits.append(most) or 0.0)
     await policy.Retry(logging.getLogger("test"), "loop").backoff()
     await policy.Retry(logging.getLogger("test"), "loop", max_backoff=30).backoff()
     assert limits == [policy.BACKOFF_SECONDS_MAX, 30]
@@ -120,7 +119,7 @@ async def test_stream_reconnect_backoff_grows_with_each_failure_and_restarts_aft
 ) -> None:
     rng = random.Random()
     delay = Mock(return_value=0.0)
-    patch_backoff(monkeypatch, delay)
+    monkeypatch.setattr(policy, "backoff_seconds", delay)
     backoff = policy.StreamBackoff(rng, most=0.5)
     await backoff.wait()
     await backoff.wait()

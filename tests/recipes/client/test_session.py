@@ -21,7 +21,6 @@ from recipes.client import lease_clock
 from recipes.testing import FaultProxy, drop_connection, expire_session, pause_session, resume_session
 from tests.recipes.cancellation import CancelAt, Moment, at_every_await
 from tests.recipes.conftest import Connect, free_port, not_through_proxy
-from tests.support.backoff import patch_backoff
 
 pytestmark = pytest.mark.asyncio
 
@@ -233,7 +232,7 @@ async def test_session_open_backs_off_after_each_lost_response(kv: Client, monke
         return await grant(request, timeout=timeout)
 
     monkeypatch.setattr(kv.rpc.lease, "grant", bad_gateway)
-    patch_backoff(monkeypatch, lambda _, most: steps.append("pause") or 0)
+    monkeypatch.setattr("recipes.client.retry.backoff_seconds", lambda _, most: steps.append("pause") or 0)
     async with Session(kv, ttl=60):
         assert steps == ["grant", "pause", "grant", "pause", "grant"]
 

@@ -18,16 +18,9 @@ from recipes.client.txn import Put
 from recipes.errors import CompactedError, UnavailableError
 from recipes.testing import EmbeddedNode, FaultProxy, compact
 from tests.recipes.conftest import Connect
-from tests.recipes.discovery.interception import (
-    Requests,
-    Timers,
-    fail_watches,
-    paused_watches,
-    round_trips,
-    tasks_in,
-    watches,
-    watching,
-)
+from tests.recipes.discovery.interception import fail_watches, paused_watches, round_trips, tasks_in, watches, watching
+from tests.support.clock import Clock
+from tests.support.interceptor import Requests
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -56,14 +49,14 @@ class OwnedKey(LeasedKey):
 
 
 @pytest.fixture
-def timers(monkeypatch: pytest.MonkeyPatch) -> Timers:
-    timers = Timers()
+def timers(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    timers = Clock()
     monkeypatch.setattr(leased_key, "start_later", timers.call_later)
     return timers
 
 
 @pytest_asyncio.fixture
-async def key(kv: Client, connect: Connect, timers: Timers) -> AsyncIterator[OwnedKey]:
+async def key(kv: Client, connect: Connect, timers: Clock) -> AsyncIterator[OwnedKey]:
     client = await connect()
     async with Session(kv, ttl=600) as session:
         key = OwnedKey(client, session)
@@ -78,7 +71,7 @@ def requests(key: OwnedKey, monkeypatch: pytest.MonkeyPatch) -> Requests:
 
 
 @pytest_asyncio.fixture
-async def watched(key: OwnedKey, timers: Timers, requests: Requests) -> OwnedKey:
+async def watched(key: OwnedKey, timers: Clock, requests: Requests) -> OwnedKey:
     key.follow()
     timers.advance(1)
     await watching(key.client)
@@ -109,7 +102,7 @@ async def test_guard_fails_once_the_key_was_deleted_even_if_it_exists_again(kv: 
     assert not await kv.txn(when=[key.guard()], then=[Put("protected", "2")])
 
 
-async def test_deletion_before_the_watch_starts_is_reported_once(kv: Client, key: OwnedKey, timers: Timers) -> None:
+async def test_deletion_before_the_watch_starts_is_reported_once(kv: Client, key: OwnedKey, timers: Clock) -> None:
     key.follow()
     await kv.delete(key.key)
     timers.advance(1)
@@ -121,7 +114,7 @@ async def test_deletion_before_the_watch_starts_is_reported_once(kv: Client, key
     assert key.deletions == 2
 
 
-async def test_put_and_earlier_deletion_are_not_reported(kv: Client, key: OwnedKey, timers: Timers) -> None:
+async def test_put_and_earlier_deletion_are_not_reported(kv: Client, key: OwnedKey, timers: Clock) -> None:
     await kv.delete(key.key)
     key.token = 0
     await key.create()
@@ -141,7 +134,7 @@ async def test_put_and_earlier_deletion_are_not_reported(kv: Client, key: OwnedK
     ids=str,
 )
 async def test_holder_starts_its_one_watch_sooner_than_a_waiter(
-    key: OwnedKey, timers: Timers, roles: list[str], seconds: float
+    key: OwnedKey, timers: Clock, roles: list[str], seconds: float
 ) -> None:
     for role in roles:
         key.follow(**({"is_waiting": True} if role == "waiter" else {}))
@@ -157,7 +150,7 @@ async def test_holder_starts_its_one_watch_sooner_than_a_waiter(
 
 @pytest.mark.parametrize("reason", ["stopped", "deleted", "client closed"])
 async def test_watch_does_not_start_if_it_has_become_pointless(
-    kv: Client, key: OwnedKey, timers: Timers, reason: str
+    kv: Client, key: OwnedKey, timers: Clock, reason: str
 ) -> None:
     key.follow()
     if reason == "stopped":
@@ -172,7 +165,7 @@ async def test_watch_does_not_start_if_it_has_become_pointless(
 
 
 async def test_stop_following_ends_the_watch_and_drops_the_callback(
-    kv: Client, watched: OwnedKey, timers: Timers
+    kv: Client, watched: OwnedKey, timers: Clock
 ) -> None:
     watched.stop_following()
     assert not watches(watched.client)
@@ -219,7 +212,7 @@ async def test_rejected_watch_is_not_taken_for_a_deletion(watched: OwnedKey) -> 
 
 
 async def test_stop_following_cancels_the_read_after_a_compaction(
-    watched: OwnedKey, requests: Requests, timers: Timers
+    watched: OwnedKey, requests: Requests, timers: Clock
 ) -> None:
     for _ in range(2):
         fail_watches(watched.client, CompactedError())
@@ -252,7 +245,7 @@ async def test_confirm_returns_the_revision_of_its_read_and_raises_a_permanent_e
 
 
 async def test_store_that_is_wiped_before_the_watch_starts_counts_as_a_deletion(
-    node: EmbeddedNode, timers: Timers
+    node: EmbeddedNode, timers: Clock
 ) -> None:
     with EmbeddedNode() as wiped:
         async with (

@@ -23,9 +23,6 @@ from recipes.errors import NO_SPACE_TEXT, CompactedError, StoreReplacedError, Un
 from recipes.testing import EmbeddedNode, FaultProxy, compact, drop_connection
 from tests.recipes.conftest import Connect
 from tests.recipes.discovery.interception import (
-    NEVER,
-    Requests,
-    Timers,
     fail_watches,
     has_seen,
     paused_watches,
@@ -38,6 +35,8 @@ from tests.recipes.discovery.interception import (
     watching,
     withheld_events,
 )
+from tests.support.clock import NEVER, Clock
+from tests.support.interceptor import Requests
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -70,7 +69,7 @@ class Scene:
         self.kv = kv
         self.client = client
         self.requests = requests
-        self.timers = Timers()
+        self.timers = Clock()
         self.calls: list[list[tuple[str, str | None, str | None, int]]] = []
         self.missed = ""
         self.create()

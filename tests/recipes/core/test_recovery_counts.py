@@ -14,7 +14,8 @@ from recipes.client import _read_verifier
 from recipes.client.transport.channel import Channel
 from recipes.testing import drop_connection
 from tests.recipes.conftest import Connect
-from tests.recipes.discovery.interception import NEVER, round_trips, tasks_in, watches, watching
+from tests.recipes.discovery.interception import round_trips, tasks_in, watches, watching
+from tests.support.clock import NEVER
 from tests.support.waiting import eventually
 
 

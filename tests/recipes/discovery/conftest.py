@@ -7,7 +7,7 @@ import pytest_asyncio
 
 from recipes import Client
 from tests.recipes.conftest import Connect
-from tests.recipes.discovery.interception import Requests
+from tests.support.interceptor import Requests
 
 
 @pytest_asyncio.fixture

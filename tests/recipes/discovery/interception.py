@@ -1,11 +1,10 @@
-"""Lets a test decide when one client's requests, watch events and timers take effect."""
+"""Lets a test decide when one client's watch events take effect."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -17,134 +16,8 @@ from recipes import Client, ClientError
 from recipes.client.core import Core
 from recipes.client.event_loops import forking
 from recipes.client.lease_clock import now
-from recipes.client.transport import watch
-from recipes.client.transport.channel import Channel
 from recipes.client.transport.watch import Subscription, WatchSink
-from tests.support.backoff import patch_backoff
-from tests.support.manual_timer import ManualTimer
 from tests.support.waiting import eventually
-
-NEVER = 1e9
-"""A delay in seconds that no test outlasts, even after it is multiplied by a random fraction."""
-
-Send = Callable[[], Awaitable[bytes]]
-Action = Callable[[], Awaitable[object]]
-
-
-class Requests:
-    """Records a client's unary requests. Each call of a method below applies to the next request of that name.
-
-    Attributes:
-        sent: The names of the requests, such as ``"Txn"``, including those that were made to fail.
-        in_flight: How many of them have not returned.
-        backoffs: The number of consecutive failures at each backoff in this process. Backoffs take no time.
-    """
-
-    def __init__(self, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.sent: list[str] = []
-        self.in_flight = 0
-        self.backoffs: list[int] = []
-        self._plans: defaultdict[str, deque[Callable[[Send], Awaitable[bytes]]]] = defaultdict(deque)
-        original = Channel.unary
-
-        async def unary(channel: Channel, path: bytes, *args: Any, **options: Any) -> bytes:
-            send = partial(original, channel, path, *args, **options)
-            if channel is not client._core.channel:
-                return await send()
-            return await self._handle(path.decode().rpartition("/")[2], send)
-
-        monkeypatch.setattr(Channel, "unary", unary)
-        patch_backoff(monkeypatch, self._back_off)
-        monkeypatch.setattr(watch, "LEARN_SECONDS", NEVER)  # Otherwise a slow test would count that read too.
-
-    def _back_off(self, failures: int, *args: Any, **options: Any) -> float:
-        self.backoffs.append(failures)
-        return 0.001
-
-    async def _handle(self, name: str, send: Send) -> bytes:
-        self.sent.append(name)
-        self.in_flight += 1
-        try:
-            plans = self._plans[name]
-            return await (plans.popleft()(send) if plans else send())
-        finally:
-            self.in_flight -= 1
-
-    def allow(self, name: str) -> None:
-        """Send the request unchanged."""
-        self._plans[name].append(lambda send: send())
-
-    def before(self, name: str, action: Action) -> None:
-        """Run an action before the request is sent."""
-
-        async def plan(send: Send) -> bytes:
-            await action()
-            return await send()
-
-        self._plans[name].append(plan)
-
-    def after(self, name: str, action: Action) -> None:
-        """Run an action after the server has executed the request, and before its caller gets the response."""
-
-        async def plan(send: Send) -> bytes:
-            response = await send()
-            await action()
-            return response
-
-        self._plans[name].append(plan)
-
-    def fail(self, name: str, error: Exception) -> asyncio.Event:
-        """Raise an error instead of sending the request. Return an event that is set at that moment."""
-        failed = asyncio.Event()
-
-        async def action() -> None:
-            failed.set()
-            raise error
-
-        self.before(name, action)
-        return failed
-
-    def hang(self, name: str) -> None:
-        """Never send the request."""
-        self.before(name, asyncio.Event().wait)
-
-
-class Timer:
-    """A callback of :class:`Timers`."""
-
-    def __init__(self, callback: Callable[[], object]) -> None:
-        self._callback = callback
-        self.is_pending = True
-
-    def cancel(self) -> None:
-        self.is_pending = False
-
-    def run(self) -> None:
-        if self.is_pending:
-            self.is_pending = False
-            self._callback()
-
-
-class Timers:
-    """Like a loop's ``call_later``, but time passes only in :meth:`advance`."""
-
-    def __init__(self) -> None:
-        self._clock = ManualTimer()
-        self._timers: list[Timer] = []
-
-    @property
-    def pending(self) -> int:
-        """How many callbacks have neither run nor been cancelled."""
-        return sum(timer.is_pending for timer in self._timers)
-
-    def call_later(self, seconds: float, callback: Callable[..., object], *args: object, **_: object) -> Timer:
-        timer = Timer(partial(callback, *args))
-        self._timers.append(timer)
-        self._clock.call_later(seconds, timer.run)
-        return timer
-
-    def advance(self, seconds: float) -> None:
-        self._clock.advance(seconds)
 
 
 def watches(client: Client) -> list[Subscription]:

@@ -26,7 +26,6 @@ from recipes.client.txn import Delete, Put
 from recipes.errors import LeaseNotFoundError, UnavailableError
 from recipes.testing import compact, expire_session
 from tests.recipes.discovery.interception import (
-    Requests,
     has_seen,
     paused_watches,
     round_trips,
@@ -35,6 +34,7 @@ from tests.recipes.discovery.interception import (
     watching,
     withheld_events,
 )
+from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio

@@ -13,17 +13,10 @@ from recipes import Client, ClientError, ForkedError, Instance, Registration, Re
 from recipes.client.event_loops import forking
 from recipes.discovery import health_check
 from recipes.formats import Native
-from tests.recipes.discovery.interception import (
-    NEVER,
-    Requests,
-    problems,
-    round_trips,
-    simulate_fork,
-    tasks_in,
-    warning_levels,
-    watches,
-)
+from tests.recipes.discovery.interception import problems, round_trips, simulate_fork, tasks_in, warning_levels, watches
 from tests.recipes.leases import in_use
+from tests.support.clock import NEVER
+from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio

@@ -12,7 +12,7 @@ from recipes import Instance, Status
 from recipes._core.prefix_mirror import Change
 from recipes.discovery import removal_grace
 from recipes.discovery.removal_grace import RemovalGrace
-from tests.recipes.discovery.interception import Timers
+from tests.support.clock import Clock
 
 LEASED = kv_pb2.KeyValue(lease=7)
 UNLEASED = kv_pb2.KeyValue()
@@ -23,7 +23,7 @@ class View:
     """Stands in for a view and its mirror."""
 
     def __init__(self) -> None:
-        self.timers = Timers()
+        self.timers = Clock()
         self.available = 0
         self.removed = ""
         self.mirror: Any = SimpleNamespace(published_revision=5, revision=9, stale_seconds=0, was_missed=lambda _: True)
@@ -161,7 +161,7 @@ def test_close_cancels_every_timer(view: View) -> None:
 def test_timers_restart_on_the_loop_of_a_forked_child(view: View, available: int, seconds: float) -> None:
     view.available = available
     view.miss("ab")
-    view.timers = Timers()
+    view.timers = Clock()
     view.grace.restart_timers()
     view.register("b")
     assert view.removed_after(seconds) == "a"
@@ -170,6 +170,6 @@ def test_timers_restart_on_the_loop_of_a_forked_child(view: View, available: int
 def test_forked_child_counts_the_minority_without_a_further_change(view: View) -> None:
     view.available = 3
     view.miss("a")
-    view.timers = Timers()
+    view.timers = Clock()
     view.grace.restart_timers()
     assert view.removed_after(1) == "a"

@@ -20,7 +20,6 @@ from recipes.discovery.shared_registration import SharedRegistration
 from recipes.errors import UnavailableError
 from recipes.testing import expire_session
 from tests.recipes.discovery.interception import (
-    Requests,
     has_seen,
     round_trips,
     simulate_fork,
@@ -30,6 +29,7 @@ from tests.recipes.discovery.interception import (
     withheld_events,
 )
 from tests.recipes.leases import in_use
+from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio

@@ -29,8 +29,6 @@ from recipes.client.txn import Delete, Put
 from recipes.discovery import internals, removal_grace
 from recipes.errors import CompactedError, UnavailableError
 from tests.recipes.discovery.interception import (
-    NEVER,
-    Requests,
     fail_watches,
     paused_watches,
     problems,
@@ -40,6 +38,8 @@ from tests.recipes.discovery.interception import (
     watches,
     watching,
 )
+from tests.support.clock import NEVER
+from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio

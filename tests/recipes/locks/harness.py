@@ -29,7 +29,6 @@ from recipes.locks import acquirable
 from recipes.locks.contender import Contender
 from recipes.locks.countdown import CROWD, Countdown, waiting_in
 from tests.recipes.unreliable import Deliver
-from tests.support.backoff import patch_backoff
 from tests.support.waiting import eventually
 
 T = TypeVar("T")
@@ -205,7 +204,7 @@ class Harness:
             return 0
 
         self._patch.setattr(Channel, "unary", intercepted)
-        patch_backoff(self._patch, no_delay)
+        self._patch.setattr(retry, "backoff_seconds", no_delay)
 
     # keys
 

@@ -12,11 +12,13 @@ from recipes import ClientError, Election, Leadership, LeaseNotFoundError, NotLe
 from recipes._core.function_monitor import FunctionMonitor
 from recipes._core.host import Host
 from recipes._core.session_source import PrivateSession, SharedSession
+from recipes.client import cancellation
 from recipes.client.lease_clock import now
 from recipes.client.retry import BACKOFF_SECONDS_MAX
 from recipes.locks import election as election_module
 from recipes.locks.election import RECAMPAIGN_SECONDS_MAX, RESIGN_BACKOFF_SECONDS_MAX, lead_on_host
 from tests.recipes.locks.harness import TTL, Harness, delivered, denied, raising, result, unavailable
+from tests.support.clock import Clock
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -129,7 +131,7 @@ async def test_revoked_is_set_before_the_function_of_a_stopping_leader_is_cancel
             await harness.other.get("a round trip")
             at_the_end.append((leadership.revoked.is_set(), await harness.own_keys() == [leadership.key]))
 
-    monkeypatch.setattr("recipes.client.cancellation.CLEANUP_SECONDS", TTL)  # The stop waits for a slow revocation.
+    Clock().control(monkeypatch, cancellation)  # The stop waits for the revocation, however slow it is.
     at_the_end = []
     leases = set(await harness.other.leases())
     tasks = asyncio.all_tasks()

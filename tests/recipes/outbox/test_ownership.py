@@ -14,6 +14,7 @@ from recipes.integrations._outbox import monitor, ownership
 from recipes.sync.bridge import run
 from recipes.testing import EmbeddedNode, FaultProxy
 from recipes.testing.plugin import kv_env, kv_service  # noqa: F401
+from tests.support.clock import Clock
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.usefixtures("frequent_checks")
@@ -57,7 +58,7 @@ def warnings_with(caplog, words: str) -> list[str]:
 
 
 def test_other_store_takes_nothing_during_a_deploy(open_shop, url, other_node, monkeypatch):
-    monkeypatch.setattr(monitor, "STALLED_SECONDS", 3600)  # Otherwise a slow election would be reported as a problem.
+    Clock().control(monkeypatch, monitor)  # Otherwise a slow election would be reported as a problem.
     production, laptop = open_shop(url), open_shop(url, endpoints=other_node.endpoint)
     serve_once(production)
     production.publish("second")

@@ -18,7 +18,6 @@ from tests.recipes.pubsub.shards import (
     run_ready_callbacks,
     soon,
 )
-from tests.support.backoff import patch_backoff
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -69,7 +68,7 @@ async def test_backoff_starts_again_after_a_successful_read(kv, owner, monkeypat
         failures.append(count)
         return 0
 
-    patch_backoff(monkeypatch, no_backoff)
+    monkeypatch.setattr("recipes.client.retry.backoff_seconds", no_backoff)
     first, second = messages(2)
     await put_revived(kv, first)
     owner.network.fail("range", UnavailableError("no server"))
@@ -149,7 +148,7 @@ async def test_denied_read_is_a_problem_that_does_not_stop_the_shard(kv, owner, 
 
 @pytest.mark.parametrize("error", [UnavailableError("no server"), denied()], ids=["outage", "denied"])
 async def test_failed_read_is_not_repeated_without_a_backoff(owner, monkeypatch, error):
-    patch_backoff(monkeypatch, lambda *_, **__: 3600)
+    monkeypatch.setattr("recipes.client.retry.backoff_seconds", lambda *_, **__: 3600)
     owner.network.fail("range", error)
     await owner.start()
     await run_ready_callbacks()

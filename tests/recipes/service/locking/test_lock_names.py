@@ -50,10 +50,10 @@ def test_encoded_value_is_reported_once_with_a_call_that_takes_the_same_lock(mak
         return name_of(held)
 
     repack(**{parameter: "api"})
-    assert not warnings_in(caplog)
+    assert not caplog.messages
     repack(**{parameter: "acme/web"})
     stored = repack(**{parameter: "acme/api"})
-    (warning,) = warnings_in(caplog)
+    (warning,) = caplog.messages
     with eval(warning.partition("for the same lock, write ")[2], {"svc": svc, parameter: "acme/api"}) as held:
         assert name_of(held) == stored
 
@@ -64,7 +64,7 @@ def test_placeholder_without_values_stays_in_the_name_with_one_warning(make, cap
     for name in ("forgotten/{id}", "forgotten/{id}", '{"json": 1}', "set/{1, 2}"):
         with svc.lock(name) as held:
             assert name_of(held) == name
-    (warning,) = warnings_in(caplog)
+    (warning,) = caplog.messages
     assert "no value for the placeholder in 'forgotten/{id}'" in warning
 
 
