@@ -7,7 +7,7 @@ CONSTRAINTS := .ci/constraints.txt
 INSTALL := $(BIN)/python .ci/install.py
 
 EVERYDAY := demo test test-quick test-slow lint docs pages proxies venv
-OCCASIONAL := campaign bench coverage constraints pyright proto test-search test-minimum test-newest test-windows
+OCCASIONAL := campaign bench coverage constraints pyright proto test-release test-search test-minimum test-newest test-windows
 CAMPAIGNS := trust chaos network model mutation sim fuzz embedded robustness storage-soak calls frameworks outbox wagtail pythons guides kubernetes stateful-set compose
 BENCHMARKS = $(shell sed -n 's/^bench-\([a-z-]*\):.*/\1/p' Makefile)
 
@@ -20,7 +20,7 @@ describe = for name in $(1); do sed -n "s/^$(2)$$name:.*\#\# /  $$name	/p" Makef
 choose = $(if $(filter $(NAME),$(1)),$(MAKE) --no-print-directory $(2)$(NAME),\
 	echo 'make $@ NAME=... takes one of:'; $(call describe,$(1),$(2)); test '$(or $(NAME),list)' = list)
 
-.PHONY: help constraints campaign test-sim
+.PHONY: help test-release constraints campaign test-sim
 help:
 	@echo 'Everyday:'; $(call describe,$(EVERYDAY))
 	@echo 'Occasional:'; $(call describe,$(OCCASIONAL))
@@ -78,8 +78,11 @@ OLD_ETCD_TESTS := tests/recipes/client/test_pagination.py \
 test: $(VENV)/.test ## the main test suite, on real kvserver nodes
 	TESTS_ETCD=3.5.1 $(PYTEST) -n 4 --suite=main
 
-test-slow: test-old-etcd ## all other tests: on genuine etcd, with earlier releases, in a browser, and short campaigns
+test-slow: test-old-etcd ## the longer tests: on genuine etcd, with earlier releases, in a browser, and short campaigns
 	$(PYTEST) --suite=slow
+
+test-release: $(VENV)/.dev ## further variants of the slow tests, which a release requires
+	$(PYTEST) --suite=release
 
 # A test that is skipped halfway may leave files open.
 test-quick: $(VENV)/.dev ## the inner loop: no processes, simulations or property tests

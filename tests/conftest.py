@@ -28,6 +28,9 @@ settings.load_profile("seeded")
 pytest_plugins = [
     "tests.support.crashes",
     "tests.support.disk_space",
+    "tests.support.durations",
+    "tests.support.leaks",
+    "tests.support.library_warnings",
     "tests.support.log_noise",
     "tests.support.reruns",
     "tests.support.suites",
@@ -35,12 +38,6 @@ pytest_plugins = [
 
 SERVER_FIXTURES = {"endpoint", "etcd", "pair", "twins"}
 """Fixtures that start servers as processes of their own, or give the address of one."""
-
-LONGEST = ("tests/campaigns/sim/", "tests/campaigns/soak/")
-"""These begin first, or the other workers would wait for them at the end."""
-
-CAMPAIGNS = (*LONGEST, "tests/campaigns/storage_soak/", "tests/campaigns/chaos/")
-"""These are marked ``slow``. They do not all begin together: each keeps a cluster busy, and would starve the others."""
 
 GC_YOUNG_OBJECTS = 10_000
 """With the default of 700, a test's objects are scanned several times before reference counting frees them."""
@@ -73,12 +70,9 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items.sort(key=lambda item: not item.nodeid.startswith(LONGEST))
     for item in items:
         if SERVER_FIXTURES.intersection(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.processes)
-        if item.nodeid.startswith(CAMPAIGNS):
-            item.add_marker(pytest.mark.slow)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -23,7 +23,7 @@ from kvserver.config import FLAGS
 from kvserver.errors import StartupError
 from tests.support.processes import free_port
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 COMMAND = [sys.executable, "-m", "kvserver"]
 CLEAN = {name: value for name, value in os.environ.items() if not name.startswith(("ETCD_", "KVSERVER_"))}

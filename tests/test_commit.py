@@ -25,6 +25,7 @@ def told(root: Path) -> str:
     return str(run_path(str(root / "kvserver/commit.py"))["commit"]())
 
 
+@pytest.mark.slow
 def test_built_package_reports_its_build_commit_and_a_modified_checkout_reports_dirty(tmp_path: Path) -> None:
     (tmp_path / "kvserver").mkdir()
     for name in (

@@ -22,6 +22,7 @@ from tests.support.channels import is_reached
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.slow
 def test_dev_cluster_accepts_writes_on_every_member_and_stops_on_a_signal(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "kvserver", "cluster", "--size=3", f"--data-dir={tmp_path / 'data'}"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
@@ -56,6 +57,7 @@ def test_dev_cluster_accepts_writes_on_every_member_and_stops_on_a_signal(tmp_pa
     assert {path.name for path in (tmp_path / "data").iterdir()} == {"cluster.json", "m1", "m2", "m3"}
 
 
+@pytest.mark.slow
 def test_secure_dev_cluster_prints_the_client_environment(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "kvserver", "cluster", "--size=1", "--secure", "--no-console"]
     command.append(f"--data-dir={tmp_path / 'data'}")

@@ -82,6 +82,7 @@ async def test_locks_are_still_granted_after_their_holders_write_many_times_the_
         assert await metric(server, "kvserver_space_rejections_total") == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("producer", ["queue", "topic", "expiring topic", "plain keys"])
 async def test_locks_and_elections_still_work_after_a_runaway_producer_fills_the_store(
     tmp_path: Path, producer: str
@@ -145,6 +146,7 @@ async def test_a_topic_that_fills_the_store_can_be_trimmed(tmp_path: Path) -> No
         await topic.publish("x" * 4000)
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.parametrize("load", ["large overwrites", "small keys"])

@@ -21,7 +21,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [lint, test, slow, platforms]
+        stage: [lint, test, slow, platforms, release]
     container:
       # The tests run as root on Debian 12, because they create network namespaces and mount small disks.
       image: python:3.11-bookworm

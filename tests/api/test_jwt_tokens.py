@@ -14,6 +14,8 @@ from kvserver.api.jwt_tokens import METHODS, SignedTokens, VerifyOnlyError
 from kvserver.auth.store import Identity
 from kvserver.errors import StartupError
 
+pytestmark = pytest.mark.slow
+
 SECRET = b"a secret that is long enough for every one of these methods, as they demand it"
 
 

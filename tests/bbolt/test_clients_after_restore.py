@@ -11,7 +11,7 @@ from recipes import Cache, Client, Lock, Message, Topic
 from recipes.testing import FaultProxy
 from tests.support.processes import NodeProcess
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes]
 
 SECONDS = 60
 

@@ -23,6 +23,8 @@ from kvserver.proto.auth_pb2 import Permission, Role, User, UserAddOptions
 from kvserver.proto.rpc_pb2 import NOSPACE, AlarmMember, Member
 from tests.bbolt.stores import Operation, file_of, operations, read_back, same, store_of
 
+pytestmark = pytest.mark.slow
+
 DELETED_WHOLE: Sequence[Operation] = [("put", b"a", b"x"), ("put", b"b", b"x"), ("delete", b"\0", b"\0")]
 
 

@@ -17,6 +17,8 @@ from tests.bench.servers import BenchServer
 from tests.bench.test_pages import FACTS
 from tests.bench.workloads import latency, programs, rates, reads
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[BenchServer]:

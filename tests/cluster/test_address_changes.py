@@ -25,7 +25,7 @@ from tests.cluster.test_clone_detection import starting as starting_all
 from tests.cluster.test_manager import serving
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 def members(server: Server) -> dict[int, tuple[str, tuple[str, ...], bool]]:
@@ -33,7 +33,6 @@ def members(server: Server) -> dict[int, tuple[str, tuple[str, ...], bool]]:
     return {one.member_id: (one.name, one.peer_urls, one.is_learner) for one in listed}
 
 
-@pytest.mark.slow
 async def test_cluster_heals_after_all_members_swap_addresses_and_one_loses_its_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -56,7 +55,6 @@ async def test_cluster_heals_after_all_members_swap_addresses_and_one_loses_its_
                 await eventually(lambda: members(new) == dict(zip(ids, expected, strict=True)))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("swaps", [False, True])
 async def test_bootstrap_completes_when_members_change_address_midway(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, swaps: bool

@@ -20,6 +20,8 @@ from tests.node.cluster import running
 from tests.node.shell import Shell, Ticket
 from tests.node.test_authorization import Client, do, guard, told
 
+pytestmark = pytest.mark.slow
+
 REPLACE_AFTER_SECONDS = 15
 
 

@@ -23,7 +23,7 @@ from tests.integration.test_secrets import forms, stored
 from tests.support.etcd import ETCDCTL
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def etcdctl(machine: JoiningProcess, *arguments: object) -> str:

@@ -36,6 +36,8 @@ from kvserver.server import Server
 from tests.cluster.machines import Machines, kvserver
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 class Pair:
     """The voter ``m1`` and a spare, within this process."""

@@ -20,6 +20,8 @@ from tests.bbolt.stores import file_of, store_of
 from tests.cluster.machines import JoiningProcess, Machines, kvserver
 from tests.support.waiting import SECONDS_MAX, eventually
 
+pytestmark = pytest.mark.slow
+
 
 async def cert(machine: JoiningProcess, *words: object) -> str:
     return await asyncio.to_thread(kvserver, "cert", *words, "--data-dir", machine.data_dir)

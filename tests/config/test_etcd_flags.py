@@ -34,12 +34,14 @@ def flags() -> dict[str, str]:
     return {**found, **MEANT_OTHERWISE}
 
 
+@pytest.mark.slow
 def test_config_accepts_every_etcd_flag_with_its_default_value(flags: dict[str, str]) -> None:
     given = [f"--{name}={value}" for name, value in flags.items() if value]
     config = Config.load(given, {})
     assert config.heartbeat_interval == 100
 
 
+@pytest.mark.slow
 def test_config_recognizes_every_upstream_flag(flags: dict[str, str]) -> None:
     refused = {}
     for name, default in flags.items():

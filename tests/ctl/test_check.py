@@ -14,6 +14,8 @@ from recipes.ctl.etcdctl import check
 from recipes.ctl.etcdctl.check import Load, Report, judge
 from tests.support.processes import NodeProcess
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def endpoint() -> Iterator[str]:

@@ -19,6 +19,8 @@ from tests.differential.harness import comparable_table
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import OLD, newest
 
+pytestmark = pytest.mark.slow
+
 NAMES = ("put", "get", "del", "txn", "txn, wrong", "lease", "compaction", "endpoint", "cluster", "auth")
 """The scripts in which servers have a part."""
 

@@ -25,6 +25,8 @@ from recipes.ctl.tree import GLOBAL_FLAGS, build
 from recipes.inventory._alerts.connection import Connection
 from tests.support.processes import NodeProcess, free_port
 
+pytestmark = pytest.mark.slow
+
 OFFLINE = {"version", "completion", "options", "help", "embedded status", "embedded stop"} | {
     f"snapshot {name}" for name in ("get", "status", "restore", "hashkv")
 }
@@ -225,7 +227,6 @@ def test_console_connection_for_a_logged_in_user_does_not_inherit_the_default_au
     assert tokens == [b"root", None]
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no Unix sockets")
 def test_kvctl_works_over_a_unix_socket_with_a_token_and_size_limits() -> None:
     with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short

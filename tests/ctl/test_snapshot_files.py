@@ -32,6 +32,7 @@ def snapshot(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(newest() is OLD, reason="etcdutl 3.5 has other columns, and no hashkv")
 @pytest.mark.parametrize("output", ["simple", "json", "fields", "table", "protobuf", "other"])

@@ -11,6 +11,8 @@ from recipes.ctl.cli import main
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import newest
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["kvserver", "etcd"])

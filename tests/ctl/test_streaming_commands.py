@@ -12,7 +12,7 @@ import pytest
 
 from tests.ctl.genuine import Running, Server
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PROGRAMS = ("etcdctl", "kvctl")
 PAIRS = [(a, b) for a in PROGRAMS for b in PROGRAMS if "kvctl" in (a, b)]

@@ -14,7 +14,7 @@ import pytest_asyncio
 from recipes import Client
 from tests.support.processes import NodeProcess
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes]
 
 SECONDS = 60
 HEADERS, RST_STREAM, END_STREAM = 1, 3, 1

@@ -8,6 +8,8 @@ import pytest
 
 from tests.ctl.genuine import Server
 
+pytestmark = pytest.mark.slow
+
 INSECURE = ["--insecure-transport=false", "--insecure-skip-tls-verify"]
 
 

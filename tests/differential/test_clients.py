@@ -13,6 +13,8 @@ from etcd3gw.exceptions import Etcd3Exception
 
 from tests.differential.harness import STEP_SECONDS_MAX, Outcome, Pair, Scenario, Side, Step, cases, newer
 
+pytestmark = pytest.mark.slow
+
 
 def shown(value: Any) -> Any:
     """Reduce what a client answers to plain values; headers and what the client keeps for itself are left out."""

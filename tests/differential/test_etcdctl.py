@@ -22,6 +22,8 @@ from tests.differential.harness import (
     type_in,
 )
 
+pytestmark = pytest.mark.slow
+
 LEASE_ID = r"[0-9a-f]{12,16}"
 
 

@@ -28,6 +28,8 @@ from tests.differential.harness import (
     text_of,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def b64(text: str | bytes) -> str:
     """Encode as the gateway's bytes."""

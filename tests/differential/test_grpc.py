@@ -26,6 +26,8 @@ from tests.differential.calls import (
 )
 from tests.differential.harness import STEP_SECONDS_MAX, Pair, Scenario, Side, Step, cases, newer
 
+pytestmark = pytest.mark.slow
+
 UNMARSHAL = [r"(?<=unmarshalling request).*", r"(?<=unmarshal the received message).*"]
 
 

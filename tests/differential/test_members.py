@@ -10,6 +10,8 @@ from tests.differential.clusters import ClusterSide, Ctl, Do, Lead, Step, ask, c
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import OLD, newest
 
+pytestmark = pytest.mark.slow
+
 
 def join(name: str, *, wait: bool = True) -> Step:
     """Start a member that was added."""

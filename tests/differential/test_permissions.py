@@ -30,6 +30,8 @@ from tests.support.certificates import TestAuthority
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess, free_port
 
+pytestmark = pytest.mark.slow
+
 METHODS: dict[str, MethodDescriptor] = {
     f"{service.name}/{method.name}": method
     for module in (rpc_pb2, lock_pb2, election_pb2)

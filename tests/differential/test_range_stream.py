@@ -23,7 +23,7 @@ from kvserver.proto.rpc_pb2 import (
 from tests.support.etcd import OLD, GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 def fill(channel: grpc.Channel) -> None:

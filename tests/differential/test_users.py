@@ -16,6 +16,8 @@ from tests.differential.test_gateway import b64, post
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 
+pytestmark = pytest.mark.slow
+
 AUTH = "etcdserverpb.Auth"
 
 MANAGING = Scenario(

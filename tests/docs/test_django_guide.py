@@ -16,7 +16,12 @@ import pytest
 from tests.support.embedded import end_servers
 from tests.support.waiting import SECONDS_MAX, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.skipif(not find_spec("django"), reason="no Django")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.processes,
+    pytest.mark.skipif(not find_spec("django"), reason="no Django"),
+    pytest.mark.only_warnings,
+]
 
 GUIDE = Path(__file__).resolve().parents[2] / "docs/how-to/use-with-django.md"
 

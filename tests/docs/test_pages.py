@@ -18,6 +18,8 @@ from kvserver.config import Config
 from recipes.ctl.tree import build
 from tests.docs.pages import CODE, GENERATED, PICTURES, ROOT, anchor, digest, documented, numbered, pages, with_code
 
+pytestmark = pytest.mark.slow
+
 LINK = re.compile(r"(?<!`)\]\(([^()\s]+)\)")
 HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
 TARGETS = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))

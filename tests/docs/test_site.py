@@ -16,7 +16,7 @@ from selenium.webdriver.support.ui import WebDriverWait
 
 from tests.recipes.console.browser import PHONE, SECONDS_MAX, Browser, start
 
-pytestmark = pytest.mark.skipif("TESTS_SITE" not in os.environ, reason="make test-search")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif("TESTS_SITE" not in os.environ, reason="make test-search")]
 
 HITS = """
 if (!document.querySelector('.search-summary')?.innerText) return null;

@@ -36,7 +36,7 @@ from tests.support.processes import refusing_port
 from tests.support.telemetry import reset_providers
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.only_warnings]
 
 DOCS = ROOT / "docs"
 EXECUTED = re.compile(r"^```(python|console)\n", re.MULTILINE)
@@ -114,6 +114,7 @@ def exported_endpoint(page: Path) -> str | None:
     return found[1] if found else None
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("terminal")
 @pytest.mark.parametrize(

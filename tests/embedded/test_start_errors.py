@@ -24,7 +24,7 @@ from tests.support.embedded import end_servers, kill_server, start_count
 from tests.support.platforms import not_on_windows
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 LONG_SECONDS = 240
 """A timeout that the tests must not wait for."""
@@ -76,7 +76,6 @@ def test_embedded_server_startup_reports_a_directory_in_use_without_a_restart_lo
         assert kv.get("key") is None
 
 
-@pytest.mark.slow
 def test_watch_survives_a_failed_restart_of_the_embedded_server(
     data_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,7 +144,6 @@ def test_embedded_server_refuses_another_users_directory_and_leaves_it_untouched
     assert not list(data_dir.iterdir())
 
 
-@pytest.mark.slow
 def test_embedded_server_startup_error_names_the_damaged_wal_file(data_dir: Path) -> None:
     with Client(f"embedded:{data_dir}", timeout=LONG_SECONDS) as kv:
         kv.put("key", "value")
@@ -156,7 +154,6 @@ def test_embedded_server_startup_error_names_the_damaged_wal_file(data_dir: Path
     assert ".wal" in error_of(data_dir)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("options", "cause"), [("ro", "Read-only file system"), ("size=4k", "space")])
 def test_embedded_server_startup_reports_a_read_only_or_full_disk(options: str, cause: str, tmp_path: Path) -> None:
     if sys.platform != "linux" or subprocess.run(["unshare", "-rm", "true"]).returncode:

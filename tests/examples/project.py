@@ -11,6 +11,7 @@ from pathlib import Path
 
 import yaml
 
+from tests.support.library_warnings import recording_variables
 from tests.support.processes import free_port
 
 PROJECT = Path(__file__).resolve().parents[2] / "examples/project"
@@ -50,7 +51,12 @@ class Containers:
     def _environment(self, service: str) -> dict[str, str]:
         local = {"KVCTL_ENDPOINTS": self.endpoint, "DATABASE_URL": self._database_url}
         declared = {name: local[name] for name in SERVICES[service].get("environment", ())}
-        return {"PATH": str(Path(sys.executable).parent), "KVCTL_COMMAND_TIMEOUT": "60s", **declared}
+        return {
+            "PATH": str(Path(sys.executable).parent),
+            "KVCTL_COMMAND_TIMEOUT": "60s",
+            **recording_variables(),
+            **declared,
+        }
 
     def start(self, service: str, image: Path, *flags: str, port: int = 0) -> subprocess.Popen[bytes]:
         """Start a service's command, which is killed at the end of the test."""

@@ -17,7 +17,7 @@ from recipes import Client
 from recipes.testing import EmbeddedNode
 from tests.support.processes import refusing_port
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.only_warnings]
 
 SECONDS = 60
 PROGRAMS = sorted(
@@ -34,6 +34,7 @@ def promised(name: str) -> str:
     return textwrap.dedent(block).strip("\n") + "\n"
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.parametrize("name", PROGRAMS)
 async def test_example_output_matches_its_docstring_on_repeated_runs(
@@ -61,6 +62,7 @@ def test_lock_example_runs_as_a_program_and_prints_its_documented_output(kv_node
     assert done.stdout == promised("lock")
 
 
+@pytest.mark.slow
 def test_example_reports_an_unreachable_server_without_a_traceback() -> None:
     nowhere = f"127.0.0.1:{refusing_port()}"
     command = [sys.executable, "-m", "examples.lock", "--endpoints", nowhere]

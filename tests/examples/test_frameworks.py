@@ -22,7 +22,7 @@ from recipes.testing import EmbeddedNode
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.only_warnings]
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "examples" / "frameworks"
@@ -30,7 +30,8 @@ SECONDS = 60
 
 
 def environment(node: EmbeddedNode, directory: Path, **others: str) -> dict[str, str]:
-    return {**os.environ, "ETCDCTL_ENDPOINTS": node.endpoint, "PYTHONPATH": str(ROOT), "HOME": str(directory), **others}
+    path = os.pathsep.join((str(ROOT), os.environ["PYTHONPATH"]))
+    return {**os.environ, "ETCDCTL_ENDPOINTS": node.endpoint, "PYTHONPATH": path, "HOME": str(directory), **others}
 
 
 @contextmanager

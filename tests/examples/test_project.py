@@ -11,7 +11,7 @@ import yaml
 
 from tests.examples.project import PROJECT, SECONDS_MAX, SERVICES, copy_project
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.only_warnings]
 
 
 def test_copy_of_the_project_passes_its_own_tests(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -24,7 +24,12 @@ from tests.support.processes import free_port
 from tests.support.waiting import until
 
 pytest.importorskip("psycopg")
-pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_linux("the commands of its containers")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.processes,
+    needs_linux("the commands of its containers"),
+    pytest.mark.only_warnings,
+]
 
 CUSTOMERS = ("ada", "bob", "cyd")
 POINTS_PER_ORDER = 12

@@ -14,7 +14,7 @@ from examples.shop.__main__ import Shop
 from recipes.testing import EmbeddedNode
 from tests.support.processes import free_port
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.only_warnings]
 
 
 def test_shop_example_order_is_one_trace_with_its_retries_and_events(tmp_path: Path) -> None:

@@ -12,6 +12,8 @@ from tests.foreign.build import place
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import OLD, newest
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = place("kubernetes")
 
 

@@ -18,6 +18,8 @@ from tests.foreign.robustness.persisted import describe, history_of
 from tests.foreign.robustness.results import CHECKS, RunResult
 from tests.support.processes import NodeProcess
 
+pytestmark = pytest.mark.slow
+
 PASSED = dict.fromkeys(CHECKS, "Success")
 
 

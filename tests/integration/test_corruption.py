@@ -17,7 +17,7 @@ from kvserver.server import Server
 from tests.support.processes import free_port
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 CLIENTS = ("http://127.0.0.1:0",)
 

@@ -9,7 +9,7 @@ import pytest
 from tests.integration import faults
 from tests.integration.trial import Trial
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600), pytest.mark.processes]
 
 
 def go_through(trial: Trial, *wanted: faults.Fault) -> None:
@@ -24,6 +24,7 @@ def go_through(trial: Trial, *wanted: faults.Fault) -> None:
         assert trial.judge().acknowledged >= 100
 
 
+@pytest.mark.guarantee
 def test_cluster_loses_no_acknowledged_write_when_leader_follower_or_all_members_are_killed() -> None:
     with Trial() as trial:
         go_through(trial, faults.kill_leader, faults.kill_follower, faults.kill_all)

@@ -11,7 +11,7 @@ from tests.support.etcd import Output, etcdctl
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 SECONDS_MAX = 60.0
 

@@ -17,7 +17,7 @@ from tests.support.certificates import TestAuthority
 from tests.support.clusters import ClusterProcesses
 from tests.support.etcd import etcdctl
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 ROOT = Path(__file__).parents[2]
 MONITORING = ROOT / "examples/monitoring"

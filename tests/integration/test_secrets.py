@@ -14,6 +14,8 @@ import pytest
 from kvserver.storage import OsFileSystem, Snapshotter, Wal
 from tests.support.processes import NodeProcess
 
+pytestmark = pytest.mark.slow
+
 FIRST, SECOND, WRONG, MISSPELT = (f"canary-{number}-Zq7pX4vB" for number in range(4))
 
 

@@ -42,7 +42,7 @@ from kvserver.proto.rpc_pb2 import (
 )
 from tests.support.etcd import OLD, GenuineEtcd
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 KEYS = [b"a", b"b", b"c", b"d", b"e", b"f", b"aa", b"ab", b"b\0", b"\0"]
 LEASES = [11, 12, 13]

@@ -16,6 +16,8 @@ from kvserver.mvcc.txn_execution import execute
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import Compare, RangeRequest, TxnRequest, TxnResponse
 
+pytestmark = pytest.mark.slow
+
 numbers = st.sampled_from([0, 1, 300, 2**63 - 1])
 key_values = st.builds(
     KeyValue,

@@ -12,6 +12,8 @@ from kvserver.mvcc import ordered_keys
 from kvserver.mvcc.ordered_keys import OrderedKeys
 from kvserver.mvcc.ranges import run
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True, scope="module")
 def _small_buckets() -> object:

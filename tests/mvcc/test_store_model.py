@@ -51,6 +51,8 @@ from kvserver.proto.rpc_pb2 import (
 from tests.mvcc.reference_model import ReferenceModel, holds
 from tests.mvcc.sinks import Sink
 
+pytestmark = pytest.mark.slow
+
 Request = PutRequest | DeleteRangeRequest | RangeRequest
 LEASES = (7, 8)
 KEYS = [b"a", b"aa", b"b", b"c", b"d"]

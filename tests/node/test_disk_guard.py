@@ -19,6 +19,8 @@ from tests.node.test_quota import AUTO, MIB, QUIET_TICKS, alarms, delete_items, 
 from tests.support import member as member_support
 from tests.support.simfs import SimFileSystem
 
+pytestmark = pytest.mark.slow
+
 FORMAT_5 = {**AUTO, "cluster_version": "3.7.0+5", "quota_bytes": 1 << 30}
 DISK_BYTES = 9 * MIB
 VALUE = Random(0).randbytes(100_000)
@@ -78,7 +80,6 @@ def status(shell: Shell) -> pb.StatusResponse:
     return ticket.answer(pb.StatusResponse)
 
 
-@pytest.mark.slow
 def test_overwrites_totalling_three_times_the_disk_size_succeed_and_survive_a_crash() -> None:
     shell = on_small_disk()
     for _ in range(3 * DISK_BYTES // len(VALUE)):
@@ -261,7 +262,6 @@ def overwrite_twice_the_disk(client: Shell, cluster: Cluster) -> None:
         assert isinstance(ticket.result, bytes)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["leader", "follower"])
 def test_a_member_catches_up_on_a_backlog_that_is_larger_than_its_disk(victim: str) -> None:
     cluster, leader = running(3, **FORMAT_5)

@@ -50,6 +50,7 @@ def test_proposals_during_a_pending_wal_write_are_batched_into_the_next_write() 
     assert shell.answered[-50:] == rest
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.slow
 def test_engine_acknowledges_writes_in_order_once_and_only_when_durable(seed: int) -> None:

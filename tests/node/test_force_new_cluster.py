@@ -19,6 +19,8 @@ from kvserver.raft import Entry, EntryType, HardState
 from kvserver.storage import Wal
 from tests.support.simfs import SimFileSystem
 
+pytestmark = pytest.mark.slow
+
 FOUNDERS = tuple(Member(at, (f"http://h:{at}",), f"m{at}") for at in (1, 2, 3))
 
 

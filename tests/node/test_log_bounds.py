@@ -21,6 +21,8 @@ from kvserver.storage import OsFileSystem
 from tests.node.cluster import running
 from tests.node.shell import Shell, put
 
+pytestmark = pytest.mark.slow
+
 KIB = 1024
 MIB = 1024 * KIB
 QUOTA = 256 * KIB

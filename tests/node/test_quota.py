@@ -18,6 +18,8 @@ from tests.node.cluster import Cluster, request, running
 from tests.node.shell import MEMBER, Shell, Ticket, put, txn
 from tests.node.test_authorization import DENIED, Client, do, guarded, told
 
+pytestmark = pytest.mark.slow
+
 QUOTA = 200_000
 AUTO = {"cluster_version": "3.7.0+4", "space_policy": "auto", "compacts_under_pressure": True, "quota_bytes": QUOTA}
 MIB = 1024 * 1024
@@ -186,7 +188,6 @@ GROWS = put_op(b"new", VALUE)
         ),
     ],
 )
-@pytest.mark.slow
 def test_full_store_rejects_growth_but_admits_leases_small_updates_and_shrinking_txns(
     message: Message, admitted: bool
 ) -> None:

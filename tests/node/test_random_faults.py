@@ -16,6 +16,8 @@ from kvserver.proto import rpc_pb2 as pb
 from tests.node.cluster import Cluster
 from tests.node.shell import Shell, Ticket
 
+pytestmark = pytest.mark.guarantee
+
 
 class History:
     """What clients saw."""

@@ -74,6 +74,7 @@ async def revision_of(members: Sequence[Config]) -> int:
         return revision
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.parametrize("way", ["snapshot restore", "--initial-snapshot"])
 async def test_second_restore_of_a_backup_starts_at_a_higher_revision_than_the_first(

@@ -26,6 +26,8 @@ from tests.support.clusters import ClusterProcesses
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 
+pytestmark = pytest.mark.slow
+
 
 class SteppedClock:
     """Stands still but for what a test makes slow."""

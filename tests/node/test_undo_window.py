@@ -13,6 +13,8 @@ from tests.node.cluster import running
 from tests.node.shell import Shell, put, txn
 from tests.node.test_quota import AUTO, QUOTA, SMALL_MEMORY, VALUE, accepts, delete_items, fill, member, put_op
 
+pytestmark = pytest.mark.slow
+
 
 def filled_to(share: float) -> Shell:
     shell = member()
@@ -51,7 +53,6 @@ def test_compaction_near_the_quota_keeps_individually_deleted_keys_readable_at_o
     assert is_readable(shell, before)
 
 
-@pytest.mark.slow
 def test_deleted_keys_stay_readable_at_old_revisions_in_an_idle_store_over_its_memory_budget() -> None:
     shell = member(**SMALL_MEMORY)
     for start in range(0, 23_000, 1000):

@@ -15,6 +15,8 @@ from kvserver.peer import codec
 from kvserver.peer.codec import FrameReader, MessageEncoder, PeerProtocolError
 from kvserver.raft import ConfState, Entry, Message, MessageType, Snapshot
 
+pytestmark = pytest.mark.slow
+
 ID = st.integers(1, 2**64 - 1)
 NUMBER = st.integers(0, 2**64 - 1)
 IDS = st.lists(ID, max_size=5).map(tuple)

@@ -21,7 +21,7 @@ PYTHONS = {
 _PARALLEL = ["-n", "3", "--dist", "loadfile"]
 
 _PROTOBUF = [
-    *("-m", "not (slow or hypothesis)", "-k", "not etcd"),
+    *("-m", "not hypothesis", "-k", "not etcd"),
     "tests/platforms/test_daily_use.py",
     "tests/web/test_jsonpb.py",
     "tests/web/test_recorded_responses.py",
@@ -59,32 +59,19 @@ WHOLE = {
 
 _LONG = [
     "recipes/client/test_cancellation_safe.py",
-    "recipes/client/test_cluster.py",
-    "recipes/client/test_grpc_proxy.py",
-    "recipes/client/test_auth_changes.py",
     "recipes/config/test_update.py",
-    "recipes/console",
     "recipes/ctl",
-    "recipes/inventory",
-    "recipes/jobs/test_queue_capacity.py",
-    "recipes/jobs/test_queue_load.py",
     "recipes/jobs/test_queue_order.py",
     "recipes/locks/test_acquirable.py",
-    "recipes/locks/test_release_compatibility.py",
     "recipes/locks/test_countdown.py",
     "recipes/locks/test_mutual_exclusion.py",
-    "recipes/primitives/test_rate_limiter.py",
     "recipes/pubsub/test_group_subscriber.py",
     "recipes/pubsub/test_group_subscriber_failures.py",
     "recipes/pubsub/test_offsets.py",
     "recipes/pubsub/test_retention.py",
     "recipes/test_exports.py",
-    "recipes/test_full_store.py",
-    "recipes/test_worker_loop.py",
-    "recipes/test_through_proxy.py",
     "storage/test_wal_io_errors.py",
     "storage/test_wal_power_loss.py",
-    "wire/test_foreign_clients.py",
 ]
 
 SHORT = {

@@ -26,7 +26,7 @@ from tests.platforms.pythons import ROOT
 from tests.support.platforms import WINDOWS
 from tests.support.processes import NodeProcess, free_port
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PATIENCE_SECONDS = 60
 

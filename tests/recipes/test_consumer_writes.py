@@ -38,7 +38,7 @@ from tests.released.checkout import V0_4, checkout, server
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes]
 
 SECONDS = 30
 QUOTA_BYTES = 300_000
@@ -310,7 +310,6 @@ async def test_consumer_group_omits_attempt_counts_that_do_not_fit_a_full_store(
     )
 
 
-@pytest.mark.slow
 async def test_cron_starts_retries_and_ends_runs_on_a_full_store(kv: Client, fill: Fill) -> None:
     runs = []
 
@@ -354,7 +353,6 @@ async def test_subscriber_reads_and_saves_its_position_on_a_full_store(kv: Clien
     assert (await kv.get("position")).text == str(offset)
 
 
-@pytest.mark.slow
 async def test_queue_that_fills_the_store_with_failing_jobs_drains_and_leaves_room_for_locks(kv: Client) -> None:
     queue = Queue(kv, "m", max_tries=2, retry_delay=0.001)
     await kv.put("ballast", bytes(QUOTA_BYTES * 8 // 10))  # keeps the test short
@@ -373,7 +371,6 @@ async def test_queue_that_fills_the_store_with_failing_jobs_drains_and_leaves_ro
         await eventually(lambda: has_counts(queue))
 
 
-@pytest.mark.slow
 async def test_queue_drains_on_a_store_that_the_previous_release_left_full(tmp_path: Path) -> None:
     class PreviousRelease(NodeProcess):
         def command(self) -> list[str]:
@@ -405,7 +402,6 @@ with Client(sys.argv[1]) as kv:
 """
 
 
-@pytest.mark.slow
 async def test_queue_drains_and_locks_work_after_workers_of_the_previous_release_fill_the_store(
     kv: Client, endpoint: str, tmp_path: Path
 ) -> None:
@@ -443,7 +439,6 @@ async def test_topic_retention_limit_trims_when_a_full_store_rejects_publishes(
     assert int((await kv.get("topics.groups/events/idle/lost")).text) == published + 1 - kept
 
 
-@pytest.mark.slow
 async def test_service_deletes_topic_messages_by_default_once_subscribers_have_handled_them(
     kv: Client, endpoint: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -13,6 +13,8 @@ import pytest
 
 import recipes
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(recipes.__file__).parent
 
 ALLOWED = {

@@ -15,7 +15,7 @@ from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess, ServerProcess
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes]
 
 SECONDS = 30
 QUOTA_BYTES = 4 * 1024 * 1024

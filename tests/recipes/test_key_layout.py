@@ -4,7 +4,11 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 import recipes
+
+pytestmark = pytest.mark.slow
 
 PACKAGE = Path(recipes.__file__).parent
 ROOT = re.compile(

@@ -14,6 +14,8 @@ import pytest
 
 import recipes
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(recipes.__file__).parent
 
 CLIENT_ATTRIBUTES = {"_core", "_problems"}

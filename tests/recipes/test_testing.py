@@ -17,6 +17,8 @@ from recipes.testing import EmbeddedCluster, EmbeddedNode, FaultProxy
 from recipes.testing.network import Network
 from tests.support.certificates import TestAuthority
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 
 

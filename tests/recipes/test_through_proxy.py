@@ -12,6 +12,8 @@ import pytest
 
 from tests.support.reruns import NESTED_OUTPUT
 
+pytestmark = pytest.mark.slow
+
 TESTS = (
     "client/test_watch.py::test_watch_from_a_compacted_revision_raises_compacted_error",
     "config/test_config.py::test_hot_config_catches_up_after_an_outage_with_compaction",

@@ -10,6 +10,8 @@ import pytest
 
 from tests.support.platforms import needs_fork
 
+pytestmark = pytest.mark.slow
+
 BLOCKING = """
 import os, sys, threading
 from dataclasses import dataclass

@@ -13,7 +13,7 @@ from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect
 from tests.recipes.timeouts import short_timeout
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 30
 

@@ -14,7 +14,7 @@ from recipes.sync import Client
 from tests.released.checkout import ROOT, V0_1, V0_3, checkout
 from tests.support.processes import NodeProcess
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PROGRAM = """
 import asyncio, sys, time

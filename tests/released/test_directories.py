@@ -13,7 +13,7 @@ from tests.released.checkout import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 OLDER_FORMATS = (V0_1, V0_2, V0_3, V0_4)
 """The releases that must refuse an upgraded directory: later ones have the current format."""

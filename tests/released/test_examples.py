@@ -17,7 +17,7 @@ from tests.released.checkout import ROOT, V0_1, V0_2, V0_3, V0_4, V0_6, V0_7, V0
 
 __all__ = ["kv_node"]
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 SECONDS = 100
 
@@ -71,11 +71,13 @@ def valid_outputs(program: Path) -> list[str]:
     return [text, f"{swapped}\n{rest}"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_first_release_examples_print_their_documented_output(name: str, kv_node: EmbeddedNode) -> None:
     assert run(name, kv_node) in valid_outputs(checkout(V0_1, "examples") / f"examples/{name}.py")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("release", "name"),
     [
@@ -83,7 +85,7 @@ def test_first_release_examples_print_their_documented_output(name: str, kv_node
         (V0_3, "cron"),
         *((V0_6, name) for name in ("consumergroup", "discovery", "election", "hotconfig", "lock", "pubsub")),
         (V0_7, "discovery"),  # the only program that 0.7.0 changed
-        *(pytest.param(V0_4, name, marks=pytest.mark.slow) for name in (*PROGRAMS, "queue", "ratelimiter")),
+        *((V0_4, name) for name in (*PROGRAMS, "queue", "ratelimiter")),
     ],
 )
 def test_examples_of_later_releases_print_their_documented_output(
@@ -116,7 +118,6 @@ def test_released_service_examples_print_their_documented_output(name: str, kv_n
     assert output == promised(examples / f"examples/service/{name}.py")
 
 
-@pytest.mark.slow
 # The shop of 0.6.0 and 0.7.0 differs from that of 0.8.0 only in one subscription, which it declares as 0.4.0 did.
 @pytest.mark.parametrize("release", [V0_4, V0_8], ids=["0.4.0", "0.8.0"])
 def test_released_shop_of_five_service_processes_prints_its_documented_output(release: str) -> None:

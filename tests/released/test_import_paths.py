@@ -22,6 +22,8 @@ from kvserver import _moved_modules
 from recipes._base import moved_modules
 from tests.released.checkout import RELEASES, ROOT, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, checkout
 
+pytestmark = pytest.mark.slow
+
 MOVED = {**_moved_modules.MOVED, **moved_modules.MOVED}
 
 DISSOLVED = {"recipes.service.scheduler_loop"}

@@ -11,6 +11,8 @@ import pytest
 import recipes
 from tests.released.checkout import V0_7, checkout
 
+pytestmark = pytest.mark.slow
+
 IMPORTS = "import sys, kvserver, recipes; from recipes.sync import Service; from recipes import Service\n"
 
 LIST_MODULES = "print(*(name for name in sys.modules if name.startswith(('recipes.', 'kvserver.'))))"

@@ -9,6 +9,8 @@ import pytest
 
 from tests.released.surface import RELEASED, Parameter, Surface, parameters
 
+pytestmark = pytest.mark.slow
+
 PROMISED: dict[str, Surface] = {path.stem: json.loads(path.read_text()) for path in RELEASED}
 
 CORRECTED = {"max_concurrent_streams", "prefetch"}

@@ -22,7 +22,7 @@ from tests.support.small_disk import small_disk
 from tests.support.waiting import SECONDS_MAX, until
 from tests.support.writing import writing
 
-pytestmark = [pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 UPGRADED = f"enabled capabilities for version {cluster_version_of(PEER_VERSION)}"
 
@@ -95,7 +95,6 @@ def test_a_rolling_upgrade_loses_no_write_and_can_be_rolled_back_until_it_is_com
         until(lambda: REFUSED.search(third.log_tail()), third.log_tail)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("release", [V0_5, V0_7, LATEST], ids=["0.5.0", "0.7.0", LATEST_VERSION])
 def test_every_member_renews_and_reads_during_a_rolling_upgrade_and_back(release: str) -> None:
     old = server(release)
@@ -139,7 +138,6 @@ def put_until_full(kv: Client, prefix: str) -> int:
     raise AssertionError("the store never filled up")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("leader", ["m1", "m3"], ids=["0.4.0 leads", "this release leads"])
 def test_mixed_release_cluster_limits_writes_to_its_smallest_disk_and_does_not_diverge(leader: str) -> None:
     cluster = ClusterProcesses(server(V0_4))

@@ -19,7 +19,7 @@ from tests.support.certificates import Pair, TestAuthority
 from tests.support.clusters import OURS, MemberProcess
 from tests.support.etcd import OLD, newest
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 @dataclass(frozen=True, slots=True)

@@ -98,6 +98,7 @@ async def test_kvctl_and_console_warn_about_expiring_peer_and_client_certificate
     assert "--peer-cert-file" in worst.advice
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.processes
 async def test_kvctl_warns_about_the_expiring_certificate_of_genuine_etcd(authority: TestAuthority) -> None:

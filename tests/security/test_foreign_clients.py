@@ -23,7 +23,7 @@ from recipes.sync import Client
 from tests.support.etcd import newest
 from tests.support.processes import NodeProcess
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 KVCTL = (sys.executable, "-m", "recipes.ctl")
 
@@ -59,7 +59,6 @@ def test_etcdctl_works_over_mutual_tls(node: NodeProcess, folder: Path) -> None:
     assert run([newest().etcdctl, "endpoint", "health", "--cluster", "-w", "json"], node, folder).count("true") == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", ["get a", "services"])
 @pytest.mark.parametrize(
     ("scheme", "has_ca", "remedy"),

@@ -21,6 +21,8 @@ from tests.support.certificates import Pair, bare_certificate
 from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.slow
+
 SAME_NAME = "has the same subject as its CA"
 
 

@@ -105,6 +105,7 @@ def test_snapshotter_removes_leftover_temporary_files_unless_read_only() -> None
     assert fs.listdir(DIRECTORY) == ["0000000000000001-0000000000000009.snap"]
 
 
+@pytest.mark.slow
 def test_snapshot_writer_rejects_a_chunk_above_the_size_limit() -> None:
     writer = Snapshotter(SimFileSystem(), DIRECTORY).create(1, 1)
     with pytest.raises(ValueError, match="at most"):

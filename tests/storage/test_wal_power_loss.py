@@ -11,6 +11,8 @@ from kvserver.storage import Wal
 from tests.storage.logs import DIRECTORY, TINY, Item, create, flat, read, sample_batches, write
 from tests.support.simfs import Image, Loss, PowerLossError, SimFileSystem, crash_points
 
+pytestmark = pytest.mark.guarantee
+
 
 def check_survivors(image: Image, batches: list[list[Item]], acknowledged: int) -> int:
     """Recovers, checks, goes on writing, recovers again. Returns how many batches survived."""

@@ -1,8 +1,8 @@
-"""A pytest plugin that divides the tests between ``make test`` and ``make test-slow``.
+"""A pytest plugin that divides the tests between ``make test``, ``make test-slow`` and ``make test-release``.
 
-``--suite=main`` and ``--suite=slow`` select by one predicate, :func:`is_slow`, so each test is in exactly one of them.
-The main suite has five minutes on two cores, which go first to the tests whose failure would cost users most. It needs
-only Python: a test there fails if it starts Go, a browser or a program of genuine etcd.
+``--suite`` selects by one function, :func:`suite_of`, so each test is in exactly one suite. The main suite has five
+minutes on two cores, which go first to the tests whose failure would cost users most. It needs only Python: a test
+there fails if it starts Go, a browser or a program of genuine etcd.
 """
 
 from __future__ import annotations
@@ -15,25 +15,13 @@ from pathlib import Path
 
 import pytest
 
-SLOW_LIST = Path(__file__).with_name("slow_tests.txt")
+SUITES = ("main", "slow", "release")
 
-
-def _prefixes(listing: Path) -> tuple[str, ...]:
-    return tuple(line for line in listing.read_text().splitlines() if line and not line.startswith("#"))
-
-
-SLOW_PREFIXES = _prefixes(SLOW_LIST)
-
-GUARANTEE_PREFIXES = _prefixes(SLOW_LIST.with_name("guarantee_tests.txt"))
+_SLOW_FILE = re.compile(r"^pytestmark = (\[\s*)?pytest\.mark\.slow\b", re.MULTILINE)
 
 _ETCD_VARIANT = re.compile(r"(^|-)(old etcd|etcd|GenuineEtcd)(-|$)")
 
 _FOREIGN_PROGRAMS = frozenset({"go", "chromedriver", "etcd", "etcdctl", "etcdutl"})
-
-
-def prefixes_for(path: str, prefixes: tuple[str, ...]) -> list[str]:
-    """Return the prefixes that can select a test in a file or directory."""
-    return [prefix for prefix in prefixes if prefix.startswith(path) or path.startswith(prefix)]
 
 
 def needs_etcd(item: pytest.Item) -> bool:
@@ -42,13 +30,19 @@ def needs_etcd(item: pytest.Item) -> bool:
     return is_etcd_variant or "etcd" in getattr(item, "fixturenames", ())
 
 
-def is_slow(item: pytest.Item) -> bool:
-    """Return whether a test runs on etcd, or is marked or listed as slow and is not in ``guarantee_tests.txt``."""
+def suite_of(item: pytest.Item) -> str:
+    """Return the name of a test's suite. ``pyproject.toml`` describes the marks."""
+    marks = {mark.name for mark in item.iter_markers()}
+    if "release" in marks:
+        return "release"
     if needs_etcd(item):
-        return True
-    if item.nodeid.startswith(GUARANTEE_PREFIXES):
-        return False
-    return item.get_closest_marker("slow") is not None or item.nodeid.startswith(SLOW_PREFIXES)
+        return "release" if "release_on_etcd" in marks else "slow"
+    return "slow" if "slow" in marks and "guarantee" not in marks else "main"
+
+
+def is_slow(item: pytest.Item) -> bool:
+    """Return whether a test is outside the main suite."""
+    return suite_of(item) != "main"
 
 
 class ForeignProgramGuard:
@@ -63,7 +57,7 @@ class ForeignProgramGuard:
             return
         program = Path(os.fsdecode(arguments[0])).stem
         if program in _FOREIGN_PROGRAMS:
-            pytest.fail(f"make test must not need {program}: mark the test slow, or add it to {SLOW_LIST.name}")
+            pytest.fail(f"make test must not need {program}: mark the test slow")
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self) -> Generator[None, object, object]:
@@ -76,7 +70,7 @@ class ForeignProgramGuard:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--suite", choices=("main", "slow"), help="only the tests of make test, or of make test-slow")
+    parser.addoption("--suite", choices=SUITES, help="only the tests of make test, test-slow or test-release")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -88,10 +82,10 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """Spare the main suite the import of files that have only slow tests."""
-    if config.getoption("suite") != "main" or not collection_path.is_relative_to(config.rootpath):
+    if config.getoption("suite") != "main" or not collection_path.match("test_*.py"):
         return None
-    path = collection_path.relative_to(config.rootpath).as_posix()
-    return (path.startswith(SLOW_PREFIXES) and not prefixes_for(path, GUARANTEE_PREFIXES)) or None
+    source = collection_path.read_text("utf-8")
+    return (_SLOW_FILE.search(source) is not None and "pytest.mark.guarantee" not in source) or None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -100,7 +94,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         return
     selected, deselected = [], []
     for item in items:
-        is_in_suite = is_slow(item) == (suite == "slow")
-        (selected if is_in_suite else deselected).append(item)
+        (selected if suite_of(item) == suite else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected

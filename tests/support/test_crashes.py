@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.processes import NodeProcess
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 
 

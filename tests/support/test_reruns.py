@@ -9,6 +9,8 @@ from tests.support.etcd import OLD, RELEASE_VARIABLE
 from tests.support.processes import NodeProcess, ProcessFailedError, StartTimeoutError
 from tests.support.reruns import HEADING, is_infrastructure
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 
 PRELUDE = """

@@ -1,26 +1,10 @@
-"""Each test is in exactly one of ``make test`` and ``make test-slow``."""
+"""Each test is in exactly suite."""
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
-from tests.support.suites import GUARANTEE_PREFIXES, SLOW_PREFIXES
-
 pytest_plugins = ["pytester"]
-
-ROOT = Path(__file__).resolve().parents[2]
-
-
-def test_every_entry_in_the_lists_of_tests_names_an_existing_test() -> None:
-    stale = []
-    for prefix in (*SLOW_PREFIXES, *GUARANTEE_PREFIXES):
-        path, _, name = prefix.partition("::")
-        exists = (ROOT / path).exists() and (not name or f"def {name}" in (ROOT / path).read_text())
-        if not exists:
-            stale.append(prefix)
-    assert not stale
 
 
 def passed(pytester: pytest.Pytester, *options: str) -> set[str]:
@@ -28,47 +12,50 @@ def passed(pytester: pytest.Pytester, *options: str) -> set[str]:
     return {report.nodeid.partition("::")[2] for report in recorder.listoutcomes()[0]}
 
 
-def test_each_test_runs_in_exactly_one_of_the_main_and_slow_suites(pytester: pytest.Pytester) -> None:
-    pytester.makeini("[pytest]\nmarkers = slow")
-    pytester.mkdir("tests")
+def test_marks_put_each_test_into_exactly_one_suite(pytester: pytest.Pytester) -> None:
+    pytester.makeini("[pytest]\nmarkers =\n slow\n guarantee\n release\n release_on_etcd")
     pytester.makepyfile(
-        **{
-            "tests/test_packaging": "def test_listed(): pass",
-            "tests/test_sample": """
-                import pytest
+        test_slow_file="""
+            import pytest
 
-                def test_plain(): pass
+            pytestmark = pytest.mark.slow
 
-                @pytest.mark.slow
-                def test_marked(): pass
+            def test_in_slow_file(): pass
 
-                @pytest.mark.parametrize("server", ["etcd", "kvserver"])
-                def test_both(server): pass
-            """,
-        }
+            @pytest.mark.guarantee
+            @pytest.mark.parametrize("server", ["etcd", "kvserver"])
+            def test_guarantee(server): pass
+        """,
+        test_sample="""
+            import pytest
+
+            def test_plain(): pass
+
+            @pytest.mark.slow
+            def test_marked(): pass
+
+            @pytest.mark.release
+            def test_rare(): pass
+
+            @pytest.mark.release_on_etcd
+            @pytest.mark.parametrize("server", ["etcd", "kvserver"])
+            def test_scripted(server): pass
+        """,
     )
-    assert passed(pytester, "--suite=main") == {"test_plain", "test_both[kvserver]"}
-    assert passed(pytester, "--suite=slow") == {"test_listed", "test_marked", "test_both[etcd]"}
+    assert passed(pytester, "--suite=main") == {"test_plain", "test_guarantee[kvserver]", "test_scripted[kvserver]"}
+    assert passed(pytester, "--suite=slow") == {"test_in_slow_file", "test_marked", "test_guarantee[etcd]"}
+    assert passed(pytester, "--suite=release") == {"test_rare", "test_scripted[etcd]"}
 
 
-def test_guarantee_test_is_in_the_main_suite_despite_its_mark_and_its_directory(pytester: pytest.Pytester) -> None:
-    pytester.makeini("[pytest]\nmarkers = slow")
+def test_main_suite_does_not_import_a_file_whose_tests_are_all_slow(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
-        **{
-            "tests/campaigns/faults/test_failed_sync": """
-                import pytest
-
-                @pytest.mark.slow
-                @pytest.mark.parametrize("server", ["etcd", "kvserver"])
-                def test_guarantee(server): pass
-            """,
-            "tests/campaigns/faults/test_other": "def test_other(): pass",
-        }
+        test_slow_file="import pytest\npytestmark = [pytest.mark.slow]\nraise ImportError",
+        test_sample="def test_plain(): pass",
     )
-    assert passed(pytester, "--suite=main") == {"test_guarantee[kvserver]"}
-    assert passed(pytester, "--suite=slow") == {"test_guarantee[etcd]", "test_other"}
+    assert passed(pytester, "--suite=main") == {"test_plain"}
 
 
+@pytest.mark.slow
 def test_main_test_suite_fails_any_test_that_runs_the_go_toolchain(pytester: pytest.Pytester) -> None:
     pytester.makepyfile("import subprocess\ndef test_build(): subprocess.run(['go', 'version'])")
     result = pytester.runpytest_subprocess("-ptests.support.suites", "--suite=main")

@@ -129,6 +129,7 @@ def test_size_limited_file_reader_reads_a_certificate_and_key_from_pipes(tmp_pat
             os.close(reader)
 
 
+@pytest.mark.slow
 @has_devices
 @pytest.mark.processes
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from kvserver.wire.messages import frame_message
 from tests.support.waiting import SECONDS_MAX
 from tests.web.proxies import PROXIES, Proxy, SecureNode, check_through, installed, secure_node
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 GRPC = ("-H", "content-type: application/grpc")
 
@@ -69,7 +69,6 @@ def test_reverse_proxy_passes_puts_and_watches_over_grpc_and_json(node: SecureNo
     check_through(name, node, idle_seconds=0)
 
 
-@pytest.mark.slow
 def test_lease_survives_a_burst_of_large_puts_on_its_connection_through_haproxy(node: SecureNode) -> None:
     need("haproxy")
     credentials = grpc.ssl_channel_credentials(node.authority.file.read_bytes())

@@ -16,6 +16,8 @@ from kvserver.web.gateway import build_routes
 from tests.support.waiting import SECONDS_MAX, eventually
 from tests.web.support import EchoStream, serving
 
+pytestmark = pytest.mark.slow
+
 PUT_BODY = b'{"key":"Zm9v","value":"YmFy"}'
 
 

@@ -32,6 +32,7 @@ def sliced(codec: Codec, parts: list[bytes]) -> tuple[list[bytes], int]:
         pauses += 1
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(RESPONSES, st.integers(12, 200), st.integers(1, 100))
 def test_sliced_json_encoding_is_independent_of_slice_size(message: Message, slice_bytes: int, part_bytes: int) -> None:

@@ -64,6 +64,7 @@ def by_protobuf(message: Message) -> object:
     return json.loads(json_format.MessageToJson(message, preserving_proto_field_name=True))
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(RESPONSES)
 def test_json_codec_encodes_responses_as_the_protobuf_library_does(message: Message) -> None:

@@ -30,6 +30,8 @@ from tests.support.processes import free_port
 from tests.support.waiting import SECONDS_MAX
 from tests.web.support import Raw, Served, serving
 
+pytestmark = pytest.mark.slow
+
 HTTPS = "https://127.0.0.1:0"
 REFUSAL = b"CommonName of client sending a request against gateway will be ignored and not used as expected\n"
 PUT, RANGE = b"/etcdserverpb.KV/Put", b"/etcdserverpb.KV/Range"

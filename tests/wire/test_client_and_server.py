@@ -28,6 +28,8 @@ from kvserver.wire.server import (
 from tests.support.waiting import eventually
 from tests.wire.raw import PREFACE, Chat, frame, settings
 
+pytestmark = pytest.mark.slow
+
 
 def both_loops(test: Callable[..., Coroutine[object, object, None]]) -> Callable[..., None]:
     """Run an async test under asyncio's own loop and under uvloop."""

@@ -30,7 +30,7 @@ from kvserver.wire.server import GrpcServer, RequestHead, Responder, ServerStrea
 from tests.support.processes import free_port
 from tests.wire.raw import Chat, message
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 _LARGE = WireLimits(message_bytes_max=1 << 24)
 

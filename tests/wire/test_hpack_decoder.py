@@ -26,6 +26,7 @@ def _split(walked: tuple[tuple[tuple[bytes, bytes], ...], bytes | None, bool]) -
     return rest if timeout is None else [*rest, (b"grpc-timeout", timeout)]
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.lists(st.tuples(st.lists(field, min_size=1, max_size=8), st.booleans()), max_size=20), st.data())
 def test_hpack_fast_path_decodes_a_sequence_of_header_blocks_like_the_full_decoder(
@@ -83,6 +84,7 @@ _calls = st.tuples(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150, deadline=None)
 @given(st.lists(_calls, min_size=1, max_size=60), st.booleans(), st.booleans())
 def test_cached_header_blocks_match_the_reference_decoder(

@@ -16,6 +16,8 @@ from tests.support.clock import Clock
 from tests.wire.raw import Server, message
 from tests.wire.test_client_connection import Outcome, Recorder
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 LIMITS = WireLimits(stream_window_bytes=65_536, connection_window_bytes=MIB)
 

@@ -28,6 +28,8 @@ from tests.wire.raw import (
     settings,
 )
 
+pytestmark = pytest.mark.slow
+
 
 def _goaway(out: list[Frame]) -> tuple[int, bytes]:
     item = of(out, GOAWAY)[-1]

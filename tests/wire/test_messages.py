@@ -17,6 +17,8 @@ from kvserver.wire.messages import (
     parse_timeout,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @given(st.text())
 def test_status_messages_survive_percent_encoding(text: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from struct import pack
 
+import pytest
 from hpack import Encoder
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -12,6 +13,8 @@ from kvserver.wire.limits import WireLimits
 from tests.wire.raw import DATA, HEADERS, PREFACE, Server, frame, message
 from tests.wire.raw import settings as settings_frame
 from tests.wire.test_client_connection import Client, Recorder
+
+pytestmark = pytest.mark.slow
 
 _LIMITS = WireLimits(
     message_bytes_max=2_000,

@@ -9,8 +9,9 @@ import pytest
 from tests.campaigns.chaos.campaign import FEW_WORKERS, Campaign
 from tests.campaigns.chaos.planted import BUGS
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_locks_queues_elections_and_cron_keep_their_guarantees_under_faults(tmp_path: Path) -> None:

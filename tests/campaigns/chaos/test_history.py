@@ -21,6 +21,8 @@ from tests.campaigns.chaos.names import (
 )
 from tests.campaigns.chaos.task_calls import EXPORT, INDEX
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def history() -> History:

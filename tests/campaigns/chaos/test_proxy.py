@@ -12,6 +12,8 @@ from recipes.testing import EmbeddedNode
 from tests.campaigns.chaos.proxy import DROPPED, LATE, Fault, Proxy
 from tests.support.waiting import SECONDS_MAX, eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.asyncio
 @pytest.mark.parametrize("kind", [DROPPED, LATE])

@@ -7,6 +7,8 @@ import pytest
 from tests.campaigns.chaos.history import Write
 from tests.campaigns.chaos.task_calls import ACKNOWLEDGED, DEBOUNCED, EXPORT, INDEX, violations
 
+pytestmark = pytest.mark.slow
+
 CONFIRMED = [(DEBOUNCED, f"k.{version}") for version in (1, 2, 10)]
 
 

@@ -26,6 +26,8 @@ from tests.campaigns.faults.checker import (
 )
 from tests.campaigns.faults.search import find_order
 
+pytestmark = pytest.mark.slow
+
 History = tuple[list[Event], list[Call]]
 
 KEYS = [b"a", b"b", b"c", b"d"]

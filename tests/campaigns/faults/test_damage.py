@@ -19,7 +19,7 @@ from tests.support.channels import is_reached
 from tests.support.etcd import GenuineEtcd, etcdctl
 from tests.support.processes import NodeProcess
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 SECONDS_MAX = 60.0
 

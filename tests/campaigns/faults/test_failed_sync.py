@@ -23,6 +23,8 @@ from recipes import Client
 from recipes.errors import ClientError
 from tests.mvcc.sinks import Sink
 
+pytestmark = [pytest.mark.slow, pytest.mark.guarantee]
+
 
 class Disk(OsFileSystem):
     """The machine's disk, until it fails."""

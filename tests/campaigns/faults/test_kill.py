@@ -15,7 +15,7 @@ from tests.campaigns.faults.client import Api, Watcher
 from tests.support.processes import NodeProcess
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 
 class ArmedNode(NodeProcess):
@@ -27,6 +27,7 @@ class ArmedNode(NodeProcess):
         return [sys.executable, "-m", "tests.campaigns.faults.armed", *arguments]
 
 
+@pytest.mark.guarantee
 def test_kill_9_under_writers_loses_nothing_acknowledged() -> None:
     with Campaign(NodeProcess(args=["--snapshot-count=300"]), seed=1) as campaign:
         for _ in range(3):
@@ -37,6 +38,7 @@ def test_kill_9_under_writers_loses_nothing_acknowledged() -> None:
         until(lambda: all(watcher.resumptions >= 3 for watcher in campaign.watchers), "a watcher did not resume")
 
 
+@pytest.mark.guarantee
 def test_acknowledged_writes_survive_every_crash_point() -> None:
     with Campaign(ArmedNode(args=["--snapshot-count=50"]), seed=2) as campaign:
         names = sorted(NAMES, key=lambda name: "snapshot" not in name)

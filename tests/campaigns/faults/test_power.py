@@ -16,10 +16,11 @@ from tests.campaigns.faults.member import Book, Bug, Compaction, Member, Snapsho
 from tests.campaigns.faults.power import try_crash_points
 from tests.support.simfs import Fault, Loss, PowerLossError, SimFileSystem
 
+pytestmark = pytest.mark.slow
+
 SAMPLE = 350
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_member_recovers_all_acknowledged_writes_at_every_crash_point(seed: int) -> None:
     tried = try_crash_points(seed, steps=60, sample=SAMPLE)
@@ -38,7 +39,6 @@ def test_power_loss_runs_of_one_seed_make_identical_disk_operations() -> None:
     assert journals[0] == journals[1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", Bug)
 def test_power_loss_campaign_detects_planted_bugs(bug: Bug) -> None:
     with pytest.raises((AssertionError, StartupError)):
@@ -48,7 +48,6 @@ def test_power_loss_campaign_detects_planted_bugs(bug: Bug) -> None:
 
 @pytest.mark.parametrize("outcome", ["lost", "cached", "durable"])
 @pytest.mark.parametrize("error", [errno.EIO, errno.ENOSPC])
-@pytest.mark.slow
 def test_member_recovers_after_an_io_error_at_the_nth_disk_operation(
     error: int, outcome: Literal["lost", "cached", "durable"]
 ) -> None:
@@ -78,7 +77,6 @@ def test_member_recovers_after_an_io_error_at_the_nth_disk_operation(
 
 
 @pytest.mark.parametrize("loss", Loss)
-@pytest.mark.slow
 def test_repeated_power_loss_during_recovery_loses_nothing(loss: Loss) -> None:
     for seed in range(6):
         rng = Random(seed)

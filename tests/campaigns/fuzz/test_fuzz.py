@@ -10,6 +10,8 @@ from kvserver.wire.inbound import InboundStream
 from tests.campaigns.fuzz.__main__ import NAMES
 from tests.campaigns.fuzz.targets import TARGETS
 
+pytestmark = pytest.mark.slow
+
 MUTATIONS = {"http2": 150, "hpack": 1000, "json": 2000, "peer": 2000, "wal": 1000}
 
 

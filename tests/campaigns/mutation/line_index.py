@@ -14,7 +14,6 @@ import pytest
 from tests.campaigns.mutation.areas import MODULES
 from tests.campaigns.mutation.mutants import Mutant
 from tests.campaigns.mutation.workspace import HOME, Workspace
-from tests.support.suites import GUARANTEE_PREFIXES, SLOW_PREFIXES, prefixes_for
 
 STORED = HOME / "lines.json"
 
@@ -73,8 +72,7 @@ def load(workspace: Workspace, paths: list[str], jobs: int) -> list[RecordedTest
     @cache
     def fingerprint(file: str) -> str:
         path = workspace.root / file
-        listed = [prefixes_for(file, prefixes) for prefixes in (SLOW_PREFIXES, GUARANTEE_PREFIXES)]
-        return hashlib.sha256(path.read_bytes() + repr(listed).encode()).hexdigest() if path.exists() else ""
+        return hashlib.sha256(path.read_bytes()).hexdigest() if path.exists() else ""
 
     def is_current(file: str) -> bool:
         return file in stored and all(fingerprint(name) == old for name, old in stored[file]["sources"].items())

@@ -20,6 +20,8 @@ from tests.campaigns.mutation.line_index import RecordedTest, choose_tests
 from tests.campaigns.mutation.mutants import mutants_of
 from tests.support.platforms import needs_linux
 
+pytestmark = pytest.mark.slow
+
 MODULE = "recipes/locks/multilock.py"
 
 SOURCE = '''

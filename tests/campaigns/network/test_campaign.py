@@ -14,8 +14,9 @@ from tests.campaigns.network.history import Event, History
 from tests.campaigns.network.report import LIMITS, missed_limits
 from tests.campaigns.network.topology import missing_requirement
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_recipes_keep_their_guarantees_and_recover_while_the_leader_is_black_holed() -> None:

@@ -12,6 +12,8 @@ from tests.campaigns.outbox.schema import Event
 from tests.support.platforms import needs_signals
 from tests.support.processes import NodeProcess
 
+pytestmark = pytest.mark.slow
+
 FIRST = Event(id="first", account=1, version=1)
 SECOND = Event(id="second", account=1, version=2)
 JOB = Event(id="job")
@@ -20,7 +22,6 @@ CORRECT = [FIRST, JOB, SECOND]
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_every_committed_event_takes_effect_once_and_in_order_under_faults(tmp_path: Path) -> None:

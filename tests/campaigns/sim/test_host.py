@@ -9,6 +9,8 @@ import pytest
 from tests.campaigns.sim.cluster import Cluster
 from tests.campaigns.sim.options import Options
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("way", ["in time", "by a shorter pause", "early"])
 def test_simulated_process_runs_callbacks_in_order_after_it_is_paused_and_resumed(way: str) -> None:

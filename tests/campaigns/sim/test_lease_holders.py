@@ -7,6 +7,8 @@ import pytest
 from tests.campaigns.faults.checker import Event, HistoryError, KeyValue
 from tests.campaigns.sim.lease_holders import Lease, check_leases
 
+pytestmark = pytest.mark.slow
+
 LOG = [Event(b"lock", 2, KeyValue(b"lock", b"h", 2, 2, 1, 7)), Event(b"lock", 3, None)]
 
 

@@ -25,6 +25,8 @@ from tests.campaigns.sim.mutants import LAGGING, MUTANTS, Mutant
 from tests.campaigns.sim.options import Options
 from tests.support.simfs import Fault
 
+pytestmark = pytest.mark.slow
+
 FIRST, COUNT = (int(part) for part in os.environ.get("SIM_SEEDS", "55:14").split(":"))
 GROUPS = 4
 
@@ -74,6 +76,7 @@ def test_linearizability_search_finds_an_order_for_simulated_cluster_histories()
         assert len(find_order(calls)) > 40
 
 
+@pytest.mark.release
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_cluster_simulation_finds_each_planted_bug(mutant: Mutant) -> None:

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
 from tests.campaigns.sim.world import World
+
+pytestmark = pytest.mark.slow
 
 
 def test_simulator_runs_events_due_at_the_same_time_in_the_order_they_were_scheduled() -> None:

@@ -8,6 +8,8 @@ import pytest
 
 from tests.campaigns.soak.record import RESPONSIVE, Record, Run, Task
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 40
 
 

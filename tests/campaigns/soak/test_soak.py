@@ -8,11 +8,12 @@ import pytest
 
 from tests.campaigns.soak.campaign import Campaign
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 40.0
 """How long faults go on; start, judgement and end take another quarter of a minute."""
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_service_survives_faults_without_loss_or_duplicates() -> None:
     with Campaign(seed=1) as campaign:

@@ -6,6 +6,8 @@ import pytest
 
 from tests.campaigns.storage_soak.record import MIB, Record
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("resource", "mebibytes", "verdicts"),

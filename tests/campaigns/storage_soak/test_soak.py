@@ -9,8 +9,9 @@ import pytest
 from tests.campaigns.storage_soak.campaign import Soak
 from tests.campaigns.storage_soak.record import MIB
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_cluster_accepts_writes_totalling_fifty_times_its_storage_limit_without_an_operator(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from tests.campaigns.trust.runner import ROOT, Result
 from tests.campaigns.trust.table import Run, load, render, save
 from tests.support.platforms import needs_linux
 
-pytestmark = [pytest.mark.processes, needs_linux("the campaigns")]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_linux("the campaigns")]
 
 
 def campaign(name: str, code: str) -> Campaign:

@@ -24,6 +24,8 @@ from tests.ctl.process.launching import STEP_SECONDS, end_of, kvctl_command, lau
 from tests.ctl.process.test_service import registered
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 CONTAINER = ("env", "--default-signal", "unshare", "--map-root-user", "--pid", "--fork", "--kill-child")
 
 

@@ -18,7 +18,7 @@ from recipes import Client
 from recipes.inventory.cron_jobs import CronRun, runs
 from tests.ctl.process.launching import PATIENCE, STEP_SECONDS, complaint, end_of, kvctl, kvctl_here, launched, line_of
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 RUN = ("cron", "run", "--catch-up=2h", "--ttl=200")
 AHEAD = """

@@ -11,7 +11,7 @@ from tests.ctl.process.launching import STEP_SECONDS, complaint, end_of, kvctl, 
 from tests.ctl.process.test_service import RUN, registered
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 ENV = ("env", "app", "--wait=0", "--settle=0")
 SHOW = ("--", "sh", "-c", 'echo "$size"; test "$size" != fatal && exec cat')

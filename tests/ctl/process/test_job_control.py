@@ -17,7 +17,7 @@ from tests.ctl.process.launching import STEP_SECONDS
 from tests.support import waiting
 from tests.support.platforms import needs_linux
 
-pytestmark = [pytest.mark.processes, needs_linux("setsid and /proc")]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_linux("setsid and /proc")]
 
 READER = "$HOST sh -c 'echo pid=$$; exec sed -u s/^/got-/'"
 SLEEPER = "$HOST sh -c 'echo pid=$$; exec sleep 200' </dev/null"

@@ -14,7 +14,7 @@ from recipes import Client, Lock
 from tests.ctl.process.launching import PATIENCE, complaint, end_of, kvctl, kvctl_here, launched, line_of
 from tests.ctl.process.trials import FAULTS, trial
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 WITH_CHILD = ("--", "sh", "-c", "sleep 200 & echo $KVCTL_FENCING_TOKEN; wait")
 

@@ -7,7 +7,7 @@ import pytest
 from recipes import Client, Once
 from tests.ctl.process.launching import STEP_SECONDS, end_of, kvctl, kvctl_here, line_of
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("kv")]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.usefixtures("kv")]
 
 ONCE = ("once", "run", "migrate", "--ttl=200")
 ECHO = ("--", "echo", "ran")

@@ -15,7 +15,7 @@ from recipes.formats import Native
 from recipes.testing import FaultProxy
 from tests.ctl.process.launching import STEP_SECONDS, complaint, end_of, kvctl, kvctl_here, line_of
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 RUN = ("run", "web", "--address=127.0.0.1", "--port=0", "--ttl=200")
 ECHO = ("--", "sh", "-c", "echo $PORT; exec cat")

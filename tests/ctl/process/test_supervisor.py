@@ -25,7 +25,7 @@ from tests.ctl.process.launching import end_of, launched, line_of
 from tests.support.platforms import needs_linux
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes]
 
 
 class Output(io.BytesIO):

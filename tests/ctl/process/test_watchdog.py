@@ -9,6 +9,8 @@ import pytest
 from recipes.ctl.process.messages import encode, take_messages
 from recipes.ctl.process.watchdog import NEVER, SupervisedProcess
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("deadline", "stop_at", "term_at", "kill_at"), [(10, NEVER, 7, 9), (10, 1, 1, 9), (NEVER, 1, 1, 31)]

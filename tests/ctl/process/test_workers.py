@@ -15,7 +15,7 @@ from recipes.pubsub.consumer_group import group_subscriber
 from tests.ctl.process.launching import STEP_SECONDS, end_of, kvctl, kvctl_here, line_of
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 BINARY = bytes(range(256)) * 4096
 OBEYS = ("--", "sh", "-c", "trap 'echo term; exit 0' TERM; echo $$; while :; do sleep 0.05; done")

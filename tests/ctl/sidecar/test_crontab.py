@@ -10,6 +10,8 @@ import pytest
 
 from recipes.ctl.sidecar.crontab import Crontab
 
+pytestmark = pytest.mark.slow
+
 TEXT = """# m h dom mon dow command
 GREETING = " grüß dich "
 CRON_TZ=Europe/Berlin

@@ -31,6 +31,8 @@ from tests.ctl.sidecar.daemons import SECONDS, Daemons, addresses
 from tests.support.processes import refusing_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def record(address: str, **more: object) -> bytes:
     return json.dumps({"address": address, **more}).encode()

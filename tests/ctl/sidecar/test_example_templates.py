@@ -26,7 +26,7 @@ from tests.ctl.sidecar.daemons import PATH, SECONDS, TEMPLATES, Daemons, listens
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PGBOUNCER = """[pgbouncer]
 listen_addr = 127.0.0.1

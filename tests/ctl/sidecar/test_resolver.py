@@ -12,6 +12,8 @@ from recipes.ctl.sidecar import resolver
 from tests.ctl.sidecar.conftest import Hosts
 from tests.ctl.sidecar.daemons import SECONDS
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.asyncio
 async def test_hostname_resolver_is_not_blocked_by_a_slow_lookup_and_keeps_addresses_in_a_dns_outage(

@@ -32,6 +32,8 @@ from tests.support.platforms import needs_linux
 from tests.support.processes import refusing_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 Once = Callable[..., str]
 SOURCE, FILE = Path("in.j2"), Path("out")
 RECORDS = {

@@ -17,6 +17,8 @@ from tests.ctl.sidecar import outage
 from tests.ctl.sidecar.daemons import SECONDS
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 SERVICES = Selection("services/", True)
 
 

@@ -19,7 +19,7 @@ from tests.docs.guides.conftest import INSTALL
 from tests.docs.guides.failures import FAILURES, as_client
 from tests.docs.guides.reader import DOCS, Reader, blocks, sections
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(900)]
 long = pytest.mark.skipif(not os.environ.get("GUIDES_ALL"), reason="make test-guides")
 
 NOT_RUN = {

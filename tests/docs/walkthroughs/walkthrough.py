@@ -28,6 +28,7 @@ from docs._ext.labelled_blocks import LABELLED
 from tests.docs.pages import ROOT
 from tests.docs.walkthroughs.terminal import Terminal
 from tests.support.embedded import end_servers
+from tests.support.library_warnings import recording_variables
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
@@ -40,6 +41,7 @@ PORT = re.compile(r"\b800\d\b")
 WORD = re.compile(r"(\.\.\.|\w+(?:[.:@-]\w+)*)")
 ARGUMENT = re.compile(r"[^ ']+")
 MARKS = [
+    pytest.mark.only_warnings,
     pytest.mark.slow,
     pytest.mark.processes,
     pytest.mark.skipif(sys.platform != "linux", reason="needs setsid and /proc"),
@@ -61,7 +63,12 @@ class Walkthrough:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
-        self._environment = {"PATH": path, "HOME": str(directory), "KVCTL_COMMAND_TIMEOUT": "60s"}
+        self._environment = {
+            "PATH": path,
+            "HOME": str(directory),
+            "KVCTL_COMMAND_TIMEOUT": "60s",
+            **recording_variables(),
+        }
         self._terminals: dict[str, Terminal] = {}
         self._eliding: set[Terminal] = set()
         self._real_values: dict[str, str] = {}

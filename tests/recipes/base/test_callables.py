@@ -24,7 +24,7 @@ from recipes.sync.callbacks import SerialExecutor
 from recipes.testing import EmbeddedNode
 from tests.recipes.core.attempts import attempt_once
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 30
 

@@ -23,7 +23,7 @@ from tests.support.etcd import OLD, GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes]
 
 SECONDS = 60
 

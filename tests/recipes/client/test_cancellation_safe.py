@@ -78,6 +78,7 @@ async def limited(work: Awaitable[object]) -> None:
         await work
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("acquire", ACQUIRE.values(), ids=ACQUIRE)
 async def test_acquire_timeout_is_honoured_during_an_outage(
     proxy: FaultProxy,

@@ -31,6 +31,7 @@ async def under_way(kv: Client) -> asyncio.Task[object]:
     return reading
 
 
+@pytest.mark.slow
 async def test_cancelling_a_read_txn_does_not_crash_the_server(kv: Client) -> None:
     await fill(kv)
     for _ in range(5):
@@ -40,6 +41,7 @@ async def test_cancelling_a_read_txn_does_not_crash_the_server(kv: Client) -> No
     assert (await kv.txn(then=LONG_READS)).range(0).count == KEYS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_cancelled", [True, False])
 async def test_closing_a_client_during_a_read_txn_does_not_crash_the_server(
     kv: Client, endpoint: str, namespace: str, is_cancelled: bool, monkeypatch: pytest.MonkeyPatch
@@ -57,6 +59,7 @@ async def test_closing_a_client_during_a_read_txn_does_not_crash_the_server(
     assert (await kv.txn(then=LONG_READS)).range(0).count == KEYS
 
 
+@pytest.mark.slow
 async def test_read_txn_abandoned_for_an_earlier_response_does_not_crash_the_server(kv: Client) -> None:
     await fill(kv)
     for _ in range(5):

@@ -144,6 +144,7 @@ async def test_client_reconnects_after_drop_connection(kv: Client) -> None:
         assert item.text == str(number)
 
 
+@pytest.mark.slow
 async def test_timed_out_calls_do_not_break_the_shared_connection() -> None:
     """After each timeout the client pings, and etcd ends connections that ping more often than every 5 s."""
     with GenuineEtcd(release=newest()) as etcd:

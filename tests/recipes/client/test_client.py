@@ -295,6 +295,7 @@ async def test_client_rejects_invalid_timeouts(arguments: dict[str, float]) -> N
         Client("a:1", **arguments)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_client_completes_thousands_of_consecutive_writes_without_losing_its_connection(kv: Client) -> None:
     for number in range(2500):  # etcd pings with each

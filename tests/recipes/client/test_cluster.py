@@ -13,7 +13,7 @@ from recipes.testing import ClusterMember, EmbeddedCluster
 # fixtures that users get through the plugin
 from recipes.testing.plugin import kv_cluster, kv_cluster_of_the_run  # noqa: F401
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes]
 
 FAULTS: dict[str, Callable[[EmbeddedCluster, ClusterMember], None]] = {
     "killed": lambda cluster, member: member.kill(),

@@ -63,6 +63,7 @@ def test_environment_variables_set_client_endpoints_credentials_and_timeouts() -
     assert config_of(variables, 7.0).timeout_seconds == 7.0
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_client_from_env_connects_with_the_certificates_in_the_environment(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)

@@ -14,7 +14,7 @@ from tests.recipes.conftest import not_through_proxy
 from tests.support.grpcproxy import GrpcProxy
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, not_through_proxy("would stand behind another one here")]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, not_through_proxy("would stand behind another one here")]
 
 SECONDS = 30
 

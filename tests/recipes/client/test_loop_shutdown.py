@@ -52,6 +52,7 @@ raise SystemExit("the input file is missing")
 """
 
 
+@pytest.mark.slow
 def test_exit_with_unclosed_recipes_prints_only_the_application_error() -> None:
     with NodeProcess() as node:  # of its own: the script leaves leases behind
         command = [sys.executable, "-W", "ignore::ResourceWarning", "-c", SCRIPT, node.endpoint]

@@ -54,6 +54,7 @@ async def test_move_leader_raises_when_the_leader_is_unreachable() -> None:
             await kv.maintenance.move_leader(1, timeout=0.2)
 
 
+@pytest.mark.slow
 async def test_client_adds_updates_and_removes_a_learner_and_reports_rejections() -> None:
     with GenuineEtcd(args=["--unsafe-no-fsync"]) as process:
         async with Client(process.endpoint, timeout=30) as kv:
@@ -84,6 +85,7 @@ def check_snapshot(path: Path, size: int) -> None:
         subprocess.run([ETCDUTL, "snapshot", "status", str(path)], check=True, capture_output=True, timeout=60)
 
 
+@pytest.mark.slow
 async def test_saved_snapshot_is_complete_and_readable(etcd: GenuineEtcd, tmp_path: Path) -> None:
     async with Client(etcd.endpoint, timeout=30) as kv:
         await kv.put("snapshot", "x" * 100_000)

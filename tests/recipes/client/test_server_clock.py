@@ -105,6 +105,7 @@ async def test_local_clock_is_used_when_skew_is_small(kv: Client, shift: Callabl
     assert await error_of(kv, 0.9) < 0.05
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("patience")
 async def test_server_clock_is_read_over_tls_with_the_clients_certificates(
     tmp_path: Path, shift: Callable[[float], None]

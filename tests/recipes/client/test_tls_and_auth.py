@@ -19,7 +19,7 @@ from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
 from tests.recipes.timeouts import why_unavailable
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 TOKEN_SECONDS = 1
 

@@ -18,6 +18,8 @@ from recipes.config._bases import leaves
 from recipes.ctl.cli import main
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ALIASED = "site: &site {signup: 1, limit: 5}\nstaging: {<<: *site, limit: 6}\nbackup: *site\n"
 
 
@@ -135,7 +137,6 @@ EDITS = st.one_of(
 DOCUMENTS = st.sampled_from(["pool: 8", "pool: 200", "pool: 200\nprice: 12\nextra: 1", "limits: {pro: 20}", ALIASED])
 
 
-@pytest.mark.slow
 @settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(st.tuples(st.none() | DOCUMENTS, st.none() | RELEASES, EDITS), min_size=3, max_size=6))
 @example([("pool: 200", Release(pool_max=100), ("set", "level", "2"))])

@@ -14,7 +14,7 @@ from tests.recipes.ctl.test_admin import Kvctl
 
 __all__ = ["config"]
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 class Server(BaseModel):

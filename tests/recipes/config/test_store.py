@@ -19,7 +19,7 @@ from recipes.config.schema import coerce_scalars
 from recipes.testing import FaultProxy, compact
 from tests.recipes.conftest import Connect
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 

@@ -24,6 +24,8 @@ from recipes.config.schema import problems, rules_at
 from tests.recipes.ctl.test_admin import SECONDS, Kvctl, kvctl
 from tests.recipes.ctl.test_config import schema_of
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["kvctl"]
 
 USER = UUID("550e8400-e29b-41d4-a716-446655440000")

@@ -39,6 +39,7 @@ async def stored(kv: Client, key: str = "c") -> Any:
     return json.loads(item.value)
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.parametrize("tree", [False, True])
 async def test_concurrent_config_updates_of_different_fields_are_all_kept(

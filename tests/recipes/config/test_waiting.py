@@ -14,6 +14,8 @@ from tests.recipes.config.network import Network
 from tests.recipes.config.pool import Pool, pool_config
 from tests.support.waiting import SECONDS_MAX
 
+pytestmark = pytest.mark.release_on_etcd
+
 
 @pytest.mark.asyncio
 async def test_close_ends_waits_until_the_configuration_is_opened_again(kv: Client, network: Network) -> None:

@@ -10,6 +10,8 @@ from recipes.client.maintenance import MemberStatus
 from recipes.inventory._alerts.cluster_alerts import alerts
 from recipes.inventory._alerts.monitor import MemberState
 
+pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+
 
 def reading(number: int, leader: int | None, *, is_spare: bool = False) -> MemberState:
     """Return a member that follows a leader; None for one that does not answer."""

@@ -13,7 +13,12 @@ from tests.recipes.conftest import not_through_proxy
 from tests.recipes.console.form_client import FormClient
 from tests.recipes.console.test_keys import HOSTILE
 
-pytestmark = [pytest.mark.asyncio, not_through_proxy("does not answer progress requests")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.asyncio,
+    not_through_proxy("does not answer progress requests"),
+    pytest.mark.release_on_etcd,
+]
 
 
 @pytest.fixture(autouse=True)

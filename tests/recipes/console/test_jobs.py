@@ -11,7 +11,7 @@ from recipes.inventory._alerts.connection import Connection
 from tests.recipes.console.form_client import Form, FormClient
 from tests.recipes.leases import revoke_all
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
 
 MARKUP = "<img src=x>"
 

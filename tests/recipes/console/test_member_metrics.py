@@ -16,6 +16,8 @@ from tests.support.certificates import TestAuthority
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
+pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+
 DAYS_2 = 2 * 86_400
 
 

@@ -9,6 +9,8 @@ import pytest
 from recipes.console.rendering import FOLDER
 from tests.recipes.console.form_client import FormClient
 
+pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+
 
 def test_no_console_template_has_a_url_without_the_path_prefix() -> None:
     bare = re.compile(r"""(href|action|src)=["']/""")

@@ -42,7 +42,7 @@ from recipes.jobs.cron.run_report import RunReport
 from tests.recipes.console.form_client import FormClient
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
 
 SECONDS = 60
 TIME = r"20\d\d-\d\d-\d\d \d\d:\d\d:\d\d UTC"

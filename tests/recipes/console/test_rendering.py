@@ -14,13 +14,14 @@ from recipes.console.jsontext import STYLES, pretty_print, style_of, to_single_l
 from recipes.console.rendering import FOLDER
 from recipes.console.urls import Query, address
 
+pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+
 documents = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(),
     lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
 )
 
 
-@pytest.mark.slow
 @settings(max_examples=40)
 @given(documents, st.sampled_from(sorted(STYLES)))
 def test_single_line_json_round_trips_through_pretty_print(document: object, style: str) -> None:

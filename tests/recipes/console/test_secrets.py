@@ -18,7 +18,12 @@ from tests.recipes.conftest import not_through_proxy
 from tests.recipes.console.form_client import FormClient
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.asyncio, not_through_proxy("does not answer progress requests")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.asyncio,
+    not_through_proxy("does not answer progress requests"),
+    pytest.mark.release_on_etcd,
+]
 
 PASSWORD = "hunt3r"
 
@@ -96,7 +101,6 @@ async def store_schema(kv: Client, key: str, model: type[pydantic.BaseModel] = S
         await eventually(is_replaced)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("key", "tree"), [*((key, "") for key in DOCUMENTS), ("app", "yes")])
 async def test_config_secret_appears_in_no_kvctl_output_console_page_or_log(
     kv: Client, operator: Operator, caplog: pytest.LogCaptureFixture, tmp_path: Path, key: str, tree: str

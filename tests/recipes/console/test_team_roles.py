@@ -15,7 +15,7 @@ from recipes.sync import Client, ConfigStore, Cron, Lock, Once, Queue, Registry,
 from tests.recipes.console.form_client import Form, FormClient
 from tests.recipes.inventory.guarded_cluster import GuardedCluster, cluster  # noqa: F401
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release_on_etcd]
 
 LISTS = [
     ("queue", "queue", "/queues"),
@@ -61,7 +61,6 @@ def team(cluster: GuardedCluster) -> Iterator[GuardedCluster]:  # noqa: F811
             yield cluster
 
 
-@pytest.mark.slow
 def test_kvctl_lists_only_the_recipes_that_the_role_may_read(team: GuardedCluster) -> None:
     for recipe, command, _ in LISTS:
         if command is not None:
@@ -71,7 +70,6 @@ def test_kvctl_lists_only_the_recipes_that_the_role_may_read(team: GuardedCluste
     assert "grant-recipe ROLE queue theirs-queue" in team.run("queue pause theirs-queue", user="team", code=1)[1]
 
 
-@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_console_lists_only_the_recipes_that_the_role_may_read(team: GuardedCluster) -> None:
     async with Console(Connection((team.endpoint,), timeout=60), Options(port=0)) as console:

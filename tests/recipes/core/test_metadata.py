@@ -182,6 +182,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 async def test_previous_library_release_can_consume_queue_items_and_messages_that_have_headers(
     kv: Client, endpoint: str, namespace: str

@@ -39,7 +39,7 @@ from tests.support.clock import NEVER, Clock
 from tests.support.interceptor import Requests
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
 
 VIEW: dict[str, Any] = {"subject": "the price list", "reported_as": ("cache", "app")}
 """The options of a long-lived view, which reports its problems."""

@@ -37,6 +37,8 @@ from tests.recipes.conftest import Connect
 from tests.support.telemetry import reset_providers
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["kv_env", "kv_service"]
 
 

@@ -26,7 +26,7 @@ from tests.support.waiting import eventually
 
 __all__ = ["kvctl"]
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 LEAP_DAY = "0 3 29 2 *"
@@ -288,7 +288,6 @@ svc.serve()
 """
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 async def test_each_cron_trigger_runs_on_exactly_one_of_two_workers(kv: Client, kvctl: Kvctl, endpoint, namespace):
     workers = [await asyncio.create_subprocess_exec(sys.executable, "-c", WORKER, endpoint, namespace) for _ in "ab"]

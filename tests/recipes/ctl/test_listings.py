@@ -16,6 +16,8 @@ from recipes.ctl.tree import build
 from tests.recipes.ctl.test_admin import Kvctl, kvctl  # noqa: F401
 from tests.support.processes import refusing_port
 
+pytestmark = pytest.mark.release_on_etcd
+
 
 def groups(command: Command) -> Iterator[Command]:
     for child in command.children:

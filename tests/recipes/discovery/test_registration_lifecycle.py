@@ -19,7 +19,7 @@ from tests.support.clock import NEVER
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
 
 KEY = "services/web/1"
 

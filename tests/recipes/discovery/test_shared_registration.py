@@ -32,7 +32,7 @@ from tests.recipes.leases import in_use
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
 
 KEY = "services/web/a:1"
 REQUEST_KEY = requested_status_key("web", "a:1")

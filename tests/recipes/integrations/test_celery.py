@@ -24,6 +24,8 @@ from recipes.integrations import celery as integration
 from recipes.sync import Client
 from tests.support.processes import refusing_port
 
+pytestmark = pytest.mark.slow
+
 NOON = datetime(2031, 1, 15, 12, tzinfo=UTC)
 HOUR = 3600
 

@@ -12,6 +12,8 @@ import pytest
 
 from recipes.testing import EmbeddedNode
 
+pytestmark = pytest.mark.slow
+
 HERE = Path(__file__).resolve().parent
 
 

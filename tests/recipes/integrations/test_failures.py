@@ -28,6 +28,8 @@ from tests.recipes.integrations.conftest import register
 from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 SHORT = 0.02
 """A timeout that is meant to expire. No test depends on an attempt that succeeds within it."""
 

@@ -27,7 +27,7 @@ from tests.recipes.integrations.grpc_server import IGNORE_POLLING_THREAD, Server
 from tests.support.processes import refusing_port
 from tests.support.waiting import eventually, until
 
-pytestmark = IGNORE_POLLING_THREAD
+pytestmark = [pytest.mark.slow, IGNORE_POLLING_THREAD]
 
 Code = grpc.StatusCode
 Start = Callable[..., Server]
@@ -295,7 +295,6 @@ kv.close()
 """
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_process_exits_cleanly_with_an_unclosed_grpc_channel(
     cluster: sync.Client, node: EmbeddedNode, namespace: str, server: Start

@@ -20,7 +20,7 @@ from tests.support.telemetry import reset_providers
 Start = Callable[..., Backend]
 URL = "http://payments/charge?a=%26"
 
-pytestmark = pytest.mark.parametrize("library", LIBRARIES)
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("library", LIBRARIES)]
 
 
 @pytest.fixture

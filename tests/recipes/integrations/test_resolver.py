@@ -175,6 +175,7 @@ def test_httpx_discovery_transport_keeps_working_after_its_store_client_is_close
             svc.client.close()
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @needs_fork
 def test_forked_child_gets_its_own_http_connections_and_a_live_discovery_view(

@@ -22,6 +22,8 @@ from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_metrics import SECONDS, exporting
 
+pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+
 PAGE = 20
 MANY = 300
 

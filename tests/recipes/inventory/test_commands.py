@@ -17,6 +17,8 @@ from recipes.testing import EmbeddedNode
 from tests.support.processes import refusing_port
 from tests.support.waiting import until
 
+pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+
 
 def kvctl(endpoint: str, *arguments: str, code: int = 0, **environ: str) -> tuple[str, str]:
     out, err = io.BytesIO(), io.BytesIO()

@@ -12,6 +12,8 @@ from recipes.inventory.cron_state import ALERT_SECONDS, job_state
 from recipes.inventory.key_classifier import RecipeKind, role_of
 from recipes.inventory.statistics import job_alerts, longest_gap
 
+pytestmark = pytest.mark.slow
+
 HOUR = 3600
 
 

@@ -11,6 +11,8 @@ from recipes.sync import Client, Topic
 from tests.recipes.inventory.test_commands import kvctl
 from tests.support.waiting import until
 
+pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+
 NOW = 1000
 OLD, NEW, UNDATED = 1, 2, 3
 WRITTEN = {OLD: NOW - 300, NEW: NOW - 1}

@@ -7,7 +7,7 @@ import pytest
 from recipes import Client, Session
 from tests.ctl.process.launching import kvctl_here
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
 
 CONTENDERS = [
     ("api/permits", "", "holds"),

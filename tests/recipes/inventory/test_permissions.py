@@ -27,7 +27,7 @@ from recipes.service.worker_record import WorkerRecord
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release_on_etcd]
 
 SECONDS_MAX = 60
 _numbers = count(1)
@@ -157,7 +157,6 @@ async def test_cron_job_runs_under_an_older_role_that_may_not_write_worker_recor
         assert len(times) >= 2
 
 
-@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_cron_jobs_run_with_one_warning_if_their_role_may_not_record_schedule_changes(
     guarded: NodeProcess, caplog: pytest.LogCaptureFixture

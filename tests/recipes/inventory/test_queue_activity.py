@@ -19,7 +19,7 @@ from tests.recipes.ctl.test_admin import Kvctl, kvctl  # noqa: F401
 from tests.recipes.inventory.test_metrics import HOUR, Exported, exported, exporting  # noqa: F401
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
 
 
 @pytest.fixture(autouse=True)
@@ -92,7 +92,6 @@ async def test_queue_is_not_reported_as_having_no_worker_while_its_consumer_is_b
     assert [state.no_worker for state in states_in(exported.survey.catalog, before_release + 1).values()] == [None]
 
 
-@pytest.mark.slow
 async def test_queue_whose_service_runs_another_task_waits_for_the_process_limit_and_not_for_a_worker(
     namespace: str,
     kv: Client,

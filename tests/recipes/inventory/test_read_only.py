@@ -7,6 +7,8 @@ import pytest
 
 import recipes.inventory
 
+pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+
 WRITE_OPERATIONS = {"Put", "Delete", "PutRequest", "DeleteRangeRequest", "Session", "SharedLease", "commit_once"}
 CLIENT_WRITES = {"put", "delete", "delete_range", "grant_lease", "revoke_lease", "compact", "session"}
 RECIPE_WRITES = {"publish", "publish_many", "put_many", "trim", "seek", "revive", "retry_dead_letters", "acquire"}

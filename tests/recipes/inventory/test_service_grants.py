@@ -23,7 +23,7 @@ from tests.recipes.inventory.test_commands import kvctl
 from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release_on_etcd]
 
 MODULE = app.__name__
 NO_CLUSTER = f"127.0.0.1:{refusing_port()}"
@@ -108,7 +108,6 @@ def denials(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_two_services_run_with_granted_roles_and_cannot_read_each_others_keys(
     cluster: GuardedCluster,  # noqa: F811

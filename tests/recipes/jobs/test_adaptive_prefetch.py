@@ -30,7 +30,7 @@ from tests.recipes.jobs.test_queue_load import fill, working
 from tests.recipes.jobs.test_queue_prefetch import HEADERS, attempts, claimed
 from tests.support.waiting import eventually, until
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 ITEMS = 300
@@ -326,7 +326,6 @@ with Client(sys.argv[1], namespace=sys.argv[2], timeout=60) as kv:
 """
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @HEADERS
 async def test_an_item_that_crashes_its_worker_is_dead_lettered_and_its_neighbours_are_not(

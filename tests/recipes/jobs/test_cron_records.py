@@ -26,7 +26,7 @@ from tests.support.waiting import eventually, until
 
 __all__ = ["clock", "kvctl", "machines"]
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 NIGHTLY = "0 3 * * *"

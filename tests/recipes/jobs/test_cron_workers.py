@@ -28,7 +28,7 @@ from tests.support.waiting import eventually
 
 __all__ = ["clock"]
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 WORKERS = "fires.workers/report/"

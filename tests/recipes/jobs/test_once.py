@@ -119,6 +119,7 @@ async def test_run_once_block_writes_its_completion_record_once_despite_a_lost_r
         assert await once.is_done()
 
 
+@pytest.mark.slow
 async def test_run_once_block_runs_again_after_its_completion_record_expires(kv: Client) -> None:
     async with Once(kv, NAME, keep=1) as once:
         assert once.mine

@@ -733,6 +733,7 @@ async def test_queue_matches_the_reference_model_under_random_operations(kv: Cli
         assert {item.id for item in await queue.dead_letters()} == model.dead
 
 
+@pytest.mark.guarantee
 async def test_each_queue_item_is_finished_once_and_never_claimed_concurrently(kv: Client, connect: Connect) -> None:
     rng = random.Random(11)
     working: dict[str, Job] = {}

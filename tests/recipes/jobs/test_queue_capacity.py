@@ -14,7 +14,7 @@ from tests.recipes.unreliable import lose_response
 
 __all__ = ["meter"]
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 

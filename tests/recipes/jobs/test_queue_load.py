@@ -27,7 +27,7 @@ from recipes.jobs.queue.watcher import QueueWatcher
 from tests.recipes.conftest import Connect
 from tests.support.etcd import GenuineEtcd
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 

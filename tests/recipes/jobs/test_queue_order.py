@@ -15,7 +15,7 @@ from tests.support.waiting import eventually
 
 __all__ = ["clock", "meter"]
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.guarantee, pytest.mark.asyncio]
 
 SECONDS = 60
 

@@ -24,7 +24,7 @@ from tests.support.waiting import eventually
 
 __all__ = ["meter"]
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 HEADERS = pytest.mark.parametrize("headers", [None, {"trace": "1"}], ids=["plain", "headers"])
@@ -278,6 +278,7 @@ async def test_prefetching_worker_handles_each_item_once_despite_a_lost_claim_re
     assert not await kv.range("", prefix=True)
 
 
+@pytest.mark.guarantee
 async def test_competing_prefetching_workers_handle_each_item_once(kv: Client) -> None:
     ids = await fill(Queue(kv, "mail"), 600)
     async with working([Queue(kv, "mail") for _ in range(5)], prefetch=16) as following:

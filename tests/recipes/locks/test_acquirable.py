@@ -167,6 +167,7 @@ async def test_reacquiring_a_lock_inside_wait_for_raises_instead_of_deadlocking(
     assert await lock.release()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["early", "late"])
 @pytest.mark.parametrize("contended", [False, True], ids=["free", "contended"])
 @pytest.mark.parametrize("shared", [False, True], ids=["own-session", "shared-session"])
@@ -207,6 +208,7 @@ async def test_cancelled_lock_acquire_leaves_no_key_or_lease(
         await session.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", ["early", "late"])
 @pytest.mark.parametrize("shared", [False, True], ids=["own-session", "shared-session"])
 async def test_cancelled_lock_release_leaves_no_key_or_lease(
@@ -268,6 +270,7 @@ class Interloper:
         return acted
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("contended", [False, True], ids=["free", "contended"])
 async def test_session_expiry_at_any_acquire_request_invalidates_the_lock_guard(

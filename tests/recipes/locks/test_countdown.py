@@ -21,7 +21,7 @@ from tests.recipes.conftest import Connect, not_through_proxy
 from tests.recipes.exclusion_checker import MAKERS
 from tests.recipes.lock_costs import Costs
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.guarantee, pytest.mark.asyncio]
 
 SECONDS = 30
 counts_requests = not_through_proxy("needs a read for each watch")

@@ -215,6 +215,7 @@ async def test_cancelled_election_campaign_leaves_no_key_or_lease(kv: Client, mo
     assert await at_every_await(make, check, moment=moment, unless_done=resign) >= 2
 
 
+@pytest.mark.slow
 @needs_signals
 async def test_election_interoperates_with_etcdctl_elect(
     kv: Client, endpoint: str, namespace: str, etcdctl: str

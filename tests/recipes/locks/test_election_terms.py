@@ -21,7 +21,7 @@ from tests.recipes.locks.harness import TTL, Harness, delivered, denied, raising
 from tests.support.clock import Clock
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
 
 
 class Terms:

@@ -11,6 +11,8 @@ from recipes.locks import leased_range
 from recipes.locks.leased_range import LeaseSearch, _split, leased_keys
 from tests.recipes.locks.harness import Harness, after
 
+pytestmark = pytest.mark.release_on_etcd
+
 
 def test_split_covers_a_range_with_adjacent_parts_and_always_makes_progress() -> None:
     bounds = [b"a", *(b"a" + bytes(tail) for size in (1, 2) for tail in product([0, 1, 16, 17, 255], repeat=size))]

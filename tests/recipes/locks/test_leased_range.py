@@ -25,7 +25,7 @@ from recipes.locks.leased_range import leased_keys
 from tests.recipes.exclusion_checker import MAKERS
 from tests.recipes.lock_costs import Costs
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 30
 TTL = 600

@@ -356,6 +356,7 @@ async def test_lock_guard_is_valid_in_a_txn_of_another_namespace(kv: Client) -> 
 # interop
 
 
+@pytest.mark.slow
 @needs_signals
 async def test_lock_and_etcdctl_lock_wait_for_each_other(
     kv: Client, endpoint: str, namespace: str, etcdctl: str

@@ -15,7 +15,7 @@ from tests.campaigns.faults.checker import HistoryError
 from tests.recipes import interleavings, paused
 from tests.recipes.exclusion_checker import in_turn
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+pytestmark = [pytest.mark.guarantee, pytest.mark.asyncio, pytest.mark.processes]
 
 
 @pytest.mark.parametrize("seed", [1, 2])

@@ -14,6 +14,8 @@ from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import RetentionPolicy
 from recipes.sync.bridge import run
 
+pytestmark = pytest.mark.slow
+
 HOUR = timedelta(hours=1)
 TOLERANCE = timedelta(minutes=5)
 

@@ -16,6 +16,8 @@ from recipes.sync import Election
 from tests.recipes.outbox.manual_clock import ManualClock
 from tests.support.telemetry import reset_providers
 
+pytestmark = pytest.mark.slow
+
 NOT_RELAYED = ["outbox_not_relayed"]
 
 

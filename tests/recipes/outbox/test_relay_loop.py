@@ -17,7 +17,7 @@ from tests.recipes.outbox.manual_clock import ManualClock
 from tests.recipes.outbox.shop import rejecting_batches
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("no_checks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_checks")]
 
 POLL = ("timeout", POLL_SECONDS_MIN)
 FIRST_BACKOFF = ("sleep", 1)

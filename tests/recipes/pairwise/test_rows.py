@@ -16,6 +16,8 @@ from tests.recipes.pairwise.oracle import UnexpectedLogError
 from tests.recipes.pairwise.rules import refusal_of
 from tests.recipes.pairwise.scenario import ROOT, run_row
 
+pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+
 
 @pytest.mark.asyncio
 @accepted_rows(lambda row: row["ending"] != "crash" and row["inbox"] != "django")
@@ -23,7 +25,6 @@ async def test_row_has_documented_outcome(row, endpoint, namespace, tmp_path):
     await run_row(row, endpoint, namespace, tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.asyncio
 @accepted_rows(lambda row: row["ending"] == "crash" and row["inbox"] != "django")
@@ -31,7 +32,6 @@ async def test_row_has_documented_outcome_after_crash(row, node, namespace, tmp_
     await run_row(row, node.endpoint, namespace, tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_django_rows_have_documented_outcome(node):
     tests = Path(__file__).with_name("django_rows.py")

@@ -24,7 +24,7 @@ from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
 from tests.recipes.leases import in_use
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 30
 

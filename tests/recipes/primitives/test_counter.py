@@ -15,7 +15,7 @@ from tests.recipes.conftest import Connect
 from tests.recipes.lock_costs import Costs
 from tests.support.platforms import needs_fork
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 30
 

@@ -24,6 +24,8 @@ from tests.recipes.timeouts import short_timeout
 from tests.support.platforms import needs_fork
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 30
 LIMIT = 100.0
 
@@ -168,7 +170,6 @@ async def test_rate_limiter_times_out_when_exhausted_and_raises_when_closed(kv: 
 
 
 @pytest.mark.asyncio
-@pytest.mark.slow
 async def test_rate_limiter_keeps_allowing_calls_at_its_last_rate_during_a_cluster_outage() -> None:
     with EmbeddedNode() as node:
         async with Client(node.endpoint, timeout=SECONDS) as kv:

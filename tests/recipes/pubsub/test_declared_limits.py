@@ -20,7 +20,7 @@ from tests.recipes.lock_costs import Costs
 from tests.recipes.pubsub.groups import causes
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 KEYS = TopicKeys("orders")
 

@@ -177,6 +177,7 @@ async def test_retried_dead_letters_go_only_to_their_group(kv: Client, connect: 
     assert not await kv.range("topics.revived/", prefix=True)
 
 
+@pytest.mark.slow
 async def test_retried_dead_letters_are_delivered_when_a_group_member_joins(kv: Client) -> None:
     topic = Topic(kv, "orders")
     for number in range(REVIVED_MAX + 50):
@@ -248,6 +249,7 @@ async def test_unacked_message_blocks_only_later_messages_with_its_key(kv: Clien
         assert await take(consumer, 1) == ["a1"]
 
 
+@pytest.mark.slow
 @not_through_proxy("numbers watches itself, which the last release did not know")
 async def test_consumer_group_loses_nothing_with_members_of_the_previous_release(
     kv: Client, endpoint: str, namespace: str, released_code: Path

@@ -22,7 +22,7 @@ from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess, ServerProcess
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.guarantee, pytest.mark.asyncio]
 
 SECONDS = 60
 

@@ -20,7 +20,7 @@ from tests.recipes.conftest import Connect
 from tests.recipes.unreliable import Deliver, lose_response
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 TTL = 600
@@ -152,7 +152,6 @@ async def test_every_subscription_recovers_from_a_lost_session(kv: Client) -> No
         await eventually(lambda: len(handled) == 2)
 
 
-@pytest.mark.slow
 async def test_revoking_one_subscriptions_permission_leaves_other_subscriptions_their_shards() -> None:
     denied = "partitions/orders@billing/"
     with EmbeddedNode() as node:

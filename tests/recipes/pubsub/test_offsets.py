@@ -169,6 +169,7 @@ def test_consumer_offset_record_round_trips_pending_offsets_with_huge_gaps(progr
     assert ShardProgress.decode(progress.encode()) == progress
 
 
+@pytest.mark.slow
 def test_previous_release_skips_no_pending_message_in_an_offset_record_with_huge_gaps() -> None:
     program = (
         "import json, sys\n"
@@ -296,6 +297,7 @@ def test_requeued_poison_message_is_dead_lettered_again() -> None:
     assert handled.keys() == set(range(5, 50))
 
 
+@pytest.mark.guarantee
 @pytest.mark.parametrize("seed", range(60))
 def test_consumer_shard_loses_no_message_and_keeps_per_key_order_under_member_churn(seed: int) -> None:
     rng = random.Random(seed)

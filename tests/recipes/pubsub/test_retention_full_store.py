@@ -11,7 +11,7 @@ from recipes import Client, ClientError, Message, Resync, Topic
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes]
 
 SECONDS = 60
 ARGS = ["--unsafe-no-fsync", "--quota-backend-bytes", str(4 * 1024 * 1024)]

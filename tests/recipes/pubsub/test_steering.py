@@ -22,7 +22,7 @@ from recipes.pubsub.consumer_group.layout import read_layout
 from tests.recipes.pubsub.groups import KEYS, causes, publish, service, take
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 @pytest.fixture(autouse=True)

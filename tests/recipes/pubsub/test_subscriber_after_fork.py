@@ -10,7 +10,7 @@ import pytest
 from recipes import Client
 from tests.support.platforms import needs_fork
 
-pytestmark = [pytest.mark.processes, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.asyncio]
 
 PROGRAM = """
 import asyncio, os, sys

@@ -19,6 +19,8 @@ from tests.support.platforms import needs_fork
 from tests.support.processes import refusing_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Limits:

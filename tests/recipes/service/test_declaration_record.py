@@ -20,6 +20,8 @@ from recipes.service.handlers.workload import Workload
 from recipes.service.startup_report import report_start
 from recipes.service.worker_record import describe_handlers
 
+pytestmark = pytest.mark.slow
+
 KINDS = {
     "task": lambda svc: svc.task(name="a"),
     "subscribe": lambda svc: svc.subscribe("events"),

@@ -17,6 +17,8 @@ from recipes.service import _ignored_variables as variables
 from tests.recipes.discovery.both_apis import both_apis, entered
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def create(node, namespace, monkeypatch, caplog):

@@ -14,6 +14,8 @@ import recipes
 import recipes.sync
 from tests.support.platforms import needs_signals
 
+pytestmark = pytest.mark.slow
+
 ONE_LOCK = """
 import json, sys
 before = set(sys.modules)
@@ -135,7 +137,6 @@ def test_calls_that_need_no_declaration_import_nothing_in_a_signal_handler(node,
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("package", ["recipes", "recipes.sync"])
 def test_shutdown_imports_nothing_while_every_kind_of_handler_is_running(node, namespace, package):

@@ -19,7 +19,7 @@ from recipes.integrations.grpc import AsyncChannel
 from tests.recipes.discovery.both_apis import both_apis, entered, result
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 @pytest.fixture

@@ -11,6 +11,8 @@ import pytest
 from recipes import Fire, Job, Put, Service, sync
 from recipes.testing.plugin import kv_env, kv_service
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["kv_env", "kv_service"]
 
 

@@ -7,6 +7,8 @@ import pytest
 from recipes import sync
 from recipes.testing.plugin import kv_env, kv_service
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["kv_env", "kv_service"]
 
 

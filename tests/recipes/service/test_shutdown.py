@@ -18,6 +18,8 @@ from recipes.service.process.stop_signals import Interception
 from tests.support.platforms import needs_fork, needs_signals
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 PRELUDE = """
 import asyncio, multiprocessing, os, signal, sys, threading, time
 from concurrent.futures import ThreadPoolExecutor
@@ -96,7 +98,6 @@ GEVENT = "from gevent import monkey; monkey.patch_all()"
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("body", "package", "first"),
@@ -112,7 +113,6 @@ def test_unhandled_sigterm_kills_the_process_only_after_running_tasks_finish(lau
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("handler", "body", "package"),
@@ -131,7 +131,6 @@ def test_raising_sigterm_handler_ends_the_program_after_running_tasks_finish(lau
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("body", "package"), [("svc.serve()", "recipes.sync"), ("asyncio.run(svc.serve())", "recipes")]
@@ -154,7 +153,6 @@ CHAINING = """
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 def test_program_that_chains_sigterm_to_the_service_completes_its_own_shutdown(launch):
     program = launch(f"""{CHAINING}
@@ -172,7 +170,6 @@ def test_program_that_chains_sigterm_to_the_service_completes_its_own_shutdown(l
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 def test_program_that_chains_sigterm_but_never_stops_is_killed_after_its_tasks(launch):
     program = launch(f"""
@@ -202,7 +199,6 @@ def test_async_service_can_restart_after_its_event_loop_ends_without_stop(launch
 
 
 @needs_fork
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("kind", ["def", "async def"])
 def test_child_forked_in_a_task_handler_exits_when_it_leaves_the_handler(launch, kind):
@@ -254,7 +250,6 @@ def test_sigterm_ends_a_blocking_serve_after_running_tasks_finish(launch):
 
 
 @needs_fork
-@pytest.mark.slow
 @pytest.mark.processes
 def test_handlers_finish_at_the_exit_of_a_multiprocessing_child(launch):
     program = launch("""
@@ -270,7 +265,6 @@ def test_handlers_finish_at_the_exit_of_a_multiprocessing_child(launch):
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 def test_one_sigterm_ends_serve_in_all_services_after_running_tasks_finish(launch):
     body = """
@@ -289,7 +283,6 @@ def test_one_sigterm_ends_serve_in_all_services_after_running_tasks_finish(launc
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     ("body", "number", "status"),
@@ -308,7 +301,6 @@ def test_second_stop_signal_ends_the_shutdown_wait_for_a_stuck_thread(launch, bo
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(
     "setup",
@@ -332,7 +324,6 @@ def test_service_shutdown_ignores_a_duplicate_sigterm(launch, setup):
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
 def test_event_loop_signal_handler_gets_sigterm_only_after_the_drain_delay(launch, runner):
@@ -366,7 +357,6 @@ def test_event_loop_signal_handler_gets_sigterm_only_after_the_drain_delay(launc
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
 def test_service_intercepts_sigterm_again_after_the_loop_resets_its_wakeup_fd(launch, runner):
@@ -393,7 +383,6 @@ def test_service_intercepts_sigterm_again_after_the_loop_resets_its_wakeup_fd(la
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("runner", ["asyncio", "uvloop"])
 def test_event_loop_signal_handler_added_after_service_start_gets_sigterm(launch, runner):
@@ -414,7 +403,6 @@ def test_event_loop_signal_handler_added_after_service_start_gets_sigterm(launch
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 def test_interpreter_exit_does_not_hang_on_an_abandoned_handlers_thread_pool(launch):
     program = launch("""
@@ -433,7 +421,6 @@ def test_interpreter_exit_does_not_hang_on_an_abandoned_handlers_thread_pool(lau
 
 
 @needs_fork
-@pytest.mark.slow
 @pytest.mark.processes
 def test_child_forked_in_a_task_handler_can_be_terminated_immediately(launch):
     program = launch("""
@@ -457,7 +444,6 @@ def test_child_forked_in_a_task_handler_can_be_terminated_immediately(launch):
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 def test_service_keeps_a_native_gevent_sigterm_handler_working(launch):
     pytest.importorskip("gevent")
@@ -507,7 +493,6 @@ def test_a_ctrl_c_that_the_application_handles_starts_no_shutdown(svc):
 
 
 @needs_signals
-@pytest.mark.slow
 @pytest.mark.processes
 def test_second_ctrl_c_interrupts_a_service_stop_called_by_the_application(launch):
     program = launch("""

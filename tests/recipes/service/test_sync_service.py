@@ -14,6 +14,8 @@ import pytest
 from recipes.sync import Client, HeldLock, Job, Leadership, Lock, Put, Queue, Registry, Service
 from tests.support.platforms import needs_fork, needs_signals
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Order:

@@ -28,6 +28,8 @@ from tests.recipes.jobs.test_cron import Clock
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["kv_env", "kv_service"]
 
 LEAP_DAY = "0 3 29 2 *"
@@ -360,7 +362,6 @@ svc.serve()
 """
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.asyncio
 async def test_two_schedulers_enqueue_each_tick_once_despite_a_schedule_edit_and_a_killed_process(

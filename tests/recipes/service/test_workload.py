@@ -14,6 +14,8 @@ import pytest
 from recipes import Client, Queue, Service, sync
 from tests.support.waiting import eventually, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def make(kv, endpoint, namespace, monkeypatch):
@@ -236,7 +238,6 @@ def serve_command(endpoint: str, *flags: str) -> list[str]:
     return [*command, f"--endpoints={endpoint}", "--command-timeout=60s", "--dial-timeout=60s", *flags]
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform == "win32", reason="SIGTERM cannot be handled")
 def test_two_kvctl_serve_processes_each_run_only_their_own_pool(endpoint, namespace, tmp_path, monkeypatch):
@@ -271,7 +272,6 @@ def test_two_kvctl_serve_processes_each_run_only_their_own_pool(endpoint, namesp
         until(lambda: not observer.workers())
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize(("flag", "message"), [("--pools=improts", "did you mean 'imports'?"), ("--pools=", "empty")])
 def test_cli_serve_rejects_a_misspelled_or_empty_worker_pool_name(node, tmp_path, flag, message):

@@ -22,6 +22,8 @@ from recipes.sync.callbacks import THREADS_MAX
 from tests.support.platforms import needs_signals
 from tests.support.processes import NodeProcess
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 60
 
 

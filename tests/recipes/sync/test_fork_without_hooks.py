@@ -11,6 +11,8 @@ import pytest
 from recipes.sync import Client
 from tests.support.platforms import needs_fork
 
+pytestmark = pytest.mark.slow
+
 SCRIPT = """
 import asyncio, ctypes, os, signal, sys, threading, types
 import recipes

@@ -12,7 +12,7 @@ from recipes.sync import Client, Lock
 from recipes.testing import EmbeddedNode
 from tests.support.platforms import needs_fork
 
-pytestmark = [pytest.mark.processes, needs_fork]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, needs_fork]
 
 
 @pytest.mark.parametrize("patch", ["first", "last"])
@@ -106,7 +106,6 @@ handler()
 """
 
 
-@pytest.mark.slow
 def test_lookups_listeners_and_handlers_work_after_a_late_gevent_patch(node: EmbeddedNode, namespace: str) -> None:
     pytest.importorskip("gevent")
     program = [sys.executable, "-c", USED_BEFORE_AND_AFTER_PATCHING, node.endpoint, namespace]
@@ -121,7 +120,6 @@ def run_scenario(node: EmbeddedNode, namespace: str, scenario: str, *unpatched: 
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("unpatched", ["thread", "thread select", "socket", "select", "time", "queue", "all"])
 def test_locks_handlers_and_forks_work_with_partial_gevent_patches(
     node: EmbeddedNode, namespace: str, unpatched: str
@@ -137,7 +135,6 @@ def test_signal_handler_in_the_gevent_hub_stops_a_queue_and_a_service(node: Embe
     run_scenario(node, namespace, "stop_in_hub")
 
 
-@pytest.mark.slow
 def test_call_that_would_deadlock_the_gevent_hub_raises_and_names_the_fix(node: EmbeddedNode, namespace: str) -> None:
     run_scenario(node, namespace, "deadlock_in_hub")
 

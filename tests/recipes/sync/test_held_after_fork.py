@@ -10,7 +10,7 @@ import pytest
 from recipes.sync import Client
 from tests.support.platforms import needs_fork
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.guarantee, pytest.mark.processes]
 
 SCRIPT = """
 import os, sys

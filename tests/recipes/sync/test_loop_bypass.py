@@ -28,7 +28,7 @@ from tests.recipes.leases import revoke_all
 from tests.recipes.sync.interrupt_points import Interrupt, each_point, ignores_unstarted_coroutines
 from tests.support.platforms import needs_signals
 
-pytestmark = needs_signals  # as a stand-in for poll and fork
+pytestmark = [pytest.mark.slow, needs_signals]  # as a stand-in for poll and fork
 
 SECONDS = 30
 PATIENT = 10.0
@@ -283,7 +283,6 @@ def test_blocking_write_waits_for_the_same_threads_interrupted_write(
     assert [item.text for item in client.range("ordered")] == ["last"]
 
 
-@pytest.mark.slow
 @ignores_unstarted_coroutines
 def test_interrupt_anywhere_in_a_blocking_write_preserves_write_order(node: EmbeddedNode, namespace: str) -> None:
     with Client(node.endpoint, namespace=namespace, timeout=SECONDS) as kv:
@@ -297,7 +296,6 @@ def test_interrupt_anywhere_in_a_blocking_write_preserves_write_order(node: Embe
             assert [item.text for item in kv.range("ordered")] == ["last"], point
 
 
-@pytest.mark.slow
 def test_signal_handler_can_put_and_lock_at_any_point_of_a_blocking_call(node: EmbeddedNode, namespace: str) -> None:
     def handle() -> None:
         with Lock(kv, "other", ttl=60):
@@ -372,7 +370,6 @@ def test_threads_that_enqueue_concurrently_each_keep_their_order(endpoint: str, 
         assert [number for number in numbers if number % 4 == first] == list(range(first, 60, 4))
 
 
-@pytest.mark.slow
 @ignores_unstarted_coroutines
 @pytest.mark.parametrize("prefix", ["queues/ship/ready/", "topics/events/"])
 def test_interrupted_enqueue_or_publish_is_stored_at_most_once_and_before_the_next(

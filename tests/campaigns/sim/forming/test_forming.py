@@ -9,6 +9,8 @@ import pytest
 from tests.campaigns.sim.forming.mutants import BUGS, Bug
 from tests.campaigns.sim.forming.simulation import Simulation
 
+pytestmark = pytest.mark.slow
+
 EVENTS = {
     *("promise void", "wipe right after a step", "relist", "wrong URL", "message repeated", "cut", "snapshot"),
     *("replace by namesake", "replace by spare", "came back after its removal", "name refused", "grow", "shrink"),

@@ -109,6 +109,7 @@ async def call(function, *args):
         await asyncio.to_thread(result(lambda: None))
 
 
+@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.parametrize("service", [Service, sync.Service], ids=["async", "blocking"])
 @pytest.mark.parametrize("kind", OUTCOMES)
