@@ -7,7 +7,7 @@ So each acquisition by an asyncio task is recorded here, whether it is blocking 
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Any, cast
 from weakref import WeakKeyDictionary, ref
 
 from recipes._base.loggers import get_logger
@@ -15,12 +15,13 @@ from recipes.client.event_loops.background import on_background_thread
 from recipes.client.event_loops.write_order import blocking_call
 from recipes.errors import AcquireTimeoutError
 from recipes.locks.contender import Contender
+from recipes.locks.fencing import Held
 
 logger = get_logger("recipes.locks")
 
 _REMEDY = "use `async with` and the classes of recipes instead of recipes.sync, or move the code to a thread"
 
-_tasks: WeakKeyDictionary[Contender, ref[asyncio.Task[Any]]] = WeakKeyDictionary()
+_tasks: WeakKeyDictionary[Contender, ref[asyncio.Future[Any]]] = WeakKeyDictionary()
 """The task of the application for which each contender has joined its queue. It may have left since."""
 
 _has_warned = False
@@ -39,7 +40,12 @@ def record_contender(contender: Contender) -> None:
         _tasks[contender] = ref(task)
 
 
-def task_of(contender: Contender) -> ref[asyncio.Task[Any]] | None:
+def record_future(held: Held, future: asyncio.Future[Any]) -> None:
+    """Record that a lock is held until a future is done, which needs the future's loop just as a task does."""
+    _tasks[cast(Contender, held._contender)] = ref(future)
+
+
+def task_of(contender: Contender) -> ref[asyncio.Future[Any]] | None:
     """Return the application's task for which a contender has joined its queue, if there is one."""
     return _tasks.get(contender)
 

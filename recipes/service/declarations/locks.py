@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -18,7 +17,13 @@ from recipes.errors import AcquireTimeoutError, is_outage
 from recipes.service.declarations._lock_cancellation import run_shielded
 from recipes.service.declarations.service_lock import LockSpec
 from recipes.service.handlers._dual_view import ContextAdapter, settle
-from recipes.service.handlers.deferred_code import check_has_run
+from recipes.service.handlers.deferred_code import (
+    check_has_run,
+    hides_coroutine,
+    hides_generator,
+    is_pending,
+    runs_hidden_code,
+)
 from recipes.service.handlers.handler_signature import C, F, HandlerSignature, P, R
 from recipes.service.handlers.lock_name import LockNameTemplate
 from recipes.service.handlers.nested_locks import LOCKED
@@ -32,6 +37,7 @@ logger = for_recipe(get_logger(__name__), "locks")
 T = TypeVar("T", bound="Task[Any, Any, Any]")
 
 _LOCK_INSIDE = "remove @locked, and write `with svc.lock(...)` or `async with` inside it"
+_LOCK_FIRST = "change the order of the decorators, so that @svc.locked is directly above the async def"
 
 
 class LockedDecorator(Protocol):
@@ -115,6 +121,15 @@ def _is_task(function: object) -> bool:
     return isinstance(function, Task)
 
 
+def _hidden_kind_error(label: str, function: object) -> str | None:
+    """Return why a wrapped function cannot wait for its lock on the service's loop, if its wrapper is the cause."""
+    if hides_coroutine(function):
+        return f"{label}: a plain wrapper hides its async def, so the lock would block the event loop; {_LOCK_FIRST}"
+    if hides_generator(function):
+        return f"{label}: a decorator hides its generator, so the lock would block the event loop; {_LOCK_INSIDE}"
+    return None
+
+
 class _LockedFunction:
     """Calls one function under its lock."""
 
@@ -137,7 +152,14 @@ class _LockedFunction:
         self._context_adapter = ContextAdapter(signature)
         # This object cannot identify the declaration, because Django's method_decorator creates one for each call.
         declaration = f"{getattr(function, '__module__', '')} {function_name(function)} {spec.name}"
-        self._spec = replace(spec, label=signature.label, is_function=True, declaration=declaration, template=spec.name)
+        self._spec = replace(
+            spec,
+            label=signature.label,
+            is_function=True,
+            declaration=declaration,
+            template=spec.name,
+            hidden_kind_error=_hidden_kind_error(signature.label, function),
+        )
         self._lock_type = lock_type
         self._has_warned = False
 
@@ -149,6 +171,9 @@ class _LockedFunction:
             try:
                 with lock as held:
                     result = body(held)
+                    if is_pending(result) and runs_hidden_code(result, self._function, is_async=False):
+                        lock.hold_until(result)
+                        return result
             except AcquireTimeoutError as error:
                 if self._is_skipped(body, error):
                     return None
@@ -160,10 +185,9 @@ class _LockedFunction:
             try:
                 async with lock as held:
                     if self._spec.shields:
-                        work = run_shielded(partial(body, held), held, self._spec.runtime, self._spec.label)
-                    else:
-                        work = body(held)
-                    return self._checked(await work)
+                        work = partial(self._run_to_end, body, held)
+                        return await run_shielded(work, held, self._spec.runtime, self._spec.label)
+                    return await self._run_to_end(body, held)
             except AcquireTimeoutError as error:
                 if self._is_skipped(body, error):
                     return None
@@ -208,6 +232,13 @@ class _LockedFunction:
 
         return self._lock_type(replace(self._spec, name=self._template.fill(given.arguments))), _Body(run)
 
+    async def _run_to_end(self, body: _Body, held: object) -> object:
+        """Await an async function, and also the future in which its wrapper has only started it."""
+        result = await body(held)
+        if is_pending(result) and runs_hidden_code(result, self._function, is_async=True):
+            await asyncio.wait({asyncio.wrap_future(result)})
+        return self._checked(result)
+
     def _is_skipped(self, body: _Body, error: AcquireTimeoutError) -> bool:
         """Return whether the lock was taken. The function itself may time out on another lock."""
         return self._spec.skips and not is_outage(error) and not body.has_begun
@@ -217,10 +248,10 @@ class _LockedFunction:
         label = self._signature.label
         if inspect.iscoroutine(result) and not self._signature.is_async:
             result.close()
-            raise TypeError(f"{label}: its coroutine would run unlocked; wrap it with an async def")
+            remedy = _LOCK_FIRST if hides_coroutine(self._function) else "wrap it with an async def"
+            raise TypeError(f"{label}: its coroutine would run unlocked; {remedy}")
         check_has_run(label, self._function, result, _LOCK_INSIDE)
-        is_pending = isinstance(result, asyncio.Future | concurrent.futures.Future) and not result.done()
-        kind = "future" if is_pending else deferred_kind(result)
+        kind = "future" if is_pending(result) else deferred_kind(result)
         if kind is not None and not self._has_warned:
             self._has_warned = True
             logger.warning("%s returned a %s, whose code runs without the lock; use svc.lock in that code", label, kind)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from types import TracebackType
@@ -11,13 +12,17 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 from kvserver.errors import Code
 from recipes._base.arguments import whole_number
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.blocking_block import entering, leave
+from recipes._core.blocking_call import start_task
 from recipes._core.owner import current_caller, is_running
 from recipes._core.stop_signal import unless_stopped
 from recipes._core.with_statement import watched
 from recipes.client.event_loops.background import background_loop
+from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.event_loops.loop_bypass import running_loop
-from recipes.errors import ClientError
+from recipes.errors import ClientError, SessionLostError
+from recipes.locks._blocked_loop import record_future
 from recipes.locks.acquirable import Acquirable
 from recipes.locks.declared_semaphore import DeclaredSemaphore
 from recipes.locks.fencing import Held
@@ -25,10 +30,13 @@ from recipes.locks.lock import Lock
 from recipes.service._lock_grant import advise_for_template
 from recipes.service.declarations._lock_cancellation import warn_of_release
 from recipes.service.handlers._dual_view import DualView
+from recipes.service.handlers.deferred_code import AnyFuture
 from recipes.service.handlers.lock_name import fill_template, has_memory_address, warn_if_unfilled
 from recipes.service.handlers.nested_locks import LockedCall
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.runtime import Runtime
+
+logger = for_recipe(get_logger(__name__), "locks")
 
 RECORDED_USES_MAX = 1024
 """Bounds the lock names kept for ``grant-service``, which needs only those that are known at import."""
@@ -50,6 +58,7 @@ class LockSpec:
     is_function: bool = False
     declaration: str | None = None  # Identifies the locked function, or the block's template if it has one.
     template: str | None = None  # The name before its placeholders were filled.
+    hidden_kind_error: str | None = None  # Replaces WOULD_BLOCK if a wrapper only makes the function look plain.
 
     def create(self) -> Acquirable[Any]:
         """Return the recipe, which validates the arguments."""
@@ -102,6 +111,7 @@ class LockEntry:
             skips=spec.skips,
         )
         self.outer_held: Any = self.call.reenter()
+        self.held: Held | None = None  # The recipe's own handle, if this entry has acquired the lock.
         self._lock = lock
         self._spec = spec
         self._entered = entered
@@ -120,6 +130,7 @@ class LockEntry:
                 if error.code == Code.PERMISSION_DENIED and self._spec.template is not None:
                     advise_for_template(error, self._spec.template, self._spec.runtime.client.namespace)
                 raise
+            self.held = held
         self._entered.append(self)
         self.call.sharers.append(self)
         return held
@@ -135,6 +146,32 @@ class LockEntry:
                 self.outer_held.check()
         elif not any(sharer.take_over(self._lock) for sharer in self.call.sharers):
             await self._lock.__aexit__(kind, error, traceback)
+
+    def outlast(self, block: LockEntry, future: AnyFuture) -> None:
+        """Share an open block's acquisition until a future is done. Call this in that block, instead of entering."""
+        first: LockEntry = block.call.sharers[0]
+        loop = first._loop
+        assert loop is not None, "the block has been entered"
+        self._loop = loop
+        self.outer_held = block.call.held
+        self.call.sharers = block.call.sharers
+        self._entered.append(self)
+        if isinstance(future, asyncio.Future) and first.held is not None:
+            record_future(first.held, future)
+
+        async def release() -> None:
+            try:
+                await self.__aexit__(None, None, None)
+            except SessionLostError as error:  # The future has its result already, so no caller can get this error.
+                logger.warning("%s", error)
+
+        try:
+            self.call.sharers.append(self)
+            future.add_done_callback(lambda _: post_unless_closed(loop, lambda: start_task(release())))
+        except BaseException:  # An interrupt must not leave a sharer that nothing ends.
+            with suppress(ValueError):
+                self.call.sharers.remove(self)
+            raise
 
     @property
     def is_last_holder(self) -> bool:
@@ -180,6 +217,10 @@ class BaseServiceLock:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         leave(self._callers_entry(), kind, error, traceback)
+
+    def hold_until(self, future: AnyFuture) -> None:
+        """Keep the lock of the caller's open block until a future is done."""
+        LockEntry(self._spec, self._spec.create(), []).outlast(self._callers_entry(), future)
 
     def _new_entry(self) -> LockEntry:
         try:
@@ -250,7 +291,7 @@ class ServiceLock(BaseServiceLock):
         # A plain locked function may block other loops, and may reenter on this one.
         is_on_service_loop = loop is not None and loop is self._spec.runtime.connection.service_loop
         if is_on_service_loop and entry.outer_held is None:
-            raise RuntimeError(WOULD_BLOCK)
+            raise RuntimeError(self._spec.hidden_kind_error or WOULD_BLOCK)
         return entry
 
     def _expose(self, held: object) -> object:

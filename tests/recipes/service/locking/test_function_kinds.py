@@ -9,8 +9,9 @@ from contextlib import asynccontextmanager, contextmanager
 from functools import wraps
 
 import pytest
+from tornado import gen, web
 
-from recipes import Fire, Job, Leadership, Service, sync
+from recipes import Client, Fire, Job, Leadership, Lock, Service, sync
 from tests.support.waiting import eventually, until
 
 RUNS = None
@@ -180,3 +181,93 @@ async def test_locked_plain_context_manager_in_async_code_names_the_async_form(m
         pass
     async with locked(function_of("async context manager", list, str))("7") as value:
         assert value == []
+
+
+def starting(start, function):
+    """Return a plain wrapper that only starts an async function."""
+    return wraps(function)(lambda: start(function()))
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("wrapper", ["gen.coroutine", "task", "another thread"])
+async def test_lock_is_held_until_the_future_of_a_hidden_function_is_done(make, kv: Client, wrapper):
+    loop = asyncio.get_running_loop()
+    may_finish = loop.create_future()
+
+    def generator():
+        return (yield may_finish)
+
+    async def coroutine():
+        return await may_finish
+
+    function = {
+        "gen.coroutine": gen.coroutine(generator),
+        "task": starting(asyncio.ensure_future, coroutine),
+        "another thread": starting(lambda work: asyncio.run_coroutine_threadsafe(work, loop), coroutine),
+    }[wrapper]
+    locked = make(sync.Service).locked("orders")(function)
+    if wrapper == "another thread":
+        future = asyncio.wrap_future(await asyncio.to_thread(locked))
+    else:
+        future = locked()
+        with pytest.raises(RuntimeError, match="would wait for another task of the event loop"):
+            locked()
+    assert await Lock(kv, "orders").try_acquire() is None
+    may_finish.set_result(7)
+    assert await future == 7
+    async with Lock(kv, "orders", timeout=30):
+        pass
+
+
+@pytest.mark.asyncio
+async def test_task_in_which_an_async_wrapper_starts_its_function_runs_under_the_lock(make, kv: Client):
+    async def holder():
+        await kv.get("a round trip, after which an early release would have been sent")
+        return await Lock(kv, "orders").holder()
+
+    @make().locked("orders")
+    @wraps(holder)
+    async def start():
+        return asyncio.create_task(holder())
+
+    assert await (await start()) is not None
+
+
+@pytest.mark.asyncio
+async def test_any_other_future_is_returned_with_the_lock_released(make, kv: Client):
+    future = asyncio.get_running_loop().create_future()
+
+    async def coroutine():
+        return future
+
+    @wraps(coroutine)
+    async def awaiting():
+        return await coroutine()
+
+    def plain():
+        return future
+
+    locked = make().locked("orders")
+    assert await locked(coroutine)() is await locked(awaiting)() is future
+    assert await asyncio.to_thread(locked(wraps(plain)(lambda: plain()))) is future
+    assert await Lock(kv, "orders").holder() is None
+
+
+@pytest.mark.asyncio
+async def test_async_function_behind_a_plain_wrapper_names_the_order_that_works(make):
+    class Handler:
+        current_user = "ada"
+
+    async def deposit(self):
+        return "done"
+
+    svc = make()
+    locked = svc.locked("orders")
+    async with svc:
+        with pytest.raises(RuntimeError, match="change the order of the decorators"):
+            locked(web.authenticated(deposit))(Handler())
+        with pytest.raises(TypeError, match="change the order of the decorators"):
+            await asyncio.to_thread(locked(web.authenticated(deposit)), Handler())
+        with pytest.raises(RuntimeError, match="a decorator hides its generator"):
+            locked(function_of("wrapped generator", list, str))("7")
+        assert await web.authenticated(locked(deposit))(Handler()) == "done"
