@@ -14,8 +14,7 @@ from typing import NamedTuple, TypeVar, cast
 
 from recipes.client.types import Json
 from recipes.config._field_type import FieldType
-from recipes.config.document import DocumentFormat, Path, format_of
-from recipes.config.field_names import field_at, has_field
+from recipes.config.document import DocumentFormat, Path, field_at, format_of, has_field
 from recipes.config.merging import with_field
 from recipes.config.schema import PRESETS_MARK, Schema, properties_at, without_values
 
@@ -130,7 +129,7 @@ def _overlaid(weak: Json, strong: Json, kind: FieldType) -> tuple[Json, Json]:
         return completed, strong
     kind = kind.narrowed(strong).narrowed(weak)
     # If two layers spelled one field differently, the model would choose by spelling and not by strength.
-    for field, synonyms in kind.synonyms():
+    for field, synonyms in kind.synonyms(weak, strong):
         strong = _renamed(strong, field.path_in(strong), field.path_in(weak), synonyms)
     merged = dict(weak)
     supplied: dict[str, Json] = {}
@@ -157,7 +156,7 @@ def declared_only(plain: Json, schema: Schema, *, keeps_raw_input: bool = False)
         if not isinstance(value, dict):
             return value
         kind = kind.narrowed(value)
-        for field, synonyms in kind.synonyms():
+        for field, synonyms in kind.synonyms(value):
             names = [path for path in synonyms if len(path) == 1]
             value = _renamed(value, field.path_in(value), (field.name,), names)
         # Unlike the own document, a base may use the attribute's name of an aliased field, as it could in 0.8.0.

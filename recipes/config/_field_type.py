@@ -1,24 +1,55 @@
-"""What a JSON schema says about one place in a document: its variants, and the names that they read. No I/O."""
+"""The one walker of JSON schemas: what a schema says about one place in a document. No I/O.
+
+Validation, the search for unknown fields and secrets, YAML coercion and the merging of bases all step through a schema
+with :class:`FieldType`. No other code resolves a reference or a union.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import difflib
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import NamedTuple
 
 from recipes.client.types import Json
-from recipes.config.document import Path
-from recipes.config.field_names import field_at, has_field
+from recipes.config.document import Path, field_at, has_field
 from recipes.config.rollout import decode_paths
-from recipes.config.schema import DEPTH_MAX, Schema, _list, _object, problems
-from recipes.config.secret_fields import ALIASES_MARK
+from recipes.config.string_formats import format_problem, has_type, value_problems
+
+Schema = Mapping[str, Json]
+
+DEPTH_MAX = 50
+"""Maximum nesting depth. Deeper parts of a document are not checked."""
+
+ALIASES_MARK = "x-aliases"
+"""Lists the other paths that a field has. JSON Schema names only one."""
 
 ACCEPTED_MARK = "x-accepted-paths"
 """Lists the paths at which a model looks for an aliased field, in the order in which it tries them."""
 
-RAW_INPUT_MARK = "x-raw-input"
-"""Marks a value that a function of the application sees before pydantic does. It may read undeclared names."""
+ANY_CASE_MARK = "x-any-case"
+"""Marks a model that reads the names of its fields in any case."""
+
+PARSED_MARK = "x-parsed"
+"""Marks a value that the application's code sees before pydantic does. At and below it, the schema only advises."""
+
+REQUIRED_MARK = "x-required"
+"""Lists the fields without a default, if a document need not have them because a base or the environment may."""
+
+STANDARD_FORMATS_MARK = "x-standard-formats"
+"""Marks the schema of a model without parsers of its own, which might accept a duration such as ``5m``."""
+
+
+class Finding(NamedTuple):
+    """A rule that a value breaks. It is not certain if the application's code may convert the value first."""
+
+    path: Path
+    text: str
+    is_certain: bool
+
+    def __str__(self) -> str:
+        return f"{'.'.join(self.path) or 'document'}: {self.text}"
 
 
 class Field(NamedTuple):
@@ -27,17 +58,41 @@ class Field(NamedTuple):
     name: str
     paths: tuple[Path, ...]
     rules: Json
+    ignores_case: bool = False
+
+    def spellings_in(self, *groups: Json) -> list[Path]:
+        """Return the paths of this field as these groups spell them, in the order in which the model tries them."""
+        if not self.ignores_case:
+            return list(self.paths)
+        names = [name for group in groups for name in as_object(group)]
+        stored = [(name, *path[1:]) for path in self.paths for name in names if name.lower() == path[0].lower()]
+        return list(dict.fromkeys((*stored, *self.paths)))
 
     def path_in(self, group: Json) -> Path | None:
         """Return the path from which the model reads this field, or None if the group does not set it."""
-        return next((path for path in self.paths if has_field(group, path)), None)
+        return next((path for path in self.spellings_in(group) if has_field(group, path)), None)
 
 
 @dataclass(frozen=True, eq=False)
 class _Variant:
-    """One branch of a union, or the only type of a field."""
+    """One branch of a union, or the only type of a field.
+
+    Attributes:
+        rules: Its schema.
+        via: The references and unions that lead to it, which may have marks too.
+        is_below_parser: Whether the application's code sees a value around it first.
+    """
 
     rules: Schema
+    via: tuple[Schema, ...] = ()
+    is_below_parser: bool = False
+
+    def has_mark(self, mark: str) -> bool:
+        return any(rules.get(mark) is True for rules in (*self.via, self.rules))
+
+    @property
+    def is_raw(self) -> bool:
+        return self.is_below_parser or self.has_mark(PARSED_MARK)
 
     @property
     def is_model(self) -> bool:
@@ -47,35 +102,58 @@ class _Variant:
     def is_group(self) -> bool:
         return self.rules.get("type", "object") == "object"
 
+    @property
+    def properties(self) -> dict[str, Json]:
+        return as_object(self.rules.get("properties"))
+
+    @property
+    def required(self) -> list[Json]:
+        return as_list(self.rules.get("required", self.rules.get(REQUIRED_MARK)))
+
     @cached_property
     def fields(self) -> list[Field]:
         fields = []
-        for name, rules in _object(self.rules.get("properties")).items():
-            marks = _object(rules)
+        for name, rules in self.properties.items():
+            marks = as_object(rules)
             # A schema of 0.8.0 lists only the aliases, without their order.
             paths = decode_paths(marks.get(ACCEPTED_MARK)) or ((name,), *decode_paths(marks.get(ALIASES_MARK)))
-            fields.append(Field(name, paths, rules))
+            fields.append(Field(name, paths, rules, ANY_CASE_MARK in self.rules))
         return fields
 
     @cached_property
-    def declared(self) -> dict[str, list[Json]]:
+    def _declared(self) -> dict[str, list[Json]]:
         """The schemas of each name that a field reads. The outer name of an ``AliasPath`` may hold anything."""
         declared: dict[str, list[Json]] = {}
         for field in self.fields:
             for name, *inner in field.paths:
-                declared.setdefault(name, []).append({} if inner else field.rules)
+                declared.setdefault(self._folded(name), []).append({} if inner else field.rules)
         return declared
+
+    def _folded(self, name: str) -> str:
+        return name.lower() if ANY_CASE_MARK in self.rules else name
+
+    def declares(self, name: str) -> bool:
+        return self._folded(name) in self._declared
 
     def rules_of(self, name: str) -> list[Json]:
         """Return the schemas of a field or an entry. There are none if this variant ignores or forbids the name."""
-        if name in self.declared:
-            return self.declared[name]
+        if self.declares(name):
+            return self._declared[self._folded(name)]
         others = self.rules.get("additionalProperties", not self.is_model)
-        return list(_object(self.rules.get("patternProperties")).values()) or ([] if others is False else [others])
+        return list(as_object(self.rules.get("patternProperties")).values()) or ([] if others is False else [others])
+
+    def rules_of_main_name(self, name: str) -> Json:
+        return self.properties.get(name, self.rules.get("additionalProperties"))
 
     def rules_of_item(self, index: int) -> Json:
-        fixed = _list(self.rules.get("prefixItems"))
+        fixed = as_list(self.rules.get("prefixItems"))
         return fixed[index] if index < len(fixed) else self.rules.get("items")
+
+    def members(self) -> list[Json]:
+        """Return the schemas of the items of a list, or of the entries of a mapping."""
+        members = [self.rules.get("items"), self.rules.get("additionalProperties")]
+        members += [*as_list(self.rules.get("prefixItems")), *as_object(self.rules.get("patternProperties")).values()]
+        return [one for one in members if isinstance(one, dict)]
 
 
 @dataclass(frozen=True)
@@ -83,46 +161,72 @@ class FieldType:
     """The types that a value may have.
 
     Attributes:
-        definitions: The schema's ``$defs``.
+        root: The schema of the whole document.
         variants: The branches of a union, or else the only type.
         discriminators: The names of the fields that alone choose the variant, if the union declares any.
-        is_raw: Whether a function of the application sees the value, or one around it, before pydantic does.
     """
 
-    definitions: dict[str, Json]
+    root: Schema
     variants: Sequence[_Variant] = ()
     discriminators: Sequence[Json] = ()
-    is_raw: bool = False
 
     @classmethod
     def of(cls, schema: Schema) -> FieldType:
         """Return the type of a whole document."""
-        return cls(_object(schema.get("$defs")))._inner([dict(schema)])
+        return cls(schema).inner([dict(schema)])
 
     def field(self, name: str) -> FieldType:
-        """Return the type of a field, or of a mapping's entry."""
-        return self._inner([rules for group in self._groups for rules in group.rules_of(name)])
+        """Return the type of a field under any of its names, or of a mapping's entry."""
+        return self.inner([rules for group in self._groups for rules in group.rules_of(name)])
+
+    def main_field(self, name: str) -> FieldType:
+        """Like :meth:`field`, but an alias has no type."""
+        return self.inner([group.rules_of_main_name(name) for group in self._groups])
 
     def item(self, index: int) -> FieldType:
         """Return the type of a list's item."""
         lists = [one for one in self.variants if one.rules.get("type", "array") == "array"]
-        return self._inner([one.rules_of_item(index) for one in lists])
+        return self.inner([one.rules_of_item(index) for one in lists])
+
+    def at(self, path: Path) -> FieldType:
+        """Return the type of a value inside this one."""
+        kind = self
+        for name in path:
+            is_index = name.isdecimal() and any("items" in one or "prefixItems" in one for one in kind.rules)
+            kind = kind.item(int(name)) if is_index else kind.field(name)
+        return kind
+
+    @property
+    def rules(self) -> list[Schema]:
+        """The schemas of the variants, except those that allow anything."""
+        return [one.rules for one in self.variants if one.rules]
+
+    @property
+    def is_raw(self) -> bool:
+        """Whether the application's code sees the value, or one around it, before pydantic does."""
+        return any(one.is_raw for one in self.variants)
+
+    def has_mark(self, mark: str) -> bool:
+        """Return whether any variant has a keyword with the value true."""
+        return any(one.has_mark(mark) for one in self.variants)
+
+    # names
 
     def reads(self, name: str) -> bool:
         """Return whether the schema gives a name of this group a meaning, or does not describe the group."""
         return not self._groups or any(group.rules_of(name) for group in self._groups)
 
-    def synonyms(self) -> Iterator[tuple[Field, list[Path]]]:
-        """Yield each field that has several paths, with those of them that no other field reads."""
-        fields = {field.paths: field for group in self._groups for field in group.fields}
-        for paths, field in fields.items():
-            if len(paths) > 1:
-                shared = {path for others in fields if others != paths for path in others}
-                yield field, [path for path in paths if path not in shared]
-
     def is_extra(self, name: str) -> bool:
         """Return whether this group is a model that does not declare a name."""
-        return bool(self._groups) and all(one.is_model and name not in one.declared for one in self._groups)
+        return bool(self._groups) and all(one.is_model and not one.declares(name) for one in self._groups)
+
+    def synonyms(self, *groups: Json) -> Iterator[tuple[Field, list[Path]]]:
+        """Yield each field that has several paths, here or in these groups, with those that no other field reads."""
+        fields = {field.paths: field for group in self._groups for field in group.fields}
+        for paths, field in fields.items():
+            if len(spellings := field.spellings_in(*groups)) > 1:
+                shared = {path for others in fields if others != paths for path in others}
+                yield field, [path for path in spellings if path not in shared]
 
     def groups_in(self, plain: Json, path: Path = ()) -> Iterator[tuple[Path, dict[str, Json], FieldType]]:
         """Yield each group in a value of this type, with its path and the variants that it chooses."""
@@ -139,21 +243,99 @@ class FieldType:
         """Map each name that the model does not accept for an aliased field to its main name, if the field is unset."""
         names = {}
         for field in (field for variant in self._groups for field in variant.fields):
-            for name, *inner in decode_paths(_object(field.rules).get(ALIASES_MARK)):
-                is_declared = any(name in variant.declared for variant in self._groups)
+            for name, *inner in decode_paths(as_object(field.rules).get(ALIASES_MARK)):
+                is_declared = any(variant.declares(name) for variant in self._groups)
                 if not inner and not is_declared and field.path_in(group) is None:
                     names[name] = field.name
         return names
 
     def shadowed_names(self, group: dict[str, Json]) -> Iterator[tuple[str, Path]]:
         """Yield each name in a group whose field the model reads from another path, with that path."""
-        found = [(field, path) for one in self._groups for field in one.fields if (path := field.path_in(group))]
+        found = list(self._fields_in(group))
         unread = group.keys() - {path[0] for _, path in found}
         for field, path in found:
-            marks = _object(field.rules)
-            if ACCEPTED_MARK in marks:  # A schema of 0.8.0 does not say which name the model tries first.
-                spellings = ((field.name,), *decode_paths(marks.get(ALIASES_MARK)))
-                yield from ((name, path) for name, *inner in spellings if name in unread and not inner)
+            spellings = (*field.spellings_in(group), *decode_paths(as_object(field.rules).get(ALIASES_MARK)))
+            names = dict.fromkeys((field.name, *(name for name, *inner in spellings if not inner)))
+            yield from ((name, path) for name in names if name in unread)
+
+    def with_main_names(self, plain: Json) -> Json:
+        """Return a value in which each field that the model reads has its name in the schema.
+
+        A name that the model ignores, because it finds another one first, stays and is therefore an unknown field.
+        """
+        if isinstance(plain, list):
+            return [self.item(index).with_main_names(item) for index, item in enumerate(plain)]
+        if not isinstance(plain, dict):
+            return plain
+        kind = self.narrowed(plain)
+        group = dict(plain)
+        for field, path in kind._fields_in(plain):
+            if not any(path[0] in variant.properties for variant in kind._groups):
+                group[field.name] = field_at(plain, path)
+                group.pop(path[0], None)
+        return {name: kind.field(name).with_main_names(value) for name, value in group.items()}
+
+    def _fields_in(self, group: dict[str, Json]) -> Iterator[tuple[Field, Path]]:
+        """Yield the fields that a group sets, with the paths from which the model reads them."""
+        for field in (field for variant in self._groups for field in variant.fields):
+            marks = as_object(field.rules)
+            # A schema of 0.8.0 does not say which names the model accepts, or which it tries first.
+            is_known = ACCEPTED_MARK in marks or ALIASES_MARK not in marks
+            if is_known and (path := field.path_in(group)):
+                yield field, path
+
+    def unknown_fields(self, plain: Json, path: Path = ()) -> Iterator[tuple[Path, str]]:
+        """Yield the path of each field whose main name no variant has, and the closest name that one has, or ""."""
+        if not self.variants or len(path) > DEPTH_MAX:
+            return
+        if isinstance(plain, list):
+            for index, item in enumerate(plain):
+                if isinstance(item, dict | list):
+                    yield from self.item(index).unknown_fields(item, (*path, str(index)))
+        elif isinstance(plain, dict) and self._groups:
+            is_closed = all(one.is_model and not one.rules.get("additionalProperties") for one in self._groups)
+            known = dict.fromkeys(name for one in self._groups for name in one.properties)
+            for name, value in plain.items():
+                if is_closed and name not in known:
+                    yield (*path, name), _closest(name, known)
+                elif isinstance(value, dict | list):
+                    yield from self.field(name).unknown_fields(value, (*path, name))
+
+    # validation
+
+    def findings(self, value: Json, path: Path = ()) -> list[Finding]:
+        """Return the rules that a value with main names breaks, in the variant that suits it best."""
+        if len(path) > DEPTH_MAX:
+            return []
+        kind = self.narrowed(value) if self.discriminators and isinstance(value, dict) else self
+        outcomes = []
+        for variant in kind.variants:
+            found = list(replace(self, variants=[variant])._findings(variant, value, path))
+            if not found:
+                return []
+            rank = any(one.is_certain for one in found), not has_type(value, variant.rules), len(found)
+            outcomes.append((rank, found))
+        return min(outcomes, key=lambda outcome: outcome[0])[1] if outcomes else []
+
+    def _findings(self, variant: _Variant, value: Json, path: Path) -> Iterator[Finding]:
+        is_certain = not variant.is_raw
+        wrong = next(value_problems(value, variant.rules), None)
+        if wrong is None and self.root.get(STANDARD_FORMATS_MARK) and isinstance(value, str | int | float):
+            wrong = format_problem(value, variant.rules)
+        if wrong is not None:
+            yield Finding(path, wrong, is_certain)
+        elif isinstance(value, list):
+            for index, item in enumerate(value):
+                yield from self.item(index).findings(item, (*path, str(index)))
+        elif isinstance(value, dict):
+            for name in as_list(variant.rules.get("required")):
+                if isinstance(name, str) and name not in value:
+                    yield Finding((*path, name), "is missing", is_certain)
+            for name, inner in value.items():
+                if variant.rules_of_main_name(name) is False:
+                    yield Finding((*path, name), no_such_field(_closest(name, variant.properties)), is_certain)
+                else:
+                    yield from self.main_field(name).findings(inner, (*path, name))
 
     # unions
 
@@ -188,10 +370,10 @@ class FieldType:
                 value = field_at(weak, path)
                 own_value = field_at(strong, path) if has_field(strong, path) else None
                 if isinstance(value, dict) and isinstance(own_value, dict):
-                    nested = self._inner([field.rules]).shared_fields(value, own_value)
+                    nested = self.inner([field.rules]).shared_fields(value, own_value)
                     shared |= {(*path, *inner): is_required for inner, is_required in nested.items()}
                 elif field.path_in(strong) is None and self._literals_allow(field, value):
-                    is_required = field.name in _list(variant.rules.get("required"))
+                    is_required = field.name in variant.required
                     if is_required or field in weak_fields:
                         shared[path] = is_required
         return shared
@@ -210,10 +392,9 @@ class FieldType:
 
     def _fits(self, variant: _Variant, name: str, value: Json) -> bool:
         if variant.is_model:
-            return name in variant.declared
+            return variant.declares(name)
         # A nested group may be partial, so it cannot be validated.
-        entry: Schema = {"anyOf": variant.rules_of(name), "$defs": self.definitions}
-        return isinstance(value, dict) or not problems(value, entry)
+        return isinstance(value, dict) or not self.inner(variant.rules_of(name)).findings(value)
 
     def _matching_tags(self, group: dict[str, Json]) -> list[_Variant]:
         """Return the variants that allow a group's tags. A tag is a field whose literals differ between variants."""
@@ -233,8 +414,8 @@ class FieldType:
 
     def _literals(self, field: Field) -> frozenset[str]:
         """Return the values that a field allows, as text, or none if they cannot be listed."""
-        branches = [one.rules for one in self._inner([field.rules]).variants]
-        allowed = [[rules["const"]] if "const" in rules else _list(rules.get("enum")) for rules in branches]
+        branches = [one.rules for one in self.inner([field.rules]).variants]
+        allowed = [[rules["const"]] if "const" in rules else as_list(rules.get("enum")) for rules in branches]
         return frozenset(str(value) for values in allowed for value in values) if all(allowed) else frozenset()
 
     @cached_property
@@ -243,21 +424,45 @@ class FieldType:
 
     # references
 
-    def _inner(self, schemas: Sequence[Json]) -> FieldType:
-        reached = [rules for schema in schemas for rules in self._reachable(_object(schema), 0)]
-        return FieldType(
-            self.definitions,
-            [_Variant(rules) for rules in reached if not self._branches(rules)],
-            discriminators=[name for one in reached if (name := _object(one.get("discriminator")).get("propertyName"))],
-            is_raw=self.is_raw or any(RAW_INPUT_MARK in rules for rules in reached),
-        )
+    def inner(self, schemas: Sequence[Json]) -> FieldType:
+        """Return the type of a value inside this one, given the schemas that it may match."""
+        is_raw = self.is_raw
+        variants = [one for schema in schemas for one in self._resolved(as_object(schema), (), is_raw)]
+        tags = (as_object(union.get("discriminator")).get("propertyName") for one in variants for union in one.via)
+        return FieldType(self.root, variants, [tag for tag in tags if tag])
 
-    def _reachable(self, rules: Schema, depth: int) -> Iterator[Schema]:
-        yield rules
-        for branch in self._branches(rules) if depth < DEPTH_MAX else ():
-            yield from self._reachable(_object(branch), depth + 1)
-
-    def _branches(self, rules: Schema) -> list[Json]:
+    def _resolved(self, rules: Schema, via: tuple[Schema, ...], is_below_parser: bool) -> Iterator[_Variant]:
         if isinstance(reference := rules.get("$ref"), str):
-            return [self.definitions.get(reference.rpartition("/")[2])]
-        return [branch for keyword in ("anyOf", "oneOf", "allOf") for branch in _list(rules.get(keyword))]
+            branches = [as_object(self.root.get("$defs")).get(reference.rpartition("/")[2])]
+        else:
+            branches = as_list(rules.get("anyOf") or rules.get("oneOf") or rules.get("allOf"))
+        if not branches:
+            yield _Variant(rules, via, is_below_parser)
+        elif not any(rules is outer for outer in via):
+            for branch in branches:
+                yield from self._resolved(as_object(branch), (*via, rules), is_below_parser)
+
+
+def has_synonyms(schema: Schema) -> bool:
+    """Return whether a schema may say that a field is read under several names."""
+    text = repr(schema)
+    return ACCEPTED_MARK in text or ANY_CASE_MARK in text
+
+
+def no_such_field(meant: str) -> str:
+    """Return the error for an unknown field, given the closest known name or ""."""
+    return "there is no such field" + (f"; did you mean {meant!r}?" if meant else "")
+
+
+def _closest(name: str, known: Collection[str]) -> str:
+    return next(iter(difflib.get_close_matches(name, known, 1)), "")
+
+
+def as_list(value: Json) -> list[Json]:
+    """Return a part of a schema that should be a list. A stored schema may be corrupt."""
+    return value if isinstance(value, list) else []
+
+
+def as_object(value: Json) -> dict[str, Json]:
+    """Like :func:`as_list`, for an object."""
+    return value if isinstance(value, dict) else {}

@@ -18,8 +18,7 @@ from recipes.config._bases import (
     sources,
 )
 from recipes.config._related import with_layer_marks
-from recipes.config.document import Path, read_document
-from recipes.config.field_names import has_field
+from recipes.config.document import Path, has_field, read_document
 from recipes.config.history import ConfigVersion
 from recipes.config.reader import BOM, ConfigReader
 from recipes.config.schema import Schema, coerce_scalars

@@ -30,19 +30,20 @@ from recipes.config._bases import (
     variant_warnings,
     without_extra_values,
 )
-from recipes.config._field_type import FieldType
+from recipes.config._field_type import STANDARD_FORMATS_MARK, FieldType
 from recipes.config._foreign_fields import Values, withheld_fields, without_fields
 from recipes.config._user_code import runs_user_code
 from recipes.config.document import (
     DocumentFormat,
     Path,
     Raw,
+    field_at,
     flatten,
+    has_field,
     nest,
     read_document,
     walk,
 )
-from recipes.config.field_names import field_at, has_field
 from recipes.config.flags import with_flag_paths
 from recipes.config.generated_defaults import GeneratedDefaults
 from recipes.config.merging import with_field
@@ -51,15 +52,15 @@ from recipes.config.presets import describe_default
 from recipes.config.redaction import Redactor
 from recipes.config.schema import (
     FLAG_MARK,
+    LAYOUT_MARK,
     PRESETS_MARK,
-    STANDARD_FORMATS_MARK,
     ScalarNotes,
     coerce_scalars,
     rules_at,
     unknown_fields,
     without_values,
 )
-from recipes.config.schema_generator import LenientSchemaGenerator, RawInputSchemaGenerator, SharedSchemaGenerator
+from recipes.config.schema_generator import LenientSchemaGenerator, SharedSchemaGenerator
 from recipes.config.secret_fields import secret_paths
 from recipes.config.string_formats import FORMAT_MARK
 from recipes.config.syntax import is_number_key
@@ -162,7 +163,7 @@ class Binding(Generic[Model]):
         """Return the undeclared fields that the model allows, or that a validator sees before pydantic does."""
         return [
             (*path, name)
-            for path, group, kind in FieldType.of(self._raw_input_schema).groups_in(plain)
+            for path, group, kind in FieldType.of(self.own_schema).groups_in(plain)
             for name in group
             if kind.is_extra(name) and (kind.is_raw or kind.reads(name))
         ]
@@ -212,7 +213,7 @@ class Binding(Generic[Model]):
     def _part_of_base(self, plain: Json, format: DocumentFormat, notes: ScalarNotes) -> Json:
         if not isinstance(plain, dict):
             raise ValueError("a base must be a group of fields")
-        part = declared_only(plain, self._raw_input_schema, keeps_raw_input=True)
+        part = declared_only(plain, self.own_schema, keeps_raw_input=True)
         if format == "yaml":
             # Notes quote values, and an undeclared field may be the secret of another model.
             declared = declared_only(plain, self.own_schema)
@@ -221,10 +222,6 @@ class Binding(Generic[Model]):
             notes.errors = without_extra_values(notes.errors, declared, self.own_schema)
             part = coerce_scalars(part, self.own_schema)
         return part
-
-    @cached_property
-    def _raw_input_schema(self) -> dict[str, Json]:
-        return self._adapter.json_schema(schema_generator=RawInputSchemaGenerator)
 
     def validate(self, plain: Json, documents: Sequence[ParsedDocument]) -> Model:
         """Return the configuration for some data, which was merged from these documents.
@@ -375,6 +372,7 @@ class Binding(Generic[Model]):
         classes = self.traits.classes
         shared = without_values(SharedSchemaGenerator(classes).generate(self._adapter.core_schema), omitted)
         shared[PRESETS_MARK] = [] if default is None else [describe_default(default, classes)]
+        shared[LAYOUT_MARK] = "document" if self.format else "tree"
         if not self.traits.met_parser and any(f"{rule!r}:" in repr(shared) for rule in ("format", FORMAT_MARK)):
             shared[STANDARD_FORMATS_MARK] = True
         return shared

@@ -249,6 +249,28 @@ def walk(plain: Json, path: Path = ()) -> Iterator[tuple[Path, Json]]:
             yield from walk(item, (*path, str(index)))
 
 
+def field_at(plain: Json, path: Path) -> Json:
+    """Return a field's value.
+
+    Raises:
+        KeyError: There is no such field.
+    """
+    for name in path:
+        if isinstance(plain, list):
+            plain = {str(index): item for index, item in enumerate(plain)}
+        plain = (plain if isinstance(plain, dict) else {})[name]
+    return plain
+
+
+def has_field(plain: Json, path: Path) -> bool:
+    """Return whether a document sets a field, if only to null. The empty path means the document itself."""
+    try:
+        field_at(plain, path)
+    except KeyError:
+        return False
+    return plain is not None
+
+
 # keys
 
 

@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TypeVar, cast
 
 from recipes.client.types import Json
-from recipes.config.document import DocumentFormat, Path, walk
-from recipes.config.field_names import has_field, path_of
+from recipes.config._field_type import as_object, no_such_field
+from recipes.config.document import DocumentFormat, Path, has_field, walk
+from recipes.config.field_names import path_of
 from recipes.config.schema import NON_NULL_DEFAULT_MARK, Schema, field_paths, properties_at, rules_at, unknown_fields
 
 T = TypeVar("T")
@@ -74,7 +75,7 @@ def assign(plain: Json, changes: Mapping[Path, Json], default: Callable[[Path], 
 def misspelled(plain: Json, changed: Iterable[Path], schema: Schema) -> list[str]:
     """Return an error for each changed field that the schema does not have."""
     return [
-        f"{'.'.join(path)}: there is no such field" + (f"; did you mean {meant!r}?" if meant else "")
+        f"{'.'.join(path)}: {no_such_field(meant)}"
         for path, meant in unknown_fields(plain, schema).items()
         if any(path[: len(named)] == named[: len(path)] for named in changed)
     ]
@@ -137,7 +138,7 @@ def parse_value(text: str, rules: list[Schema], stored: Json) -> Json:
         return text
     # In a list of strings, such as versions or IDs, 1.10 must not become 1.1.
     members = [one.get("items", one.get("additionalProperties")) for one in rules if one.get("type") != "null"]
-    holds_text = bool(members) and all(one == {"type": "string"} for one in members)
+    holds_text = bool(members) and all(as_object(one).get("type") == "string" for one in members)
     try:
         parsed = cast(Json, json.loads(text, parse_constant=str, parse_float=str if holds_text else float))
     except ValueError:

@@ -5,30 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 
 from recipes.client.types import Json
-from recipes.config.document import Path
+from recipes.config.document import Path, field_at
 from recipes.config.schema import Schema, rules_at
-
-
-def field_at(plain: Json, path: Path) -> Json:
-    """Return a field's value.
-
-    Raises:
-        KeyError: There is no such field.
-    """
-    for name in path:
-        if isinstance(plain, list):
-            plain = {str(index): item for index, item in enumerate(plain)}
-        plain = (plain if isinstance(plain, dict) else {})[name]
-    return plain
-
-
-def has_field(plain: Json, path: Path) -> bool:
-    """Return whether a document sets a field, if only to null. The empty path means the document itself."""
-    try:
-        field_at(plain, path)
-    except KeyError:
-        return False
-    return plain is not None
 
 
 def path_of(name: str, plain: Json, schema: Schema) -> Path:

@@ -21,8 +21,7 @@ import pydantic
 
 from recipes.client.types import Json
 from recipes.config._bases import leaves, merge
-from recipes.config.document import Path
-from recipes.config.field_names import has_field
+from recipes.config.document import Path, has_field
 from recipes.config.flags import Flag
 from recipes.config.model_tree import declared_fields, parts_of
 from recipes.config.schema import PRESETS_MARK, Schema, flag_default, properties_at

@@ -25,7 +25,6 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.txn import Compare, Get, ModRevision
 from recipes.client.types import Json, KeyValue, TxnResult
-from recipes.config._field_aliases import with_main_names
 from recipes.config.document import (
     DocumentFormat,
     Path,
@@ -49,7 +48,7 @@ from recipes.config.keys import (
 from recipes.config.redaction import Redactor
 from recipes.config.reports import ConfigRefusal, read_last_good, read_refusal
 from recipes.config.rollout import StagedRelease, decode_staged
-from recipes.config.schema import Schema, SchemaReport, problems, unknown_fields
+from recipes.config.schema import Schema, SchemaReport, examine
 from recipes.config.secret_fields import secret_paths
 from recipes.config.status import ReaderStatus, reader_statuses
 from recipes.config.stored_schema import decode_schema
@@ -297,11 +296,9 @@ class ConfigReader:
             return SchemaReport(False, (), {}, repeated)
         self._redactor = self._redactor.with_schema(schema)
         scrub = partial(self._redactor.scrub, document=document, format=self._format or "json")
-        plain = with_main_names(plain, schema)
-        unknown = unknown_fields(plain, schema)
-        names = scrub([".".join(path) for path in unknown])
-        errors = scrub(problems(plain, schema, is_yaml=self._format == "yaml"))
-        return SchemaReport(True, tuple(errors), dict(zip(names, unknown.values(), strict=True)), repeated)
+        report = examine(plain, schema, is_yaml=self._format == "yaml")
+        unknown = dict(zip(scrub(list(report.unknown_fields)), report.unknown_fields.values(), strict=True))
+        return SchemaReport(True, tuple(scrub(report.problems)), unknown, repeated, tuple(scrub(report.advice)))
 
     async def refusals(self, *, timeout: float | timedelta | None = None) -> list[ConfigRefusal]:
         """Return the instances that rejected the active version or the canary rollout, with their reasons."""

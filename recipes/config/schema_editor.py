@@ -5,17 +5,18 @@ An edit is rejected for the errors that it adds, never for those of fields that 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
+from difflib import SequenceMatcher
 from functools import partial
 
 from recipes.client.types import Json
 from recipes.config._bases import bases_in, check_inherited_lists, declared_only, dependents_in, merge
-from recipes.config._field_aliases import with_main_names
+from recipes.config._field_type import ALIASES_MARK, PARSED_MARK, FieldType, no_such_field
 from recipes.config.binding import to_plain
-from recipes.config.document import DocumentFormat, Path, flatten, nest, walk, write_document
-from recipes.config.editing import assign, assignments, for_tree, is_about, lost_nulls, misspelled
-from recipes.config.field_names import field_at, has_field, path_of
+from recipes.config.document import DocumentFormat, Path, field_at, flatten, has_field, nest, walk, write_document
+from recipes.config.editing import assign, assignments, for_tree, is_about, lost_nulls
+from recipes.config.field_names import path_of
 from recipes.config.keys import schema_key
 from recipes.config.merging import with_field
 from recipes.config.presets import (
@@ -26,10 +27,10 @@ from recipes.config.presets import (
     shared_default,
     without_flag_defaults,
 )
-from recipes.config.redaction import Redactor
+from recipes.config.redaction import TYPO_SIMILARITY_MIN, Redactor
 from recipes.config.rollout import decode_paths
 from recipes.config.schema import Schema, is_flag, problems, properties_at, rules_at
-from recipes.config.secret_fields import ALIASES_MARK
+from recipes.config.string_formats import has_type
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,8 +68,7 @@ class SchemaEditor:
             named = {path: for_tree(value, rules_at(schema, path)) for path, value in named.items()}
         self._check_bases(stored, named)
         plain = assign(stored, named, partial(self._default_of, stored))
-        if misspelled(plain, named, schema):  # Some of these may be aliases.
-            self._reject(misspelled(plain, self._without_aliases(plain, named), schema), plain)
+        self._reject([*self._misspelled(plain, named, stored), *self._mistyped_numbers(named)], plain)
         self._check_aliases(stored, [path[:-1] for path in named])
         self._check_result(stored, plain, named)
         self._reject(lost_nulls(named, schema, self.format), plain)
@@ -87,7 +87,7 @@ class SchemaEditor:
         plain: Json = stored
         for path in paths:
             if not has_field(stored, path):
-                self._reject(misspelled(assign(None, {path: None}, lambda _: None), [path], self.schema), stored)
+                self._reject(list(self._misspelled(assign(None, {path: None}, lambda _: None), [path], None)), stored)
             elif isinstance(field_at(stored, path[:-1]), list):
                 raise ValueError(f"{'.'.join(path)} is an item of a list: set the list without it")
             else:
@@ -110,14 +110,33 @@ class SchemaEditor:
         # Each copied field would hide a later change of a weaker layer, such as a kill switch.
         return without_flag_defaults(default) if is_layered and is_flag(self.schema, group) else default
 
-    def _without_aliases(self, plain: Json, named: Mapping[Path, Json]) -> list[Path]:
-        """Omit the values that are named by an alias which the model reads. A group needs its main name."""
-        renamed = with_main_names(plain, self.schema)
-        return [
-            path
-            for path, value in named.items()
-            if isinstance(value, dict) or has_field(renamed, path) or not has_field(renamed, path[:-1])
-        ]
+    def _misspelled(self, plain: Json, named: Collection[Path], stored: Json) -> Iterator[str]:
+        """Yield an error for each named field that the model does not read."""
+        root = FieldType.of(self.schema)
+        unknown = dict(root.unknown_fields(plain))
+        if not unknown:
+            return
+        # A new group needs its main name, or it would escape the checks of its defaults.
+        unread = {path: meant for path, meant in unknown.items() if _is_new_group(path, plain, stored)}
+        unread.update(root.unknown_fields(root.with_main_names(plain)))
+        known = dict(root.unknown_fields(root.with_main_names(stored)))
+        for path, meant in unread.items():
+            is_named = any(path[: len(one)] == one[: len(path)] for one in named)
+            is_below_alias = path not in unknown and path not in known
+            # A validator may read any name. Only a new one that resembles a declared name counts as a typo.
+            is_typo = path not in known and SequenceMatcher(None, path[-1], meant).ratio() >= TYPO_SIMILARITY_MIN
+            if (is_named or is_below_alias) and (is_typo or not root.at(path[:-1]).is_raw):
+                yield f"{'.'.join(path)}: {no_such_field(meant)}"
+
+    def _mistyped_numbers(self, named: Mapping[Path, Json]) -> Iterator[str]:
+        """Refuse text for a number, unless the field itself has a validator. That of a model rarely converts it."""
+        for path, value in named.items():
+            kind = FieldType.of(self.schema).at(path)
+            is_number = {rules.get("type") for rules in kind.rules} <= {"integer", "number", "null"}
+            is_field_of_raw_model = kind.is_raw and properties_at(self.schema, path[:-1])
+            is_text = isinstance(value, str) and not has_type(value, {"type": "number"})
+            if is_text and is_number and is_field_of_raw_model and not kind.has_mark(PARSED_MARK):
+                yield from map(str, kind.findings(value, path))
 
     def _check_bases(self, stored: Json, named: Collection[Path]) -> None:
         check_inherited_lists(self.inherited, stored, named)
@@ -180,7 +199,7 @@ class SchemaEditor:
     def _problems(self, plain: Json) -> list[str]:
         """Validate a document, and its merged form too, since a base may choose the variant of a union."""
         merged = None if self.inherited is None else declared_only(self._merged(plain), self.schema)
-        documents = [with_main_names(one, self.schema) for one in (plain, merged) if one is not None]
+        documents = [one for one in (plain, merged) if one is not None]
         errors = (error for one in documents for error in problems(one, self.schema, is_yaml=self.format == "yaml"))
         return list(dict.fromkeys(errors))
 
@@ -197,3 +216,7 @@ class SchemaEditor:
             format = self.format or "json"
             errors = self.redactor.with_schema(self.schema).scrub(errors, write_document(plain, format), format)
             raise ValueError(f"{'; '.join(errors)} (according to {schema_key(self.key)})")
+
+
+def _is_new_group(path: Path, plain: Json, stored: Json) -> bool:
+    return isinstance(field_at(plain, path), dict) and not has_field(stored, path)

@@ -10,10 +10,9 @@ from typing import Any, cast
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import CoreSchema, core_schema
 
-from recipes.config._field_type import ACCEPTED_MARK, RAW_INPUT_MARK
+from recipes.config._field_type import ACCEPTED_MARK, ALIASES_MARK, ANY_CASE_MARK, PARSED_MARK
 from recipes.config.presets import WHOLE, describe_default
-from recipes.config.schema import PARSED_MARK, PRESETS_MARK
-from recipes.config.secret_fields import ALIASES_MARK
+from recipes.config.schema import PRESETS_MARK
 from recipes.config.string_formats import FORMAT_MARK, SCHEMES_MARK
 
 
@@ -46,17 +45,28 @@ class LenientSchemaGenerator(GenerateJsonSchema):
         outer_config = self._class_config
         self._class_config = schema.get("config", outer_config)
         try:
-            return super().generate_inner(schema)
+            rules = super().generate_inner(schema)
         finally:
             self._class_config = outer_config
+        if not _is_parser(schema) and not _converts_input(schema, outer_config):
+            return rules
+        if "ref" in schema and "$ref" in rules:  # Other fields of this type refer to the same definition.
+            definition = self.get_schema_from_definitions(rules["$ref"])
+            if definition is not None:
+                definition[PARSED_MARK] = True
+                return rules
+        return {**rules, PARSED_MARK: True}
 
     def default_schema(self, schema: core_schema.WithDefaultSchema) -> JsonSchemaValue:
         self.met_factory |= schema.get("default_factory") not in (None, list, dict, set)
         return super().default_schema(schema)
 
     def model_schema(self, schema: core_schema.ModelSchema) -> JsonSchemaValue:
-        self.met_settings |= is_settings(schema["cls"])
-        return super().model_schema(schema)
+        rules = super().model_schema(schema)
+        if not is_settings(schema["cls"]):
+            return rules
+        self.met_settings = True
+        return {**rules, ANY_CASE_MARK: True} if _ignores_case(schema["cls"], rules.get("properties", ())) else rules
 
     def bytes_schema(self, schema: core_schema.BytesSchema) -> JsonSchemaValue:
         rules = super().bytes_schema(schema)
@@ -101,25 +111,8 @@ class LenientSchemaGenerator(GenerateJsonSchema):
         return {}
 
 
-class RawInputSchemaGenerator(LenientSchemaGenerator):
-    """Also marks the values that a function of the application sees before pydantic does."""
-
-    def function_before_schema(self, schema: core_schema.BeforeValidatorFunctionSchema) -> JsonSchemaValue:
-        return _marked_raw(super().function_before_schema(schema), _is_parser(schema))
-
-    def function_wrap_schema(self, schema: core_schema.WrapValidatorFunctionSchema) -> JsonSchemaValue:
-        return _marked_raw(super().function_wrap_schema(schema), _is_parser(schema))
-
-    def tagged_union_schema(self, schema: core_schema.TaggedUnionSchema) -> JsonSchemaValue:
-        return _marked_raw(super().tagged_union_schema(schema), callable(schema["discriminator"]))
-
-
-def _marked_raw(rules: JsonSchemaValue, is_raw: bool) -> JsonSchemaValue:
-    return {**rules, RAW_INPUT_MARK: True} if is_raw else rules
-
-
 class SharedSchemaGenerator(LenientSchemaGenerator):
-    """Also marks presets and parsed fields. It calls default factories and validators.
+    """Also marks presets. It calls default factories and validators.
 
     Args:
         declared: All models and dataclasses of the configuration.
@@ -128,11 +121,6 @@ class SharedSchemaGenerator(LenientSchemaGenerator):
     def __init__(self, declared: Collection[type]) -> None:
         super().__init__()
         self._declared = declared
-
-    def generate_inner(self, schema: Any) -> JsonSchemaValue:
-        rules = super().generate_inner(schema)
-        is_field_parser = _is_parser(schema) and "ref" not in schema and "properties" not in rules
-        return {**rules, PARSED_MARK: True} if is_field_parser else rules
 
     def default_schema(self, schema: core_schema.WithDefaultSchema) -> JsonSchemaValue:
         rules = super().default_schema(schema)
@@ -150,8 +138,38 @@ class SharedSchemaGenerator(LenientSchemaGenerator):
 def _is_parser(schema: Any) -> bool:
     if schema["type"] not in ("function-before", "function-wrap", "function-plain"):
         return False
-    module = getattr(schema["function"]["function"], "__module__", None) or ""
-    return not module.startswith(("pydantic.", "recipes.config."))
+    return _is_application_code(schema["function"]["function"])
+
+
+def _converts_input(schema: Any, config: Mapping[str, Any]) -> bool:
+    """Return whether a hook or an option, other than a validator, accepts input that the JSON schema does not."""
+    match schema["type"]:
+        case "enum":
+            return _is_application_code(schema["cls"]._missing_)
+        case "model":
+            return bool(schema.get("custom_init")) and _is_application_code(schema["cls"].__init__)
+        case "tagged-union":
+            return callable(schema["discriminator"])
+        case "default":
+            return schema.get("on_error", "raise") != "raise"
+        case "str":
+            strips = schema.get("strip_whitespace", config.get("str_strip_whitespace"))
+            is_constrained = "pattern" in schema or "max_length" in schema
+            takes_numbers = schema.get("coerce_numbers_to_str", config.get("coerce_numbers_to_str"))
+            return bool(takes_numbers or (strips and is_constrained))
+    return False
+
+
+def _is_application_code(function: object) -> bool:
+    module = getattr(function, "__module__", None) or ""
+    return module != "enum" and not module.startswith(("pydantic.", "pydantic_settings.", "recipes.config."))
+
+
+def _ignores_case(settings: type, names: Collection[str]) -> bool:
+    """Ask pydantic-settings whether a model reads names in another case, which depends on its version too."""
+    swapped = dict.fromkeys(name.swapcase() for name in names)
+    source = sys.modules["pydantic_settings"].InitSettingsSource(settings, dict(swapped))
+    return bool(source.init_kwargs != swapped)
 
 
 def _with_schemes(rules: JsonSchemaValue, schemes: list[str] | None) -> JsonSchemaValue:

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from recipes.client.types import Json
+from recipes.config._field_type import ALIASES_MARK, FieldType, Schema, as_object
 from recipes.config.document import Path
 from recipes.config.rollout import decode_paths
-
-ALIASES_MARK = "x-aliases"
-"""The keyword that lists the other paths under which a model accepts a field. JSON Schema names only one."""
 
 INHERITED_MARK = "x-secret-paths"
 """The keyword that lists the paths that were secret in the schemas that this one replaced."""
@@ -17,10 +15,28 @@ INHERITED_MARK = "x-secret-paths"
 
 def secret_paths(schema: Mapping[str, Json]) -> tuple[Path, ...]:
     """Return the paths of a schema's secret fields."""
-    definitions = schema.get("$defs")
-    finder = _SecretFinder(definitions if isinstance(definitions, dict) else {})
-    finder.visit(dict(schema), (), ())
-    found = set(map(_at_any_depth, finder.paths)) if finder.recursive else finder.paths
+    found: set[Path] = set()
+    is_recursive = False
+
+    def visit(kind: FieldType, path: Path, inside: tuple[Schema, ...]) -> None:
+        nonlocal is_recursive
+        for variant in kind.variants:
+            if variant.has_mark("writeOnly"):
+                found.add(path or ("*",))
+            elif any(variant.rules is outer for outer in inside):
+                is_recursive = True
+            else:
+                parts: list[tuple[Path, Json]] = [(("*",), rules) for rules in variant.members()]
+                if "contentSchema" in variant.rules:
+                    parts.append(((), variant.rules["contentSchema"]))
+                for name, rules in variant.properties.items():
+                    parts += [(names, rules) for names in ((name,), *decode_paths(as_object(rules).get(ALIASES_MARK)))]
+                for names, rules in parts:
+                    visit(kind.inner([rules]), (*path, *names), (*inside, variant.rules))
+
+    visit(FieldType.of(schema), (), ())
+    if is_recursive:
+        found = set(map(_at_any_depth, found))
     return tuple(sorted(found.union(decode_paths(schema.get(INHERITED_MARK)))))
 
 
@@ -45,41 +61,3 @@ def field_name(path: Path) -> str:
 def _at_any_depth(path: Path) -> Path:
     name = field_name(path)
     return ("**", name) if name else ("*",)
-
-
-class _SecretFinder:
-    """Walks a JSON schema and collects the paths of secret fields."""
-
-    def __init__(self, definitions: Mapping[str, Json]) -> None:
-        self._definitions = definitions
-        self.paths: set[Path] = set()
-        self.recursive = False
-
-    def visit(self, schema: Json, path: Path, inside: tuple[str, ...]) -> None:
-        if not isinstance(schema, dict):
-            return
-        if schema.get("writeOnly") is True:
-            self.paths.add(path or ("*",))
-            return
-        reference = schema.get("$ref")
-        if isinstance(reference, str):
-            name = reference.rpartition("/")[2]
-            if name in inside:
-                self.recursive = True
-            else:
-                self.visit(self._definitions.get(name), path, (*inside, name))
-        self.visit(schema.get("contentSchema"), path, inside)
-        for name in ("anyOf", "allOf", "oneOf", "prefixItems"):
-            choices = schema.get(name)
-            for choice in choices if isinstance(choices, list) else ():
-                self.visit(choice, (*path, "*") if name == "prefixItems" else path, inside)
-        by_pattern = _object(schema.get("patternProperties")).values()
-        for inner in (schema.get("items"), schema.get("additionalProperties"), *by_pattern):
-            self.visit(inner, (*path, "*"), inside)
-        for name, inner in _object(schema.get("properties")).items():
-            for names in ((name,), *decode_paths(_object(inner).get(ALIASES_MARK))):
-                self.visit(inner, (*path, *names), inside)
-
-
-def _object(value: Json) -> dict[str, Json]:
-    return value if isinstance(value, dict) else {}

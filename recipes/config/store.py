@@ -32,7 +32,7 @@ from recipes.config._editing.layer_effects import Edit, describe_layer_effects
 from recipes.config._editing.model_editor import ModelEditor
 from recipes.config._editing.recovery import differences
 from recipes.config._editing.yaml_aliases import describe_detached
-from recipes.config._field_aliases import has_aliases, with_main_names
+from recipes.config._field_type import has_synonyms
 from recipes.config._related import Related, read_related
 from recipes.config._user_code import is_quick
 from recipes.config.binding import Binding, raw_of
@@ -207,7 +207,7 @@ class ConfigStore(ConfigReader):
     def _layer_effects(self, head: Head, related: Related, document: str, named: Collection[Path] = ()) -> list[str]:
         """Return warnings about what the other layers make of a new document."""
         blank = blank_fields(document) if self._format == "yaml" and not named else []
-        may_be_shadowed = bool(named) and has_aliases(related.own.schema)
+        may_be_shadowed = bool(named) and has_synonyms(related.own.schema)
         if not (related.own.weaker or related.dependents or blank or may_be_shadowed):
             return []
         before: Json = None
@@ -236,7 +236,7 @@ class ConfigStore(ConfigReader):
         conflicts = Retry(logger, f"update of {self.key}", max_backoff=UPDATE_BACKOFF_SECONDS_MAX)
         related = update.related or await self._related(basis.head, timeout)
         is_layered = bool(related.own.weaker or related.dependents)
-        may_affect_others = is_layered or self._format == "yaml" or has_aliases(related.own.schema)
+        may_affect_others = is_layered or self._format == "yaml" or has_synonyms(related.own.schema)
         for _ in range(UPDATE_ATTEMPTS_MAX):
             head = basis.head
             await self._learn_secrets_at(head, timeout)
@@ -356,8 +356,7 @@ class ConfigStore(ConfigReader):
         if await self._if_permitted(readers_prefix(self.key), keys_only=True, limit=1, timeout=timeout):
             return True
         try:
-            plain = with_main_names(self._stored(head), head.schema)
-            return bool(problems(plain, head.schema, is_yaml=self._format == "yaml"))
+            return bool(problems(self._stored(head), head.schema, is_yaml=self._format == "yaml"))
         except ValueError:
             return True
 

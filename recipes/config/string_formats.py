@@ -1,9 +1,10 @@
-"""Checks the values that pydantic parses, such as durations and URLs, by the ``format`` in their JSON schema."""
+"""Checks one value against the type, bounds and ``format`` in its JSON schema, as leniently as pydantic. No I/O."""
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import cache
@@ -68,3 +69,105 @@ def format_problem(value: str | float, rules: Mapping[str, Json]) -> str | None:
 @cache
 def _adapter(format: str) -> pydantic.TypeAdapter[object]:
     return pydantic.TypeAdapter(_FORMATS[format][0])
+
+
+def has_type(value: Json, rules: Mapping[str, Json]) -> bool:
+    """Return whether a value has the type that a schema names, or pydantic would convert it."""
+    kind = str(rules.get("type"))
+    return kind not in _TYPES or _TYPES[kind][0](value)
+
+
+def value_problems(value: Json, rules: Mapping[str, Json]) -> Iterator[str]:
+    """Yield the errors of a value itself, not of its children. A type error comes first."""
+    kind = rules.get("type")
+    if kind == "string" and "format" in rules and isinstance(value, int | float):
+        return  # a time or a duration may be a number of seconds
+    if rules.get("format") == "time" and isinstance(value, str) and re.match(r"\d:\d\d", value):
+        yield "should have two digits for the hour, as in 09:30"
+    if not has_type(value, rules):
+        fields = rules.get("properties")
+        example = f", such as {next(iter(fields))!r}" if isinstance(fields, dict) and fields else ""
+        yield f"should be {_TYPES[str(kind)][1]}{example}"
+        return
+    if _CONSTRAINTS.isdisjoint(rules):
+        return
+    if "const" in rules and str(value) != str(rules["const"]):
+        yield f"should be {rules['const']}"
+    allowed = rules.get("enum")
+    if isinstance(allowed, list) and str(value) not in map(str, allowed):
+        yield f"should be one of {', '.join(map(str, allowed))}"
+    number = _number(value) if kind in ("integer", "number") else None
+    if number is not None:
+        for rule, holds, words in _BOUNDS:
+            bound = rules.get(rule)
+            if isinstance(bound, int | float) and math.isfinite(number) and not holds(number, bound):
+                yield f"should be {words} {bound:g}"
+    size = len(value) if isinstance(value, str | list | dict) else None
+    if size is not None:
+        for rule, holds, words in _SIZES:
+            bound = rules.get(rule)
+            if isinstance(bound, int) and kind == _SIZED[rule] and not holds(size, bound):
+                yield f"should have {words} {bound} {_UNITS[_SIZED[rule]]}"
+    pattern = rules.get("pattern")
+    if isinstance(value, str) and isinstance(pattern, str) and kind == "string":
+        try:
+            found = re.search(pattern, value)
+        except re.error:  # pydantic uses Rust regex syntax, which differs slightly
+            return
+        if found is None:
+            yield f"should match {pattern}"
+
+
+def _number(value: Json) -> float | None:
+    """Coerce a value to a number as pydantic would. Return None if that fails."""
+    try:
+        return float(value) if isinstance(value, str | int | float) else None
+    except ValueError:
+        return None
+
+
+def _is_integer(value: Json) -> bool:
+    if isinstance(value, str) and ("e" in value.lower() or not value.isascii()):
+        return False  # float() reads these, but pydantic does not; YAML reads 1e3 as a string
+    number = _number(value)
+    return number is not None and number.is_integer()
+
+
+def _is_boolean(value: Json) -> bool:
+    return value in (0, 1) or (isinstance(value, str) and value.lower() in _BOOLEAN_STRINGS)
+
+
+_BOOLEAN_STRINGS = frozenset(("true", "false", "yes", "no", "on", "off", "t", "f", "y", "n", "1", "0"))
+
+_TYPES: dict[str, tuple[Callable[[Json], bool], str]] = {
+    "object": (lambda value: isinstance(value, dict), "a group of fields"),
+    "array": (lambda value: isinstance(value, list), "a list"),
+    "string": (lambda value: isinstance(value, str), "a string"),
+    "number": (lambda value: _number(value) is not None, "a number"),
+    "integer": (_is_integer, "an integer"),
+    "boolean": (_is_boolean, "true or false"),
+    "null": (lambda value: value is None, "null"),
+}
+
+_Bound = tuple[str, Callable[[float, float], bool], str]
+_BOUNDS: tuple[_Bound, ...] = (
+    ("minimum", lambda number, bound: number >= bound, "at least"),
+    ("maximum", lambda number, bound: number <= bound, "at most"),
+    ("exclusiveMinimum", lambda number, bound: number > bound, "above"),
+    ("exclusiveMaximum", lambda number, bound: number < bound, "below"),
+    (
+        "multipleOf",
+        lambda number, bound: not bound or abs(number / bound - round(number / bound)) < 1e-9,
+        "a multiple of",
+    ),
+)
+_SIZES: tuple[_Bound, ...] = (
+    ("minLength", lambda size, bound: size >= bound, "at least"),
+    ("maxLength", lambda size, bound: size <= bound, "at most"),
+    ("minItems", lambda size, bound: size >= bound, "at least"),
+    ("maxItems", lambda size, bound: size <= bound, "at most"),
+)
+_SIZED = {"minLength": "string", "maxLength": "string", "minItems": "array", "maxItems": "array"}
+_UNITS = {"string": "characters", "array": "items"}
+_CONSTRAINTS = frozenset(("const", "enum", "pattern", *(rule for rule, _, _ in (*_BOUNDS, *_SIZES))))
+"""The rules that restrict a value beyond its type. Most fields have none."""

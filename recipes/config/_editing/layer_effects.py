@@ -13,9 +13,8 @@ from recipes.client.types import Json
 from recipes.config._bases import declared_only, leaves, merge, sources, undeclared_paths
 from recipes.config._field_type import FieldType
 from recipes.config._related import Related, Stack
-from recipes.config.document import HIDDEN, Path, secrets_below
+from recipes.config.document import HIDDEN, Path, field_at, has_field, secrets_below
 from recipes.config.editing import assign, is_same_data
-from recipes.config.field_names import field_at, has_field
 from recipes.config.presets import presets_lost_by
 from recipes.config.schema import NON_NULL_DEFAULT_MARK, field_paths, properties_at
 from recipes.config.secret_fields import secret_paths

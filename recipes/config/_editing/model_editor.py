@@ -15,9 +15,8 @@ from recipes._base.serialization import changed_fields
 from recipes.client.types import Json
 from recipes.config._bases import check_inherited_lists, merge
 from recipes.config.binding import Binding, Model, ParsedDocument, to_plain
-from recipes.config.document import Path, Raw, flatten, nest, read_document, write_document
+from recipes.config.document import Path, Raw, field_at, flatten, nest, read_document, write_document
 from recipes.config.editing import assign, assignments, misspelled
-from recipes.config.field_names import field_at
 from recipes.config.merging import carry_over, with_field
 from recipes.config.schema import field_paths, unknown_fields
 from recipes.config.schema_generator import is_settings

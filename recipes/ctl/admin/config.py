@@ -18,9 +18,9 @@ from recipes.config._bases import bases_in
 from recipes.config._processes import ProcessList, read_layer_reports
 from recipes.config._stored_bases import MergedField, merged_view
 from recipes.config.command_store import CommandStore
-from recipes.config.document import HIDDEN, DocumentFormat, Path, format_of, read_document
+from recipes.config.document import HIDDEN, DocumentFormat, Path, field_at, format_of, has_field, read_document
 from recipes.config.editing import assignments, is_dropped, parse_value
-from recipes.config.field_names import field_at, has_field, path_of
+from recipes.config.field_names import path_of
 from recipes.config.history import Action, ConfigVersion
 from recipes.config.internals import usable_schema
 from recipes.config.keys import schema_key

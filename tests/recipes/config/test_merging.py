@@ -41,8 +41,8 @@ def test_split_document_loads_like_the_unsplit_one() -> None:
     ("owner", "name", "bug"),
     [
         (FieldType, "are_different_variants", lambda *_: False),
-        (FieldType, "synonyms", lambda _: ()),
-        (_Variant, "rules_of", lambda self, name: self.declared.get(name, [] if self.is_model else [{}])),
+        (FieldType, "synonyms", lambda *_: ()),
+        (_Variant, "rules_of", lambda self, name: self._declared.get(name, [] if self.is_model else [{}])),
         (Binding, "_forbidden_paths", lambda *_: []),
     ],
     ids=["variants merge", "aliases compete", "extra fields vanish", "foreign fields stay"],
