@@ -152,14 +152,6 @@ def write_all(file: File, data: bytes, offset: int) -> None:
         written += taken
 
 
-class _WriteFlags:
-    """Whether the system supports a durable write in one call. Detected on the first such write."""
-
-    dsync: int = getattr(os, "RWF_DSYNC", 0)
-
-
-_write_flags = _WriteFlags()
-
 _UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY)
 """The errors of an operation that a file system lacks. On macOS, ENOTSUP and EOPNOTSUPP differ."""
 
@@ -227,15 +219,8 @@ class OsFile:
         return ranges
 
     def pwritev(self, buffers: Sequence[bytes | memoryview], offset: int, *, durable: bool = False) -> int:
-        # Hot path: one call per WAL batch. RWF_DSYNC replaces write + fdatasync with one system call, so the disk
-        # thread releases and reacquires the GIL once instead of twice.
-        if durable and _write_flags.dsync:
-            try:
-                return os.pwritev(self._fd, buffers, offset, _write_flags.dsync)
-            except OSError as error:
-                if error.errno not in (errno.EOPNOTSUPP, errno.ENOSYS):
-                    raise
-                _write_flags.dsync = 0  # nothing was written; the flag is unsupported
+        # RWF_DSYNC would save a system call, but a file system can accept that flag and sync nothing, as FUSE does in
+        # direct I/O mode.
         taken = os.pwritev(self._fd, buffers, offset)
         if durable:
             self.fdatasync()

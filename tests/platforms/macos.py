@@ -86,8 +86,8 @@ def _simulate_files() -> None:
             raise OSError(errno.ENOTTY, os.strerror(errno.ENOTTY))
         return lseek(descriptor, offset, whence)
 
-    for name in ("fdatasync", "posix_fadvise", "posix_fallocate", "RWF_DSYNC"):
-        vars(os).pop(name, None)  # conda-forge's builds have no RWF_DSYNC
+    for name in ("fdatasync", "posix_fadvise", "posix_fallocate"):
+        vars(os).pop(name, None)
     fcntl.F_FULLFSYNC = F_FULLFSYNC
     fcntl.fcntl = control
     os.lseek = seek

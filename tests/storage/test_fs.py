@@ -130,34 +130,16 @@ def test_directory_lock_error_names_the_holding_process(tmp_path: Path) -> None:
     OsFileSystem().lock(path).release()  # the process that ended gave it up
 
 
-@needs_linux("RWF_DSYNC and fdatasync")
-def test_durable_write_falls_back_to_fdatasync_when_dsync_is_unsupported(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    import errno
-
-    calls: list[str] = []
-    pwritev, fdatasync = os.pwritev, os.fdatasync
-
-    def refuse_flags(fd: int, buffers: list[bytes], offset: int, flags: int = 0) -> int:
-        calls.append(f"pwritev {flags}")
-        if flags:
-            raise OSError(errno.EOPNOTSUPP, "Operation not supported")
-        return pwritev(fd, buffers, offset)
-
-    def note(fd: int) -> None:
-        calls.append("fdatasync")
-        fdatasync(fd)
-
-    monkeypatch.setattr(os, "pwritev", refuse_flags)
-    monkeypatch.setattr(os, "fdatasync", note)
-    monkeypatch.setattr(fs_module._write_flags, "dsync", 2)
+@needs_linux("fdatasync")
+def test_durable_write_ends_with_fdatasync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A flag on the write is not enough, because FUSE in direct I/O mode accepts RWF_DSYNC and syncs nothing."""
+    synced: list[bytes] = []
+    monkeypatch.setattr(os, "fdatasync", lambda fd: synced.append(os.pread(fd, 10, 0)))
     file = OsFileSystem().open(f"{tmp_path}/file", create=True)
-    assert file.pwritev((b"abc",), 0, durable=True) == 3
+    assert file.pwritev((b"abc",), 0) == 3
     assert file.pwritev((b"d",), 3, durable=True) == 1
-    assert file.pread(10, 0) == b"abcd"
     file.close()
-    assert calls == ["pwritev 2", "pwritev 0", "fdatasync", "pwritev 0", "fdatasync"]
+    assert synced == [b"abcd"]
 
 
 @not_on_windows("cannot delete a lock file that is held")

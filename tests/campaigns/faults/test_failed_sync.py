@@ -43,13 +43,6 @@ class _Unsyncable(OsFile):
         super().__init__(fd)
         self._disk = disk
 
-    def pwritev(self, buffers, offset, *, durable=False):
-        """Sync in a call of its own: a write with RWF_DSYNC would get past the failure."""
-        taken = super().pwritev(buffers, offset)
-        if durable:
-            self.fdatasync()
-        return taken
-
     def fdatasync(self) -> None:
         if self._disk.failed:
             self._disk.refused += 1
