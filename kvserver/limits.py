@@ -893,6 +893,9 @@ PASSWORD_PAUSE_MAX_SECONDS = 5.0
 PASSWORD_GUESSERS_MAX = 10_000
 """Maximum client and user pairs whose failed logins are tracked. The oldest are evicted first."""
 
+PASSWORDS_REJECTED_MAX = 10_000
+"""Size of the cache of rejected logins. The oldest are evicted first."""
+
 PASSWORDS_KNOWN_MAX = 1000
 """Size of the cache of verified passwords."""
 

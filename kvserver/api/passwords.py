@@ -5,6 +5,9 @@ and logins are rejected while it is full.
 
 Recently verified passwords are cached as HMACs under a per-process key. A burst of logins with the same password
 therefore costs one bcrypt run, and is not slowed down by a brute-force attack.
+
+Repeating a login is not a new guess. A client's identical logins share one check, and its rejection is cached until the
+user's hash changes. So a service that keeps retrying uses no turns of the throttle, and gets in as soon as it is right.
 """
 
 from __future__ import annotations
@@ -13,7 +16,7 @@ import asyncio
 import hmac
 import os
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from kvserver import errors, limits
 from kvserver.errors import KvError
@@ -22,6 +25,15 @@ PASSWORD_BYTES_MAX = 72
 """bcrypt's input limit."""
 
 Result = TypeVar("Result")
+
+
+class _Login(NamedTuple):
+    """A client's attempt against a stored hash. The user name is kept as an HMAC too, because it can be of any size."""
+
+    client: str
+    user_digest: bytes
+    hashed: str
+    password_digest: bytes
 
 
 class LoginThrottle:
@@ -76,6 +88,9 @@ class Passwords:
         self._key = os.urandom(32)
         self._verified: dict[str, bytes] = {}
         """The HMAC of the verified password, by bcrypt hash."""
+        self._checking: dict[_Login, asyncio.Task[bool]] = {}
+        self._rejected: dict[_Login, None] = {}
+        """An ordered set, oldest first."""
         self._dummy_hash = ""
         self._throttle = LoginThrottle()
 
@@ -108,18 +123,33 @@ class Passwords:
         digest = hmac.digest(self._key, data, "sha256")
         if hashed and hmac.compare_digest(self._verified.get(hashed, b""), digest):
             return True
+        login = _Login(client, hmac.digest(self._key, user.encode(), "sha256"), hashed, digest)
+        if login in self._rejected:
+            return False
+        if login not in self._checking:
+            self._checking[login] = asyncio.create_task(self._check(login, user, data))
+            self._checking[login].add_done_callback(lambda _: self._checking.pop(login))
+        return await asyncio.shield(self._checking[login])
+
+    async def _check(self, login: _Login, user: str, password: bytes) -> bool:
+        """Verify a password when the throttle allows it, and cache the result."""
+        client, _, hashed, digest = login
         loop = asyncio.get_running_loop()
         delay = self._throttle.wait(client, user, loop.time())
         if delay:
             await asyncio.sleep(delay)
         if not self._dummy_hash:
             self._dummy_hash = await self._run(b"", "")
-        right = hmac.compare_digest(await self._run(data, hashed or self._dummy_hash), hashed)
+        right = hmac.compare_digest(await self._run(password, hashed or self._dummy_hash), hashed)
         self._throttle.record(client, user, right, loop.time())
         if right:
             if len(self._verified) >= limits.PASSWORDS_KNOWN_MAX:
                 self._verified.clear()
             self._verified[hashed] = digest
+        else:
+            if len(self._rejected) >= limits.PASSWORDS_REJECTED_MAX:
+                del self._rejected[next(iter(self._rejected))]
+            self._rejected[login] = None
         return right
 
     async def _run(self, password: bytes, salt: str) -> str:
