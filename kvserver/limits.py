@@ -68,6 +68,18 @@ SNAPSHOT_PIECE_BYTES = 128 * 1024
 BACKUP_RETRY_SECONDS = 600.0
 """Retry delay after a failed scheduled backup. Short enough for hourly backups, without hammering a full disk."""
 
+BACKUP_CHECK_SECONDS = 5.0
+"""How long a starting member waits for the backup volume. Enough to mount a share on demand."""
+
+BACKUP_CALL_SECONDS = 60.0
+"""A backup fails if one file call takes longer, apart from the time for its bytes."""
+
+BACKUP_BYTES_PER_SECOND_MIN = 100_000
+"""The slowest backup volume that does not count as hung. Syncing and verifying each transfer the whole file."""
+
+BACKUP_CLEANUP_SECONDS = 1.0
+"""How long a failed or cancelled backup waits for its partial file to be removed. It delays the member's exit."""
+
 SNAPSHOTS_KEPT = 2
 """Number of snapshots to retain: the newest and one fallback."""
 

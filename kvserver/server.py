@@ -155,9 +155,9 @@ class Server:
             if self._is_standalone and (self.config.data_path / CLUSTER_FOLDER).exists():
                 raise _cluster_member_error(self.config)
             if self.config.backup_dir:
-                from kvserver.node.scheduled_backups import check_directory
+                from kvserver.node.scheduled_backups import check_before_start
 
-                await asyncio.to_thread(check_directory, Path(self.config.backup_dir))
+                await check_before_start(Path(self.config.backup_dir))
             signed_tokens = SignedTokens.configured(self.config.auth_token)
             identity = None
             if self._given.join:

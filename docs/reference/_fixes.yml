@@ -1960,8 +1960,10 @@
   fixes:
     - messages:
         - "could not create backup …: …"
+        - "--backup-dir=… could not be checked: …"
+        - the volume is not responding
       fix: |
-        The directory is full, not mounted or [not writable](../how-to/back-up-and-restore.md#scheduled-backups). The
+        The directory is full, not mounted, hung or [not writable](../how-to/back-up-and-restore.md#scheduled-backups). The
         member retries within ten minutes.
     - messages:
         - no endpoint is healthy

@@ -35,8 +35,10 @@ def with_places_in_use(given: Given, formerly: Mapping[str, str], notices: list[
         if name not in FLAGS or FLAGS[name][1].refusal:
             continue
         others = [formerly[name]] if name in formerly else []
-        if not _in_use(given, name, text):
-            others += [f"{quote}{text}{quote}" for quote in _QUOTES]
+        quoted = [f"{quote}{text}{quote}" for quote in _QUOTES]
+        # The intended path is read last, and so hardly ever, because it may be on a backup volume that hangs.
+        if any(_in_use(given, name, other) for other in quoted) and not _in_use(given, name, text):
+            others += quoted
         if used := next((other for other in others if _in_use(given, name, other)), None):
             found[name] = (used, where)
             notices.append(

@@ -6,6 +6,8 @@ deleted after that, so a full or failing disk never loses a good backup.
 Files are named ``<member>-<time>-<owner>-<number>.db``. Members of different clusters can share a name and ids, and the
 clock can be wrong. So ownership is decided by the owner, a random id per data directory, and age by the number. All
 other files are left alone, including backups of releases up to 0.2.0, which have no owner.
+
+The volume may hang, so every file call goes through a :class:`BackupVolume`.
 """
 
 from __future__ import annotations
@@ -18,22 +20,26 @@ import re
 import tempfile
 import time
 from collections.abc import AsyncGenerator, Callable, Mapping
-from contextlib import aclosing, suppress
+from contextlib import ExitStack, aclosing, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import BinaryIO, NamedTuple, TypeVar
 
+from kvserver import limits
 from kvserver.bbolt.contents import Contents
 from kvserver.bbolt.pages import DatabaseError
 from kvserver.errors import ConfigError, KvError
-from kvserver.limits import BACKUP_RETRY_SECONDS
 from kvserver.metrics import Value
+from kvserver.node._backup_volume import BackupVolume, NotRespondingError
 from kvserver.storage import OsFileSystem
 
 log = logging.getLogger("kvserver.backups")
 
 TIME_FORMAT = "%Y%m%dT%H%M%SZ"
 PART_SUFFIX = ".part"
+
+Result = TypeVar("Result")
 
 Snapshot = Callable[[], AsyncGenerator[tuple[bytes, int], None]]
 """Takes a snapshot and yields its chunks, each with the number of bytes remaining."""
@@ -60,6 +66,14 @@ def check_directory(directory: Path) -> None:
                 f"regenerate the unit: 'kvserver systemd-unit --backup-dir={directory.absolute()}'"
             ) from error
         log.error("%s", said)
+
+
+async def check_before_start(directory: Path) -> None:
+    """Run :func:`check_directory`, but let the member start if the volume does not respond."""
+    try:
+        await BackupVolume().run(partial(check_directory, directory), limits.BACKUP_CHECK_SECONDS)
+    except NotRespondingError as error:
+        log.error("--backup-dir=%s could not be checked: %s; backups fail until it does", directory, error)
 
 
 class _Backup(NamedTuple):
@@ -100,6 +114,7 @@ class Backups:
         self._keep = keep
         self._snapshot = snapshot
         self._now = now
+        self._volume = BackupVolume()
         self._last_good = 0.0
         self._last_bytes = 0
         self._last_seconds = 0.0
@@ -118,12 +133,12 @@ class Backups:
     async def run(self) -> None:
         """Make backups on schedule until cancelled. The first is made immediately unless a recent one exists."""
         with suppress(OSError):  # the first backup reports the error
-            await asyncio.to_thread(self._take_stock)
+            await self._call(self._take_stock)
         while True:
             due = self._last_good + self._interval_seconds
             await asyncio.sleep(min(max(0.0, due - self._now()), self._interval_seconds))
             if not await self.make():
-                await asyncio.sleep(min(BACKUP_RETRY_SECONDS, self._interval_seconds))
+                await asyncio.sleep(min(limits.BACKUP_RETRY_SECONDS, self._interval_seconds))
 
     async def make(self) -> bool:
         """Make a backup and return whether it succeeded. Failures are logged."""
@@ -131,7 +146,7 @@ class Backups:
         stamp = datetime.fromtimestamp(began, UTC).strftime(TIME_FORMAT)
         path = self._directory
         try:
-            earlier = await asyncio.to_thread(self._prepare)
+            earlier = await self._call(self._prepare)
             path /= f"{self._prefix}-{stamp}-{self._owner}-{earlier[-1].number + 1 if earlier else 1}.db"
             size = await self._write(path)
         except Exception as error:
@@ -140,7 +155,7 @@ class Backups:
             expected = isinstance(error, KvError | OSError | DatabaseError)
             log.error("could not create backup %s: %s%s", path, error, space, exc_info=None if expected else error)
             return False
-        removed = await asyncio.to_thread(_remove, earlier[: max(0, len(earlier) + 1 - self._keep)])
+        removed = await self._remove(earlier[: max(0, len(earlier) + 1 - self._keep)])
         self._made += 1
         self._last_good, self._last_bytes, self._last_seconds = began, size, self._now() - began
         log.info("created and verified backup %s", path, extra={"bytes": size, "removed": removed})
@@ -148,22 +163,40 @@ class Backups:
 
     async def _write(self, path: Path) -> int:
         part = path.with_name(path.name + PART_SUFFIX)
-        file = await asyncio.to_thread(_create, part)
+        opened = ExitStack()
         try:
-            try:
-                digest = b""
-                async with aclosing(self._snapshot()) as pieces:
-                    async for digest, _ in pieces:
-                        await asyncio.to_thread(file.write, digest)
-                await asyncio.to_thread(_sync, file)
-            finally:
-                await asyncio.to_thread(file.close)
-            size = await asyncio.to_thread(_check, part, digest)
-            await asyncio.to_thread(_publish, part, path)
+            file = await self._call(lambda: opened.enter_context(_create(part)))
+            digest = b""
+            size = 0
+            async with aclosing(self._snapshot()) as pieces:
+                async for digest, _ in pieces:
+                    size += await self._call(partial(file.write, digest))
+            await self._call(partial(_sync, file), size)
+            await self._call(opened.close)
+            await self._call(partial(_check, part, digest), size)
+            await self._call(partial(_publish, part, path))
         except BaseException:
-            part.unlink(missing_ok=True)
+            with suppress(OSError):  # the first error is the one to report, and the next backup removes the file
+                await self._volume.run_next(partial(_discard, opened, part), limits.BACKUP_CLEANUP_SECONDS)
             raise
         return size
+
+    async def _call(self, call: Callable[[], Result], size: int = 0) -> Result:
+        """Run a file call that transfers up to ``size`` bytes."""
+        seconds = limits.BACKUP_CALL_SECONDS + size / limits.BACKUP_BYTES_PER_SECOND_MIN
+        return await self._volume.run(call, seconds)
+
+    async def _remove(self, backups: list[_Backup]) -> list[str]:
+        """Delete old backups and return the deleted names. A failure here does not fail the new backup."""
+        removed = []
+        for backup in backups:
+            try:
+                await self._call(partial(backup.path.unlink, missing_ok=True))
+            except OSError as error:
+                log.warning("could not remove the old backup %s: %s", backup.path, error)
+            else:
+                removed.append(backup.path.name)
+        return removed
 
     def _take_stock(self) -> None:
         """Find the time of the last backup, and warn about files that will never be rotated."""
@@ -208,17 +241,11 @@ def _publish(part: Path, path: Path) -> None:
             raise
 
 
-def _remove(backups: list[_Backup]) -> list[str]:
-    """Delete old backups and return the deleted names. A failure here does not fail the new backup."""
-    removed = []
-    for backup in backups:
-        try:
-            backup.path.unlink(missing_ok=True)
-        except OSError as error:
-            log.warning("could not remove the old backup %s: %s", backup.path, error)
-        else:
-            removed.append(backup.path.name)
-    return removed
+def _discard(opened: ExitStack, part: Path) -> None:
+    try:
+        opened.close()
+    finally:
+        part.unlink(missing_ok=True)
 
 
 def _sync(file: BinaryIO) -> None:
@@ -229,8 +256,8 @@ def _sync(file: BinaryIO) -> None:
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def _check(path: Path, digest: bytes) -> int:
-    """Open and verify a backup as a restore would; return its size.
+def _check(path: Path, digest: bytes) -> None:
+    """Open and verify a backup as a restore would.
 
     Raises:
         DatabaseError: the file differs from what was written.
@@ -239,4 +266,3 @@ def _check(path: Path, digest: bytes) -> int:
         contents = Contents(file, str(path))
         if contents.database.digest() != digest:
             raise DatabaseError(f"{path}: the backup is corrupt: checksum mismatch")
-    return path.stat().st_size

@@ -90,3 +90,11 @@ def test_path_environment_variable_with_literal_quotes_is_rejected_unless_data_e
         config = Config.load([], {variable: written})
         assert getattr(config, field) == quoted
         assert "continuing with the files" in config.notices[-1]
+
+
+def test_loading_the_settings_does_not_access_the_backup_volume(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The volume may hang."""
+    accessed: list[Path] = []
+    monkeypatch.setattr(Path, "is_file", lambda path: accessed.append(path))
+    Config.load(["--backup-dir=/mnt/backups"], {})
+    assert Path("/mnt/backups") not in accessed

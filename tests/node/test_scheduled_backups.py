@@ -5,20 +5,26 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import threading
 import time
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
+from operator import attrgetter
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
+from kvserver import limits
 from kvserver.bbolt.contents import Contents
 from kvserver.config import Config
 from kvserver.errors import ConfigError
+from kvserver.node import _backup_volume, scheduled_backups
 from kvserver.node.scheduled_backups import Backups, check_directory
 from kvserver.server import Server
 from tests.bbolt.stores import file_of, store_of
+from tests.support.clock import Clock
 from tests.support.processes import NodeProcess
+from tests.support.waiting import eventually
 
 STORE = store_of([("put", b"a", b"1")])
 
@@ -186,3 +192,92 @@ def test_server_takes_and_prunes_backups_by_backup_interval_and_backup_keep(tmp_
             seen.update(path.name for path in tmp_path.glob("default-*.db"))
     # The node may have been stopped between a new backup and the removal of an old one.
     assert len(list(tmp_path.glob("*.db"))) in (2, 3)
+
+
+class Hang:
+    """Makes a function of the backups block until it is released."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._monkeypatch = monkeypatch
+        self.released = threading.Event()
+        self.threads: list[threading.Thread] = []
+
+    def at(self, name: str) -> None:
+        target = f"kvserver.node.scheduled_backups.{name}"
+        function = attrgetter(name)(scheduled_backups)
+
+        def hang(*arguments: object) -> object:
+            self.threads.append(threading.current_thread())
+            self.released.wait()
+            return function(*arguments)
+
+        self._monkeypatch.setattr(target, hang)
+
+    def release(self) -> None:
+        self.released.set()
+        for thread in threading.enumerate():
+            if thread.name == "kvserver-backup":
+                thread.join()
+
+
+@pytest.fixture
+def hang(monkeypatch: pytest.MonkeyPatch) -> Iterator[Hang]:
+    hanging = Hang(monkeypatch)
+    yield hanging
+    hanging.release()
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("call", ["Backups._prepare", "_create", "_sync", "_check", "_publish"])
+async def test_hung_volume_fails_backups_until_it_responds_again(
+    tmp_path: Path, hang: Hang, call: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Clock()
+    clock.control(monkeypatch, _backup_volume)
+    hang.at(call)
+    backups = Node().backups(tmp_path)
+
+    async def make_while_time_passes() -> bool:
+        making = asyncio.create_task(backups.make())
+        await eventually(lambda: hang.threads)
+        await eventually(lambda: clock.advance(limits.BACKUP_CALL_SECONDS) or making.done())
+        return making.result()
+
+    assert not await make_while_time_passes()
+    assert not await backups.make()
+    assert len(hang.threads) == 1
+    assert caplog.text.count("the volume is not responding") == 2
+    hang.release()
+    assert not any(name.endswith(".part") for name in names(tmp_path))
+    assert await backups.make()
+    assert backups.samples()["kvserver_backups_total"] == {("ok",): 1, ("failed",): 2}
+
+
+@pytest.mark.asyncio
+async def test_cancelled_backup_ends_while_the_volume_hangs_and_cleans_up_later(
+    tmp_path: Path, hang: Hang, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "BACKUP_CLEANUP_SECONDS", 0)
+    hang.at("_sync")
+    making = asyncio.create_task(Node().backups(tmp_path).make())
+    await eventually(lambda: hang.threads)
+    making.cancel()
+    await eventually(making.cancelled)
+    assert hang.threads[0].daemon  # otherwise the process could not exit
+    hang.release()
+    assert names(tmp_path) == []
+
+
+@pytest.mark.asyncio
+async def test_server_starts_and_stops_while_the_backup_volume_hangs(
+    tmp_path: Path, hang: Hang, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(limits, "BACKUP_CHECK_SECONDS", 0)
+    hang.at("check_directory")
+    hang.at("Backups._take_stock")
+    config = Config(
+        data_dir=f"{tmp_path}/data", backup_dir=f"{tmp_path}/backups", listen_client_urls=("http://127.0.0.1:0",)
+    )
+    async with asyncio.timeout(60), Server(config):
+        await eventually(lambda: len(hang.threads) == 2)
+    assert "backups could not be checked: the volume is not responding" in caplog.text

@@ -1,0 +1,63 @@
+"""File calls on the backup volume, which may never return, as on a network share whose server is down.
+
+Python cannot interrupt such a call. It therefore runs on a daemon thread: the threads of an executor would delay the
+exit of the process, and those of the loop's executor are needed for other work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+Result = TypeVar("Result")
+
+
+class NotRespondingError(OSError):
+    """A call on the volume has not returned in time. It may still take effect."""
+
+    def __init__(self) -> None:
+        super().__init__("the volume is not responding")
+
+
+class BackupVolume:
+    """Runs blocking calls in order, each with a deadline. Belongs to one event loop."""
+
+    def __init__(self) -> None:
+        self._last: concurrent.futures.Future[Any] = concurrent.futures.Future()
+        self._last.set_result(None)
+
+    async def run(self, call: Callable[[], Result], seconds: float) -> Result:
+        """Return the result of a call. While an earlier call hangs, fail immediately, so that no threads accumulate.
+
+        Raises:
+            NotRespondingError: this call or an earlier one has not returned in time.
+        """
+        if not self._last.done():
+            raise NotRespondingError
+        return await self.run_next(call, seconds)
+
+    async def run_next(self, call: Callable[[], Result], seconds: float) -> Result:
+        """Like :meth:`run`, but the call runs after the earlier ones, however long they take. For cleanup."""
+        previous = self._last
+        outcome: concurrent.futures.Future[Result] = concurrent.futures.Future()
+        outcome.set_running_or_notify_cancel()  # giving up on the result does not cancel the call
+
+        def work() -> None:
+            concurrent.futures.wait([previous])
+            try:
+                outcome.set_result(call())
+            except Exception as error:
+                outcome.set_exception(error)
+
+        threading.Thread(target=work, name="kvserver-backup", daemon=True).start()
+        self._last = outcome
+        try:
+            async with asyncio.timeout(seconds):
+                return await asyncio.wrap_future(outcome)
+        except TimeoutError:
+            if outcome.done():  # the call itself has raised it, or has returned just now
+                return outcome.result()
+            raise NotRespondingError from None
