@@ -258,6 +258,15 @@ class FieldType:
             names = dict.fromkeys((field.name, *(name for name, *inner in spellings if not inner)))
             yield from ((name, path) for name in names if name in unread)
 
+    def stored_path(self, plain: Json, path: Path) -> Path:
+        """Return the path from which the model reads a field, given its main names. It is the same if none is set."""
+        if not path or not isinstance(plain, dict):
+            return path
+        kind = self.narrowed(plain)
+        spelled = next((found for field, found in kind._fields_in(plain) if field.name == path[0]), path[:1])
+        inner = field_at(plain, spelled) if has_field(plain, spelled) else None
+        return (*spelled, *kind.field(path[0]).stored_path(inner, path[1:]))
+
     def with_main_names(self, plain: Json) -> Json:
         """Return a value in which each field that the model reads has its name in the schema.
 
@@ -443,10 +452,10 @@ class FieldType:
                 yield from self._resolved(as_object(branch), (*via, rules), is_below_parser)
 
 
-def has_synonyms(schema: Schema) -> bool:
-    """Return whether a schema may say that a field is read under several names."""
+def has_marks(schema: Schema, *marks: str) -> bool:
+    """Return whether any part of a schema may have one of these keywords. This is far quicker than a walk."""
     text = repr(schema)
-    return ACCEPTED_MARK in text or ANY_CASE_MARK in text
+    return any(mark in text for mark in marks)
 
 
 def no_such_field(meant: str) -> str:

@@ -61,11 +61,12 @@ class Stack:
     @property
     def inherited(self) -> Json:
         """What the weaker layers supply, or None if none is stored."""
-        return merge([self._as_read(one) for one in self.weaker if one.plain is not None], self.schema)
+        return merge([self.as_read(one.plain, one.format) for one in self.weaker if one.plain is not None], self.schema)
 
-    def _as_read(self, base: Document) -> Json:
-        plain = declared_only(base.plain, self.schema)
-        return coerce_scalars(plain, self.schema) if base.format == "yaml" else plain
+    def as_read(self, layer: Json, format: DocumentFormat = "json") -> Json:
+        """Return the part of a layer that a reader merges. That includes all that one of its validators may read."""
+        plain = declared_only(layer, self.schema, keeps_raw_input=True)
+        return coerce_scalars(plain, self.schema) if format == "yaml" else plain
 
 
 class Related(NamedTuple):
@@ -169,7 +170,7 @@ def _parse(key: str, format: DocumentFormat, value: bytes | None) -> Document:
         return Document(key, format, None)
     try:
         plain = read_document(decode_text(value), format)
-    except (ValueError, RecursionError):
+    except ValueError:
         return Document(key, format, None, f"{key} cannot be parsed")
     return (
         Document(key, format, plain)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from datetime import timedelta
 from functools import partial
 
@@ -10,9 +10,11 @@ from recipes._base.serialization import to_value
 from recipes.client.client import Client
 from recipes.client.txn import Compare, Operation, Put
 from recipes.client.types import Json
+from recipes.config._field_type import PARSED_MARK, has_marks
 from recipes.config._processes import LayerReports, read_layer_reports
 from recipes.config._related import Related
-from recipes.config.document import DocumentFormat
+from recipes.config.document import DocumentFormat, Path
+from recipes.config.editing import describe_doubts
 from recipes.config.history import ConfigVersion
 from recipes.config.reader import Head
 from recipes.config.rollout import decode_staged
@@ -96,6 +98,18 @@ class CommandStore(ConfigStore):
         edit = partial(editor.unset, names)
         update = FieldUpdate(partial(editor.paths, dict.fromkeys(names)), edit, edit, check, related)
         return await self._update(basis, update, why or f"unset {', '.join(names)}", who, None)
+
+    async def layout_warning(self) -> str:
+        """Return a warning if the readers use the other layout, or ""."""
+        return self._other_layout(await self._read(None))
+
+    def _layer_effects(self, head: Head, related: Related, document: str, named: Collection[Path] = ()) -> list[str]:
+        """Also say what only the application's validators can decide. A program that edits does not log that."""
+        doubts = []
+        if named and has_marks(head.schema, PARSED_MARK):
+            found = describe_doubts(self._plain(document), named, head.schema, is_yaml=self._format == "yaml")
+            doubts = self._redactor.scrub(found, document, self._format or "json")
+        return [*super()._layer_effects(head, related, document, named), *doubts]
 
     def _warn(self, message: str) -> None:
         self._print_warning(message)

@@ -61,6 +61,8 @@ def read_document(text: str, format: DocumentFormat) -> Json:
         check_json_text(text)
     try:
         plain = _PARSERS[format](text)
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
     except ValueError as error:
         fence = "" if format == "json" else fence_mistake(text)
         reason = fence or f"{error}{typographic_hint(text)}"
@@ -274,28 +276,40 @@ def has_field(plain: Json, path: Path) -> bool:
 # keys
 
 
-def nest(raw: Mapping[bytes, bytes]) -> dict[str, Json]:
+def nest(raw: Mapping[bytes, bytes], *, is_strict: bool = True) -> dict[str, Json]:
     """Convert slash-separated keys to nested dictionaries.
+
+    Args:
+        raw: The keys.
+        is_strict: If false, any tree has a result. The value of a key that is also a group gets the name "" in it.
 
     Raises:
         ValueError: A name is both a value and a group, or a value is not valid text.
 
-    >>> nest({b"db/host": b"h", b"size": b"3"})
-    {'db': {'host': 'h'}, 'size': '3'}
+    >>> nest({b"db/host": b"h", b"size": b"3"}), nest({b"db": b"x", b"db/host": b"h"}, is_strict=False)
+    ({'db': {'host': 'h'}, 'size': '3'}, {'db': {'': 'x', 'host': 'h'}})
     """
     root: dict[str, Json] = {}
-    for key in sorted(raw):
+    for key in sorted(raw):  # A key sorts before the keys below it.
         *parents, name = to_text(key).split("/")
         node = root
         for parent in parents:
             child = node.setdefault(parent, {})
             if not isinstance(child, dict):
-                raise ValueError(f"{to_text(key)}: {parent!r} is both a value and a group of fields")
+                if is_strict:
+                    raise ValueError(f"{to_text(key)}: {parent!r} is both a value and a group of fields")
+                child = node[parent] = {"": child}
             node = child
-        if name in node:
-            raise ValueError(f"{to_text(key)}: {name!r} is both a value and a group of fields")
-        node[name] = decode_text(raw[key])
+        node[name] = decode_text(raw[key]) if is_strict else any_text(raw[key])
     return root
+
+
+def any_text(value: bytes) -> str:
+    """Decode a stored value for display, even if it is not valid text."""
+    try:
+        return decode_text(value)
+    except ValueError:
+        return value.decode(errors="replace")
 
 
 def flatten(plain: Json) -> Raw:
@@ -374,6 +388,8 @@ def secrets_below(secrets: Iterable[Path], name: str | int) -> tuple[Path, ...]:
 
 def _shown(name: str | int, value: Json, secrets: tuple[Path, ...], before: Json) -> Json:
     inner = secrets_below(secrets, name)
+    if name == "":  # In a tree that cannot be read, this is a value in place of the group.
+        inner += secrets
     replaces_group = any(path[:1] != ("**",) for path in inner) and _may_be_group(name, value, inner)
     if () in inner or replaces_group:
         return HIDDEN if before is None or before == value else HIDDEN_CHANGED

@@ -4,16 +4,26 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TypeVar, cast
 
 from recipes.client.types import Json
-from recipes.config._field_type import as_object, no_such_field
+from recipes.config._field_type import FieldType, as_object, no_such_field
 from recipes.config.document import DocumentFormat, Path, has_field, walk
 from recipes.config.field_names import path_of
-from recipes.config.schema import NON_NULL_DEFAULT_MARK, Schema, field_paths, properties_at, rules_at, unknown_fields
+from recipes.config.schema import (
+    NON_NULL_DEFAULT_MARK,
+    Schema,
+    examine,
+    field_paths,
+    properties_at,
+    rules_at,
+    unknown_fields,
+)
 
 T = TypeVar("T")
+
+UNDECIDED = "a validator of the application sees it first, so the processes decide"
 
 
 def assignments(changes: Mapping[str, T], schema: Schema, stored: Json = None) -> dict[Path, T]:
@@ -79,6 +89,19 @@ def misspelled(plain: Json, changed: Iterable[Path], schema: Schema) -> list[str
         for path, meant in unknown_fields(plain, schema).items()
         if any(path[: len(named)] == named[: len(path)] for named in changed)
     ]
+
+
+def describe_doubts(plain: Json, named: Collection[Path], schema: Schema, *, is_yaml: bool) -> list[str]:
+    """Return what is unknown about an edited document, because a validator sees the named fields first."""
+    names = [".".join(path) for path in named]
+    advice = examine(plain, schema, is_yaml=is_yaml).advice
+    doubts = [f"{one} ({UNDECIDED})" for one in advice if is_about(one, names)]
+    for path, group, kind in FieldType.of(schema).groups_in(plain):
+        if kind.is_raw and any(one[:-1] == path for one in named):
+            others = [".".join((*path, name)) for name in group if kind.is_extra(name) and (*path, name) not in named]
+            if others:
+                doubts.append(f"the application's validator may let {', '.join(others)} override this change")
+    return doubts
 
 
 def is_about(errors: str, names: Iterable[str]) -> bool:

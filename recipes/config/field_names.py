@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from recipes.client.types import Json
+from recipes.config._field_type import FieldType
 from recipes.config.document import Path, field_at
 from recipes.config.schema import Schema, rules_at
 
@@ -25,6 +26,11 @@ def path_of(name: str, plain: Json, schema: Schema) -> Path:
         path += (".".join(rest[:length]),)
         rest = rest[length:]
     return path
+
+
+def path_in_use(name: str, plain: Json, schema: Schema) -> Path:
+    """Like :func:`path_of`, but spelled as the value that programs read, which may have an alias or another case."""
+    return FieldType.of(schema).stored_path(plain, path_of(name, plain, schema))
 
 
 def _key_length(parent: Path, rest: Path, plain: Json, schema: Schema) -> int:

@@ -74,12 +74,14 @@ class HistoryEnd(NamedTuple):
         version: The version of that entry, or 0.
         entries: The number of entries.
         secrets: The secret paths of all entries, or None if the newest one has no valid summary.
+        layout: Whether the newest entry was written for a ``tree`` of keys or a ``document``, or "" if there is none.
     """
 
     name: str = ""
     version: int = 0
     entries: int = 0
     secrets: tuple[Path, ...] | None = ()
+    layout: str = ""
 
     def next_summary(self, secrets: Iterable[Path], trimmed: int) -> dict[str, object]:
         """Return the summary for the next entry, given all secrets so far and how many entries its txn deletes."""
@@ -96,7 +98,8 @@ def history_end(newest: Sequence[KeyValue], entries: int) -> HistoryEnd:
     summary = _fields(record.get("summary"))
     is_complete = summary.get("after") == preceding and summary.get("entries") == entries
     secrets = _secrets_in(record) if is_complete else None
-    return HistoryEnd(names[0], newest[0].create_revision, entries, secrets)
+    layout = "tree" if record.get("format") == "tree" else "document"
+    return HistoryEnd(names[0], newest[0].create_revision, entries, secrets, layout)
 
 
 def encode_entry(

@@ -9,11 +9,16 @@ A mark is a list with one description for each running model:
 - ``{"fields": {name: description}}``: a group, with the fields that differ from its class's defaults;
 - ``{"value": data}``: feature flags, which an editor copies;
 - ``{"whole": true}``: a value that can only be replaced as a whole, such as a dictionary with entries.
+
+The keys of such a dictionary may be secret too, so editors get short digests of them. Earlier releases compare the last
+description for equality, so the digests stand beside it: as ``{"entries": digests}`` in the mark's list, or as
+``"field_entries": {name: digests}`` in the description of the group.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 from collections.abc import Collection, Iterator
 from typing import Any, cast
 
@@ -21,7 +26,7 @@ import pydantic
 
 from recipes.client.types import Json
 from recipes.config._bases import leaves, merge
-from recipes.config.document import Path, has_field
+from recipes.config.document import Path, has_field, walk
 from recipes.config.flags import Flag
 from recipes.config.model_tree import declared_fields, parts_of
 from recipes.config.schema import PRESETS_MARK, Schema, flag_default, properties_at
@@ -52,9 +57,31 @@ def describe_default(value: object, classes: Collection[type]) -> Description:
     if type(value) not in classes or getattr(value, "model_extra", None):
         return WHOLE
     try:
-        return {"fields": _preset_fields(value, classes)}
+        presets = _preset_fields(value, classes)
     except (ValueError, TypeError, RecursionError):  # such as arrays, whose comparison has no truth value
         return WHOLE
+    parts = {field.key: getattr(value, name, None) for name, field in declared_fields(value).items()}
+    entries = {name: digests for name in presets if (digests := entry_digests(parts[name], classes))}
+    return {"fields": presets, "field_entries": entries} if entries else {"fields": presets}
+
+
+def entry_digests(default: object, classes: Collection[type]) -> list[str]:
+    """Return the digests of the paths that a mapping needs in order to replace a default one without a loss."""
+
+    def paths(value: object, path: Path) -> Iterator[Path]:
+        yield path
+        if isinstance(value, dict):
+            for key, inner in value.items():
+                yield from paths(inner, (*path, str(getattr(key, "value", key))))
+        else:
+            yield from ((*path, name) for name in describe_default(value, classes).get("fields", ()))
+
+    is_mapping = isinstance(default, dict) and describe_default(default, classes) == WHOLE
+    return sorted(map(_digest, paths(default, ()))) if is_mapping else []
+
+
+def _digest(path: Path) -> str:
+    return hashlib.blake2b(repr(tuple(map(str, path))).encode(), digest_size=2).hexdigest()
 
 
 def _preset_fields(value: object, classes: Collection[type]) -> dict[str, Description]:
@@ -169,12 +196,17 @@ def presets_of(schema: Schema, group: Path) -> set[str] | None:
     return _preset_names(_descriptions(schema, {}, group))
 
 
-def presets_lost_by(fields: Collection[str], group: Path, schema: Schema, stored: Json) -> list[Path]:
+def presets_lost_by(fields: dict[str, Json], group: Path, schema: Schema, stored: Json) -> list[Path]:
     """Return the presets that a new group with these fields resets, or the group itself if their names are unknown."""
-    names = _preset_names(_descriptions(schema, stored, group))
-    if names is None:
-        return [group]
-    return [(*group, name) for name in sorted(names) if name not in fields]
+    descriptions = _descriptions(schema, stored, group)
+    names = _preset_names(descriptions)
+    if names is not None:
+        return [(*group, name) for name in sorted(names) if name not in fields]
+    needed = {digest for one in descriptions for digest in one.get("entries", ())}
+    for outer in _descriptions(schema, stored, group[:-1]):
+        needed.update(outer.get("field_entries", {}).get(group[-1], ()))
+    is_complete = needed and needed <= {_digest(path) for path, _ in walk(fields)}
+    return [] if is_complete else [group]
 
 
 def _preset_names(descriptions: list[Description]) -> set[str] | None:

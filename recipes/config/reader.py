@@ -29,6 +29,7 @@ from recipes.config.document import (
     DocumentFormat,
     Path,
     Raw,
+    any_text,
     format_of,
     nest,
     read_document,
@@ -327,8 +328,7 @@ class ConfigReader:
         # An instance knows only its own model's secrets, and those of earlier releases report validators' texts as is.
         await self._learn_secrets_at(head, timeout)
         documents = [] if head.staged is None else [head.staged.document]
-        with suppress(ValueError):  # an invalid tree of keys reaches no validator
-            documents += [self._unrecorded(head).document] if head.items else []
+        documents += [self._unrecorded(head).document] if head.items else []
         reasons = [refusal.reason for refusal in found]
         for document in documents:
             reasons = self._redactor.scrub(reasons, document, self._format or "json")
@@ -500,13 +500,7 @@ class ConfigReader:
     def _unrecorded(self, head: Head, raw: Raw | None = None) -> ConfigVersion:
         """Return the active version, or the keys in ``raw``, as a version that was written with a plain put."""
         raw = self._raw_of(head) if raw is None else raw
-        if self._format is None:
-            document = write_document(dict(nest(raw)), "json")
-        else:
-            try:
-                document = decode_text(raw[b""])
-            except ValueError:
-                document = raw[b""].decode(errors="replace")
+        document = any_text(raw[b""]) if self._format else write_document(nest(raw, is_strict=False), "json")
         known = self._secrets
         if known is None:
             known = () if head.latest is None else head.latest.secrets

@@ -120,7 +120,7 @@ class Redactor:
         document = document.removeprefix("\ufeff")
         try:
             plain = read_document(document, format)
-        except (ValueError, RecursionError):
+        except ValueError:
             return None
         if not isinstance(plain, dict | list):  # such as prose, which YAML reads as one string
             return _Secrets(plain, {()}, set())

@@ -84,6 +84,9 @@ class SchemaEditor:
             raise ValueError("nothing is stored")
         paths = [path_of(name, stored, self.schema) for name in names]
         self._check_aliases(stored, paths)
+        root = FieldType.of(self.schema)
+        if self.check:
+            paths = [path if has_field(stored, path) else root.stored_path(stored, path) for path in paths]
         plain: Json = stored
         for path in paths:
             if not has_field(stored, path):

@@ -11,7 +11,7 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import CoreSchema, core_schema
 
 from recipes.config._field_type import ACCEPTED_MARK, ALIASES_MARK, ANY_CASE_MARK, PARSED_MARK
-from recipes.config.presets import WHOLE, describe_default
+from recipes.config.presets import WHOLE, describe_default, entry_digests
 from recipes.config.schema import PRESETS_MARK
 from recipes.config.string_formats import FORMAT_MARK, SCHEMES_MARK
 
@@ -132,6 +132,8 @@ class SharedSchemaGenerator(LenientSchemaGenerator):
         except Exception:  # it needs the other fields, or something that this process lacks
             return {**rules, PRESETS_MARK: [WHOLE]}
         description = describe_default(default, self._declared)
+        if digests := entry_digests(default, self._declared):
+            return {**rules, PRESETS_MARK: [description, {"entries": digests}]}
         return {**rules, PRESETS_MARK: [description]} if description else rules
 
 

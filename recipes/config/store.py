@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from itertools import groupby
 from typing import NamedTuple
 
 from kvserver.system.textfile import decode_text
@@ -32,7 +33,7 @@ from recipes.config._editing.layer_effects import Edit, describe_layer_effects
 from recipes.config._editing.model_editor import ModelEditor
 from recipes.config._editing.recovery import differences
 from recipes.config._editing.yaml_aliases import describe_detached
-from recipes.config._field_type import has_synonyms
+from recipes.config._field_type import ACCEPTED_MARK, ANY_CASE_MARK, PARSED_MARK, has_marks
 from recipes.config._related import Related, read_related
 from recipes.config._user_code import is_quick
 from recipes.config.binding import Binding, raw_of
@@ -43,7 +44,7 @@ from recipes.config.keys import reached_prefix, readers_prefix, refusals_prefix
 from recipes.config.reader import BOM, ConfigReader, Head
 from recipes.config.reload_problems import describe_version
 from recipes.config.rollout import SAME_TXN, Audience, StagedRelease, describe_bypassed, encode_staged, omitted_criteria
-from recipes.config.schema import problems
+from recipes.config.schema import LAYOUT_MARK, problems
 from recipes.config.schema_editor import SchemaEditor
 from recipes.config.schema_generator import is_settings
 from recipes.config.status import ReaderStatus, commonly_kept, describe_blocked
@@ -54,6 +55,8 @@ logger = get_logger(__name__)
 
 DOCUMENT_BYTES_MAX = 400 * 1024
 """A change stores the new document, its history entry and possibly the old document in a txn of at most 1.5 MiB."""
+
+_TXN_BYTES_MAX = 1500 * 1024
 
 TREE_FIELDS_MAX = 50
 """A change puts every field and deletes removed fields in a txn of at most 128 operations."""
@@ -68,6 +71,9 @@ SILENT_READER_SECONDS = 600
 """A change forgets the processes that have not confirmed the previous one, if that is at least this old."""
 
 FORGOTTEN_READERS_MAX = 100
+
+_NAME_MARKS = (ACCEPTED_MARK, ANY_CASE_MARK, PARSED_MARK)
+"""With one of these marks in its schema, a model may read a field under several names."""
 
 
 class FieldUpdate(NamedTuple):
@@ -163,7 +169,8 @@ class ConfigStore(ConfigReader):
         The update is retried if another client changes the document concurrently. A canary rollout gets the same change
         in the same txn. The document is serialized again, which drops comments. If none is stored, it is created.
         If every process has rejected other fields of the active version, those are restored too, with a warning. The
-        update is refused if the version in use differs in any further field.
+        update is refused if the version in use differs in any further field. While a process rejects a version, even an
+        update that changes nothing is stored, so that the process validates the document again.
 
         Args:
             changes: The new values by dotted field name, such as ``{"db.pool_size": 8}``.
@@ -207,7 +214,7 @@ class ConfigStore(ConfigReader):
     def _layer_effects(self, head: Head, related: Related, document: str, named: Collection[Path] = ()) -> list[str]:
         """Return warnings about what the other layers make of a new document."""
         blank = blank_fields(document) if self._format == "yaml" and not named else []
-        may_be_shadowed = bool(named) and has_synonyms(related.own.schema)
+        may_be_shadowed = bool(named) and has_marks(related.own.schema, *_NAME_MARKS)
         if not (related.own.weaker or related.dependents or blank or may_be_shadowed):
             return []
         before: Json = None
@@ -216,8 +223,23 @@ class ConfigStore(ConfigReader):
         edit = Edit(before, self._plain(document), named, blank)
         return describe_layer_effects(edit, related, self._redactor.paths)
 
+    def _other_layout(self, head: Head) -> str:
+        """Return a warning if the readers use a tree and this store a document, or the reverse. Otherwise ""."""
+        layout = head.schema.get(LAYOUT_MARK)
+        cause = f"the process that started last reads {self.key}"
+        if layout is None and not head.items:  # Releases before 0.10.0 do not report their layout.
+            layout = head.history.layout
+            cause = f"{self.key} was last written"
+        if layout == "tree" and self._format is not None:
+            return f"{cause} as a tree of keys, so a document has no effect: pass --tree, or tree=True in a program"
+        if layout == "document" and self._format is None:
+            return f"{cause} as one document, so a tree of keys has no effect: omit --tree, or tree=True in a program"
+        return ""
+
     async def _effects_of(self, document: str, head: Head, timeout: float | timedelta | None) -> list[str]:
         await self._learn_secrets_at(head, timeout)
+        if other_layout := self._other_layout(head):
+            return [other_layout]
         return self._layer_effects(head, await self._related(head, timeout), document)
 
     async def _warn_of_layer_effects(self, head: Head, document: str, timeout: float | timedelta | None) -> None:
@@ -232,11 +254,13 @@ class ConfigStore(ConfigReader):
         self, basis: Basis, update: FieldUpdate, why: str, who: str | None, timeout: float | timedelta | None
     ) -> int:
         """Edit the active document and the canary rollout with compare-and-swap."""
+        if other_layout := self._other_layout(basis.head):
+            self._warn(other_layout)
         warned: set[str] = set()
         conflicts = Retry(logger, f"update of {self.key}", max_backoff=UPDATE_BACKOFF_SECONDS_MAX)
         related = update.related or await self._related(basis.head, timeout)
         is_layered = bool(related.own.weaker or related.dependents)
-        may_affect_others = is_layered or self._format == "yaml" or has_synonyms(related.own.schema)
+        may_affect_others = is_layered or self._format == "yaml" or has_marks(related.own.schema, *_NAME_MARKS)
         for _ in range(UPDATE_ATTEMPTS_MAX):
             head = basis.head
             await self._learn_secrets_at(head, timeout)
@@ -259,7 +283,8 @@ class ConfigStore(ConfigReader):
                 base = SAME_TXN if staged.base == head.version else staged.base
                 operations.append(Put(self._staged, encode_staged(replace(staged, document=canary, base=base))))
                 is_changed |= differs
-            is_needed = is_changed or kept is not None
+            # A rejected document may have become valid, for example because a file that it names has arrived.
+            is_needed = is_changed or any(one.state == "rejected" for one in basis.readers)
             if is_needed:
                 warnings += self._side_effects(head, kept, named)
             warnings += self._layer_effects(head, related, document, named)
@@ -438,6 +463,8 @@ class ConfigStore(ConfigReader):
         if action is Action.PUBLISH:
             await self._warn_of_layer_effects(head, document, timeout)
         if action is Action.ROLLBACK:
+            if other_layout := self._other_layout(head):
+                self._warn(other_layout)
             when = [ModRevision(self._staged) == head.staged_version]
             if head.staged is not None:
                 self._warn(f"the rollback also ends the canary rollout of version {head.staged.version}")
@@ -455,7 +482,12 @@ class ConfigStore(ConfigReader):
     def _writes(self, raw: Raw, head: Head) -> list[Operation]:
         """Return the operations that replace the active document and delete the reports about it."""
         operations: list[Operation] = [Put(self._head + key, value) for key, value in raw.items()]
-        operations += [Delete(item.raw_key) for item in head.items if item.raw_key[len(self._head) :] not in raw]
+        # Adjacent keys go in one operation, so that any number of stray keys fits into the txn.
+        stored = {item.raw_key.removeprefix(self._head) for item in head.items}
+        for is_kept, run in groupby(sorted(stored.union(raw)), key=raw.__contains__):
+            if not is_kept:
+                first, *rest = (self._head + key for key in run)
+                operations.append(Delete(first, range_end=rest[-1] + b"\0" if rest else None))
         return [*operations, Delete(refusals_prefix(self.key), prefix=True)]
 
     async def _commit(
@@ -472,6 +504,9 @@ class ConfigStore(ConfigReader):
         summary = head.history.next_summary(self._redactor.paths, len(head.surplus))
         marker = f"{self._history}{time.time_ns() // 1_000_000:013d}-{secrets.token_hex(6)}"
         replaced = self._unrecorded(head) if head.items and not head.recorded else None
+        if replaced is not None and _size_in_txn(replaced.document, entry.document, entry.document) > _TXN_BYTES_MAX:
+            self._warn(f"version {replaced.version} is too large for the history, so it is not kept")
+            replaced = None
         operations = [
             Put(marker, encode_entry(entry, self._format, replaced, summary)),
             *then,
@@ -653,3 +688,7 @@ class ConfigStore(ConfigReader):
 def _with_secrets(entry: ConfigVersion, paths: Collection[Path]) -> ConfigVersion:
     wanted = tuple(paths)
     return entry if wanted == entry.secrets else replace(entry, secrets=wanted)
+
+
+def _size_in_txn(*documents: str) -> int:
+    return len(json.dumps(documents, ensure_ascii=False).encode(errors="replace"))

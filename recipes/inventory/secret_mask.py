@@ -13,14 +13,13 @@ from itertools import islice
 
 from kvserver.errors import Code
 from kvserver.proto.kv_pb2 import KeyValue
-from kvserver.system.textfile import decode_text
 from recipes._base.url_passwords import hide_url_passwords, url_passwords
 from recipes.client.client import Client
 from recipes.client.key_ranges import resolve, to_bytes, to_text
 from recipes.client.pagination import list_range
 from recipes.client.txn import Get
 from recipes.client.types import Json
-from recipes.config.document import HIDDEN, HIDDEN_CHANGED, DocumentFormat, format_of, nest
+from recipes.config.document import HIDDEN, HIDDEN_CHANGED, DocumentFormat, any_text, format_of, nest
 from recipes.config.history import recorded_secrets
 from recipes.config.keys import HISTORY, REFUSED, SCHEMA, STAGED
 from recipes.config.redaction import NOT_SHOWN, Redactor
@@ -93,20 +92,20 @@ class SecretMask:
         owner, mark = _split(name)
         if not value or mark == SCHEMA:
             return value
-        has_password = bool(self._redactors) and bool(url_passwords(_text(value).replace("\\/", "/")))
+        has_password = bool(self._redactors) and bool(url_passwords(any_text(value).replace("\\/", "/")))
         redactor = self._redactors.get(owner)
         if redactor is not None and (redactor or has_password):
             if mark:
                 return self._render_record(owner, redactor, value)
-            old = None if before is None else _text(before)
-            return to_bytes(redactor.render(_text(value), format_of(name), old))
+            old = None if before is None else any_text(before)
+            return to_bytes(redactor.render(any_text(value), format_of(name), old))
         for tree in _parents(name):
             if redactor := self._redactors.get(tree):
                 field = json.dumps(nest({key[len(to_bytes(tree)) + 1 :]: b"value"}))
                 if HIDDEN in redactor.render(field, "json"):
                     return to_bytes(HIDDEN if before in (None, value) else HIDDEN_CHANGED)
         if has_password and any(tree in self._redactors for tree in _parents(name)):
-            return to_bytes(hide_url_passwords(_text(value)))
+            return to_bytes(hide_url_passwords(any_text(value)))
         return value
 
     def render_change(self, key: bytes, old: bytes | None, new: bytes | None) -> tuple[bytes | None, bytes | None]:
@@ -165,13 +164,6 @@ def _parents(key: str) -> Iterator[str]:
 def _possible_owners(key: str) -> Iterable[str]:
     owner, mark = _split(key)
     return (owner,) if mark else (key, *_parents(key))
-
-
-def _text(value: bytes) -> str:
-    try:
-        return decode_text(value)
-    except ValueError:
-        return value.decode(errors="replace")
 
 
 def _record(value: bytes) -> dict[str, Json] | None:

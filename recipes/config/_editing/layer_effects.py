@@ -10,13 +10,13 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from recipes.client.types import Json
-from recipes.config._bases import declared_only, leaves, merge, sources, undeclared_paths
+from recipes.config._bases import declared_only, leaves, merge, sources, undeclared_paths, variant_warnings
 from recipes.config._field_type import FieldType
 from recipes.config._related import Related, Stack
 from recipes.config.document import HIDDEN, Path, field_at, has_field, secrets_below
 from recipes.config.editing import assign, is_same_data
 from recipes.config.presets import presets_lost_by
-from recipes.config.schema import NON_NULL_DEFAULT_MARK, field_paths, properties_at
+from recipes.config.schema import LAYOUT_MARK, NON_NULL_DEFAULT_MARK, field_paths, properties_at
 from recipes.config.secret_fields import secret_paths
 
 NAMED_MAX = 10
@@ -59,9 +59,9 @@ class _Effects:
         self._schema = stack.schema
         self._secrets = secrets
         self._inherited = stack.inherited
-        self._old = declared_only(edit.before, stack.schema)
-        self._new = declared_only(edit.after, stack.schema)
-        self._stronger = {one.key: declared_only(one.plain, stack.schema) for one in stack.stronger}
+        self._old = stack.as_read(edit.before)
+        self._new = stack.as_read(edit.after)
+        self._stronger = {one.key: stack.as_read(one.plain) for one in stack.stronger}
         self._old_result = self._merged(self._old, *self._stronger.values())
         self._new_result = self._merged(self._new, *self._stronger.values())
 
@@ -82,11 +82,15 @@ class _Effects:
         for key, plain in self._stronger.items():
             suppliers = sources({"edited": edited, "stronger": plain or {}}, self._schema)
             if hidden := [path for path in changed if suppliers.get(path) != "edited"]:
-                yield f"{key} overrides {self._names(hidden)}, so its readers do not get that change: unset it there"
+                # The schema of a release before 0.10.0 does not say which fields another variant inherits.
+                is_unknown = LAYOUT_MARK not in self._schema and any(variant_warnings([edited, plain], self._schema))
+                effect = "may not get" if is_unknown else "do not get"
+                yield f"{key} overrides {self._names(hidden)}, so its readers {effect} that change: unset it there"
 
     def _fields_of_other_variants(self) -> Iterator[str]:
         changed = self._changed()
-        ignored = undeclared_paths(self._new_result, FieldType.of(self._schema))
+        root = FieldType.of(self._schema)
+        ignored = [path for path in undeclared_paths(self._new_result, root) if not root.at(path[:-1]).is_raw]
         if paths := [path for path in ignored if any(_is_inside(one, path) for one in changed)]:
             yield f"{self._names(paths)} has no effect, because another layer chooses a variant without that field"
 
@@ -119,7 +123,7 @@ class _Effects:
         if has_field(self._new, entry):
             return False
         if entry in self._edit.named:
-            return True
+            return not has_field(self._old, entry)  # Otherwise, unset hands the entry back to the base.
         mapping = _value(self._new, entry[:-1])
         if mapping is None:  # The whole mapping is left to the base.
             return False

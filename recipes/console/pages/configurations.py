@@ -12,6 +12,7 @@ from recipes._base.arguments import author
 from recipes.config._bases import dependents_in
 from recipes.config._processes import ProcessList
 from recipes.config._stored_bases import merged_view
+from recipes.config.command_store import CommandStore
 from recipes.config.document import format_of
 from recipes.config.internals import kept_version
 from recipes.config.reports import ConfigRefusal
@@ -165,8 +166,12 @@ async def change(ctx: RequestContext) -> Page | Done:
         if ctx.form.text("flag") not in read_flags(await merged_view(store)):
             raise RequestError("This feature flag no longer exists.", 404)
         done = f"{field} to {json.dumps(value).removesuffix('.0')}"
-        version = await store.update({field: value}, why=f"set {done}", who=who(ctx))
-        return await publish_result(ctx, version, f"Set {readable(done)}.")
+        warnings: list[str] = []
+        is_tree = bool(ctx.query.text("tree"))
+        editor = CommandStore(ctx.recipes, store.key, format=None, tree=is_tree, warn=warnings.append, dry_run=False)
+        version = await editor.update({field: value}, why=f"set {done}", who=who(ctx))
+        caveats = "".join(f" Warning: {readable(warning)}." for warning in warnings)
+        return await publish_result(ctx, version, f"Set {readable(done)}.{caveats}")
     if ctx.form.text("do") == "promote":
         question = ask(
             ctx,

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 
 from recipes.client.key_ranges import to_bytes
 from recipes.config.document import format_of
+from recipes.config.editing import UNDECIDED
 from recipes.config.history import Action, ConfigVersion
 from recipes.config.internals import layer_warnings
 from recipes.config.rollout import describe_bypassed
@@ -215,4 +216,5 @@ def _schema_warnings(report: SchemaReport) -> list[str]:
         for name, meant in report.unknown_fields.items()
     ]
     repeated = [f"Duplicate field {name}: the last value wins." for name in report.repeated_fields]
-    return [*(f"Applications would reject it: {problem}." for problem in report.problems), *unknown, *repeated]
+    errors = [f"Applications would reject it: {problem}." for problem in report.problems]
+    return [*errors, *unknown, *repeated, *(f"{advice} ({UNDECIDED})." for advice in report.advice)]

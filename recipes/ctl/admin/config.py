@@ -19,8 +19,8 @@ from recipes.config._processes import ProcessList, read_layer_reports
 from recipes.config._stored_bases import MergedField, merged_view
 from recipes.config.command_store import CommandStore
 from recipes.config.document import HIDDEN, DocumentFormat, Path, field_at, format_of, has_field, read_document
-from recipes.config.editing import assignments, is_dropped, parse_value
-from recipes.config.field_names import path_of
+from recipes.config.editing import UNDECIDED, assignments, is_dropped, parse_value
+from recipes.config.field_names import path_in_use, path_of
 from recipes.config.history import Action, ConfigVersion
 from recipes.config.internals import usable_schema
 from recipes.config.keys import schema_key
@@ -57,8 +57,10 @@ def get(invocation: Invocation) -> None:
         _get_merged(invocation)
         return
 
-    async def read(store: ConfigStore) -> tuple[int, str, Json]:
-        current = await store.current()
+    async def read(store: CommandStore) -> tuple[int, str, Json]:
+        current = await store.snapshot()
+        if other_layout := await store.layout_warning():
+            invocation.eprint(readable(f"warning: {other_layout}"))
         schema = await usable_schema(store)
         if current is None:
             hint = ": --merged shows what its bases set" if bases_in(schema) else _namespace_hint(invocation)
@@ -75,7 +77,7 @@ def get(invocation: Invocation) -> None:
         shown = coerce_scalars(_plain(store, text) if is_redacted else stored, schema)
         if field:
             try:
-                shown = field_at(shown, path_of(field[0], shown, schema))
+                shown = field_at(shown, path_in_use(field[0], shown, schema))
             except (KeyError, ValueError):
                 fallback = "a base's value (see --merged), or " if bases_in(schema) else ""
                 message = f"{key} does not set {field[0]}: programs use {fallback}its default, if it has one"
@@ -101,12 +103,14 @@ def _get_merged(invocation: Invocation) -> None:
         view = await merged_view(store, show_secrets=invocation.flags.on("show-secrets"))
         if view.problems:
             raise CommandError(EXIT_ERROR, f"the layers of {key} cannot be merged: {'; '.join(view.problems)}")
+        for note in view.notes:
+            invocation.eprint(readable(f"note: {note}"))
         if view.document is None:
             raise LookupError(f"there is no configuration at {_full_key(invocation)}{_namespace_hint(invocation)}")
         if not field:
             return view.document, list(view.fields)
         try:
-            path = path_of(field[0], view.document, await usable_schema(store))
+            path = path_in_use(field[0], view.document, view.schema)
             value = field_at(view.document, path)
         except (KeyError, ValueError):
             message = f"neither {key} nor a base sets {field[0]}: programs use its default, if it has one"
@@ -540,6 +544,8 @@ async def _check(invocation: Invocation, store: ConfigStore, document: str | Non
     for name, meant in report.unknown_fields.items():
         hint = f": did you mean {meant!r}?" if meant else ""
         invocation.eprint(f"warning: unknown field {name!r} has no effect{hint}")
+    for advice in report.advice:
+        invocation.eprint(readable(f"note: {advice} ({UNDECIDED})"))
     if document.strip() == "":
         invocation.eprint("warning: the document is empty, so every field has its default")
     for name in report.repeated_fields:

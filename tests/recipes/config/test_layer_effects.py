@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from typing import Literal
 
 import pytest
-from pydantic import AliasChoices, AliasPath, BaseModel, Field, model_validator
+from pydantic import AliasChoices, AliasPath, BaseModel, Field, create_model, model_validator
 
 from recipes import Client, ConfigInvalidError, ConfigStore, Flag, HotConfig, sync
 from tests.recipes.config.commands import config, store_schemas
-from tests.recipes.ctl.test_admin import Kvctl
+from tests.recipes.ctl.test_admin import SECONDS, Kvctl
 
 __all__ = ["config"]
 
@@ -75,13 +76,15 @@ async def test_commands_warn_of_an_entry_that_a_base_still_supplies(kv: Client, 
     await prepare(kv, "upstreams: {west: 2}")
     for command in (
         'set c.yaml upstreams={"east":2}',
-        "unset c.yaml upstreams.west",
         "publish c.yaml",
         "stage c.yaml --percent=5",
     ):
         (warning,) = await warnings_of(config, command, "upstreams: {east: 2}")
         assert SURVIVES in warning
-    for command in ("set c.yaml upstreams.east=2", "unset c.yaml upstreams", "publish c.yaml"):
+    (warning,) = await warnings_of(config, "unset c.yaml upstreams.east")
+    assert "common still supplies upstreams.east" in warning
+    hands_back = "unset c.yaml upstreams.west"
+    for command in ("set c.yaml upstreams.east=2", "unset c.yaml upstreams", hands_back, "publish c.yaml"):
         assert await warnings_of(config, command, "upstreams: {west: 3}") == []
     (warning,) = await warnings_of(config, "publish c.yaml", "tokens: {}")
     assert "common still supplies tokens.<secret>," in warning
@@ -125,6 +128,57 @@ async def test_partial_group_in_a_base_warns_of_the_defaults_that_it_resets(kv: 
     assert await warnings_of(config, "publish common", '{"db": {"port": 2, "host": "main"}}') == []
     await kv.put("c.yaml", "{db: {host: own}, beta: {enabled: true}}")
     assert await warnings_of(config, "publish common", partial) == []
+
+
+async def test_mapping_in_a_base_warns_of_its_default_only_if_it_is_incomplete(kv: Client, config: Kvctl) -> None:
+    class Plans(BaseModel):
+        limits: dict[str, int] = {"free": 1, "pro": 9}
+        servers: dict[str, Server] = {}
+
+    await store_schemas(kv, "c", Plans(servers={"east": Server(host="a")}))
+    complete = '{"limits": {"free": 2, "pro": 20, "team": 30}, "servers": {"east": {"host": "b"}}}'
+    assert await warnings_of(config, "publish common", complete) == []
+    warnings = await warnings_of(config, "publish common", '{"limits": {"pro": 20}, "servers": {"east": {"port": 2}}}')
+    assert [one.split(" declare for ")[1].partition(":")[0] for one in warnings] == ["limits", "servers"]
+    assert "free" not in str(await ConfigStore(kv, "c").schema())
+
+
+async def test_commands_know_that_another_variant_inherits_a_required_field(kv: Client, config: Kvctl) -> None:
+    variants = [create_model(kind, kind=(Literal[kind], ...), bucket=(str, ...)) for kind in ("s3", "gcs")]
+    model = create_model("Settings", storage=(variants[0] | variants[1] | None, Field(None, discriminator="kind")))
+    await kv.put("common", {"storage": {"kind": "s3", "bucket": "invoices"}})
+    await kv.put("c", {"storage": {"kind": "gcs"}})
+    await store_schemas(kv, "c", model())
+    assert await warnings_of(config, "set common storage.bucket=scratch") == []
+    merged = json.loads(await config("get", "c", "--merged", "-w", "json"))
+    assert merged[0]["value"] == {"storage": {"kind": "gcs", "bucket": "invoices"}}
+    assert merged[0]["sources"]["storage.bucket"]["key"] == "common"
+
+    as_of_0_9 = json.dumps(await ConfigStore(kv, "c").schema()).replace("x-layout", "x-a").replace("x-required", "x-b")
+    await kv.put("c@schema", as_of_0_9)
+    (warning,) = await warnings_of(config, "set common storage.bucket=scratch")
+    assert "may not get" in warning
+    assert "it is unknown what a variant inherits" in await config("get", "c", "--merged")
+
+
+async def test_merged_view_says_what_it_cannot_know(kv: Client, config: Kvctl) -> None:
+    class Renamed(BaseModel):
+        size: int = 1
+
+        @model_validator(mode="before")
+        @classmethod
+        def rename(cls, data: dict[str, int]) -> dict[str, int]:
+            return {name.removeprefix("old_"): value for name, value in data.items()}
+
+    await kv.put("common", {"old_size": 4})
+    await store_schemas(kv, "c", Renamed())
+    assert "validator makes of the undeclared old_size" in await config("get", "c", "--merged")
+    await kv.put("c", {"old_size": 5})
+    assert any("c overrides old_size" in one for one in await warnings_of(config, "set common old_size=6"))
+    async with HotConfig(kv, "c", model=Renamed, base="common"):
+        store = ConfigStore(kv, "c")
+        assert await store.wait_refusals(await store.publish({"size": "many"}), seconds=SECONDS)
+        assert "some processes reject version" in await config("get", "c", "--merged")
 
 
 async def test_edit_of_a_base_warns_if_an_alias_a_null_or_a_variant_hides_it(kv: Client, config: Kvctl) -> None:
