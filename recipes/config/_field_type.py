@@ -15,7 +15,7 @@ from typing import NamedTuple
 from recipes.client.types import Json
 from recipes.config.document import Path, field_at, has_field
 from recipes.config.rollout import decode_paths
-from recipes.config.string_formats import format_problem, has_type, value_problems
+from recipes.config.string_formats import format_problem, has_type, value_problem
 
 Schema = Mapping[str, Json]
 
@@ -328,7 +328,7 @@ class FieldType:
 
     def _findings(self, variant: _Variant, value: Json, path: Path) -> Iterator[Finding]:
         is_certain = not variant.is_raw
-        wrong = next(value_problems(value, variant.rules), None)
+        wrong = value_problem(value, variant.rules)
         if wrong is None and self.root.get(STANDARD_FORMATS_MARK) and isinstance(value, str | int | float):
             wrong = format_problem(value, variant.rules)
         if wrong is not None:

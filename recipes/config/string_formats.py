@@ -1,18 +1,19 @@
-"""Checks one value against the type, bounds and ``format`` in its JSON schema, as leniently as pydantic. No I/O."""
+"""Checks one value against the type, bounds and ``format`` in its JSON schema, by asking pydantic. No I/O."""
 
 from __future__ import annotations
 
-import math
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Mapping
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import cache
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from typing import Annotated, Any
 from uuid import UUID
 
 import pydantic
+from pydantic_core import SchemaError
 
 from recipes.client.types import Json
 
@@ -44,6 +45,33 @@ _FORMATS: dict[str, tuple[Any, str]] = {
 }
 
 
+_TYPES: dict[str, tuple[Any, str]] = {
+    "object": (pydantic.InstanceOf[dict], "a group of fields"),
+    "array": (pydantic.InstanceOf[list], "a list"),
+    "string": (pydantic.InstanceOf[str], "a string"),
+    "number": (float, "a number"),
+    "integer": (int, "an integer"),
+    "boolean": (bool, "true or false"),
+    "null": (None, "null"),
+}
+
+_BOUNDS = {
+    "minimum": ("ge", "be at least {:g}"),
+    "maximum": ("le", "be at most {:g}"),
+    "exclusiveMinimum": ("gt", "be above {:g}"),
+    "exclusiveMaximum": ("lt", "be below {:g}"),
+    "multipleOf": ("multiple_of", "be a multiple of {:g}"),
+    "minLength": ("min_length", "have at least {} characters"),
+    "maxLength": ("max_length", "have at most {} characters"),
+    "minItems": ("min_length", "have at least {} items"),
+    "maxItems": ("max_length", "have at most {} items"),
+    "pattern": ("pattern", "match {}"),
+}
+"""For each keyword, the argument of ``pydantic.Field`` that it stands for, and the error."""
+
+_BOUNDED: dict[str, Any] = {"integer": float, "number": float, "string": str, "array": list}
+
+
 def format_problem(value: str | float, rules: Mapping[str, Json]) -> str | None:
     """Return why pydantic would reject or misread a value, or None if it is valid or the format is unknown.
 
@@ -56,118 +84,52 @@ def format_problem(value: str | float, rules: Mapping[str, Json]) -> str | None:
     format = str(rules.get(FORMAT_MARK, rules.get("format")))
     if format not in _FORMATS:
         return None
-    problem = f"should be {_FORMATS[format][1]}"
+    annotation, expected = _FORMATS[format]
     if rules.get("format") == "date-time" and _YEAR_OR_DAY.fullmatch(str(value)):
-        return f"{problem}; a number means seconds since 1970"
-    try:
-        _adapter(format).validate_python(value)
-    except pydantic.ValidationError:
-        return problem
-    return None
-
-
-@cache
-def _adapter(format: str) -> pydantic.TypeAdapter[object]:
-    return pydantic.TypeAdapter(_FORMATS[format][0])
+        return f"should be {expected}; a number means seconds since 1970"
+    return None if _accepts(_adapter(annotation), value) else f"should be {expected}"
 
 
 def has_type(value: Json, rules: Mapping[str, Json]) -> bool:
     """Return whether a value has the type that a schema names, or pydantic would convert it."""
     kind = str(rules.get("type"))
-    return kind not in _TYPES or _TYPES[kind][0](value)
+    return kind not in _TYPES or _accepts(_adapter(_TYPES[kind][0]), value)
 
 
-def value_problems(value: Json, rules: Mapping[str, Json]) -> Iterator[str]:
-    """Yield the errors of a value itself, not of its children. A type error comes first."""
-    kind = rules.get("type")
+def value_problem(value: Json, rules: Mapping[str, Json]) -> str | None:
+    """Return the first error of a value itself, not of its children, or None."""
+    kind = str(rules.get("type"))
     if kind == "string" and "format" in rules and isinstance(value, int | float):
-        return  # a time or a duration may be a number of seconds
+        return None  # a time or a duration may be a number of seconds
     if rules.get("format") == "time" and isinstance(value, str) and re.match(r"\d:\d\d", value):
-        yield "should have two digits for the hour, as in 09:30"
+        return "should have two digits for the hour, as in 09:30"
     if not has_type(value, rules):
         fields = rules.get("properties")
         example = f", such as {next(iter(fields))!r}" if isinstance(fields, dict) and fields else ""
-        yield f"should be {_TYPES[str(kind)][1]}{example}"
-        return
-    if _CONSTRAINTS.isdisjoint(rules):
-        return
+        return f"should be {_TYPES[kind][1]}{example}"
     if "const" in rules and str(value) != str(rules["const"]):
-        yield f"should be {rules['const']}"
+        return f"should be {rules['const']}"
     allowed = rules.get("enum")
     if isinstance(allowed, list) and str(value) not in map(str, allowed):
-        yield f"should be one of {', '.join(map(str, allowed))}"
-    number = _number(value) if kind in ("integer", "number") else None
-    if number is not None:
-        for rule, holds, words in _BOUNDS:
-            bound = rules.get(rule)
-            if isinstance(bound, int | float) and math.isfinite(number) and not holds(number, bound):
-                yield f"should be {words} {bound:g}"
-    size = len(value) if isinstance(value, str | list | dict) else None
-    if size is not None:
-        for rule, holds, words in _SIZES:
-            bound = rules.get(rule)
-            if isinstance(bound, int) and kind == _SIZED[rule] and not holds(size, bound):
-                yield f"should have {words} {bound} {_UNITS[_SIZED[rule]]}"
-    pattern = rules.get("pattern")
-    if isinstance(value, str) and isinstance(pattern, str) and kind == "string":
-        try:
-            found = re.search(pattern, value)
-        except re.error:  # pydantic uses Rust regex syntax, which differs slightly
-            return
-        if found is None:
-            yield f"should match {pattern}"
+        return f"should be one of {', '.join(map(str, allowed))}"
+    for keyword, (argument, error) in _BOUNDS.items() if kind in _BOUNDED else ():
+        if isinstance(bound := rules.get(keyword), str | int | float):
+            # A rule is skipped if it does not suit the type, or is a pattern that Python cannot compile.
+            with suppress(SchemaError, TypeError, re.error):
+                bounds = {argument: re.compile(str(bound)) if keyword == "pattern" else bound}
+                if not _accepts(_adapter(_BOUNDED[kind], **bounds), value):
+                    return f"should {error.format(bound)}"
+    return None
 
 
-def _number(value: Json) -> float | None:
-    """Coerce a value to a number as pydantic would. Return None if that fails."""
+def _accepts(adapter: pydantic.TypeAdapter[object], value: Json) -> bool:
     try:
-        return float(value) if isinstance(value, str | int | float) else None
-    except ValueError:
-        return None
+        adapter.validate_python(value)
+    except pydantic.ValidationError:
+        return False
+    return True
 
 
-def _is_integer(value: Json) -> bool:
-    if isinstance(value, str) and ("e" in value.lower() or not value.isascii()):
-        return False  # float() reads these, but pydantic does not; YAML reads 1e3 as a string
-    number = _number(value)
-    return number is not None and number.is_integer()
-
-
-def _is_boolean(value: Json) -> bool:
-    return value in (0, 1) or (isinstance(value, str) and value.lower() in _BOOLEAN_STRINGS)
-
-
-_BOOLEAN_STRINGS = frozenset(("true", "false", "yes", "no", "on", "off", "t", "f", "y", "n", "1", "0"))
-
-_TYPES: dict[str, tuple[Callable[[Json], bool], str]] = {
-    "object": (lambda value: isinstance(value, dict), "a group of fields"),
-    "array": (lambda value: isinstance(value, list), "a list"),
-    "string": (lambda value: isinstance(value, str), "a string"),
-    "number": (lambda value: _number(value) is not None, "a number"),
-    "integer": (_is_integer, "an integer"),
-    "boolean": (_is_boolean, "true or false"),
-    "null": (lambda value: value is None, "null"),
-}
-
-_Bound = tuple[str, Callable[[float, float], bool], str]
-_BOUNDS: tuple[_Bound, ...] = (
-    ("minimum", lambda number, bound: number >= bound, "at least"),
-    ("maximum", lambda number, bound: number <= bound, "at most"),
-    ("exclusiveMinimum", lambda number, bound: number > bound, "above"),
-    ("exclusiveMaximum", lambda number, bound: number < bound, "below"),
-    (
-        "multipleOf",
-        lambda number, bound: not bound or abs(number / bound - round(number / bound)) < 1e-9,
-        "a multiple of",
-    ),
-)
-_SIZES: tuple[_Bound, ...] = (
-    ("minLength", lambda size, bound: size >= bound, "at least"),
-    ("maxLength", lambda size, bound: size <= bound, "at most"),
-    ("minItems", lambda size, bound: size >= bound, "at least"),
-    ("maxItems", lambda size, bound: size <= bound, "at most"),
-)
-_SIZED = {"minLength": "string", "maxLength": "string", "minItems": "array", "maxItems": "array"}
-_UNITS = {"string": "characters", "array": "items"}
-_CONSTRAINTS = frozenset(("const", "enum", "pattern", *(rule for rule, _, _ in (*_BOUNDS, *_SIZES))))
-"""The rules that restrict a value beyond its type. Most fields have none."""
+@lru_cache(maxsize=1024)
+def _adapter(annotation: Any, **bounds: Any) -> pydantic.TypeAdapter[object]:
+    return pydantic.TypeAdapter(Annotated[annotation, pydantic.Field(**bounds)])
