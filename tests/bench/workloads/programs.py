@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from functools import partial
 from typing import Any
 
 from recipes import Client, Lock, Queue, Semaphore, Topic, sync
@@ -37,37 +38,33 @@ async def permit(kv: Client, number: int, *, limit: int) -> None:
         await asyncio.sleep(PERMIT_SECONDS)
 
 
-async def in_tasks(endpoint: str, done: Done, *, step: Step, tasks: int) -> None:
-    """Repeat a step in concurrent tasks that share a client."""
-
+async def _repeat_in_tasks(operation: Callable[[int], Awaitable[object]], done: Done, tasks: int) -> None:
     async def repeat(number: int) -> None:
         while True:
-            await step(kv, number)
+            await operation(number)
             done()
 
+    await asyncio.gather(*map(repeat, range(tasks)))
+
+
+async def in_tasks(endpoint: str, done: Done, *, step: Step, tasks: int) -> None:
+    """Repeat a step in concurrent tasks that share a client."""
     async with Client(endpoint) as kv:
-        await asyncio.gather(*map(repeat, range(tasks)))
-
-
-async def _send_from_tasks(send: Callable[[str], Awaitable[object]], done: Done, tasks: int) -> None:
-    async def repeat() -> None:
-        while True:
-            await send(VALUE)
-            done()
-
-    await asyncio.gather(*(repeat() for _ in range(tasks)))
+        await _repeat_in_tasks(partial(step, kv), done, tasks)
 
 
 async def producer(endpoint: str, done: Done, *, tasks: int) -> None:
     """Put items into one queue from concurrent tasks."""
     async with Client(endpoint) as kv:
-        await _send_from_tasks(Queue(kv, NAME).put, done, tasks)
+        queue = Queue(kv, NAME)
+        await _repeat_in_tasks(lambda _: queue.put(VALUE), done, tasks)
 
 
 async def publisher(endpoint: str, done: Done, *, tasks: int) -> None:
     """Publish messages to one topic from concurrent tasks."""
     async with Client(endpoint) as kv:
-        await _send_from_tasks(Topic(kv, NAME).publish, done, tasks)
+        topic = Topic(kv, NAME)
+        await _repeat_in_tasks(lambda _: topic.publish(VALUE), done, tasks)
 
 
 def fill_queue(endpoint: str, items: int) -> None:
