@@ -272,7 +272,8 @@ bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call
 bench-reads: $(VENV)/.dev ## blocking reads of settings and instances beside the async ones, also with a busy thread
 	$(BIN)/python -m tests.bench.reads
 
-bench-calls: $(VENV)/.dev ## the calls, loop turns, thread hops and requests for one change of a setting or an instance
+bench-calls: $(VENV)/.dev ## the library's function calls for common operations; fails at 5 % more than the last release (ONLY=lock)
+	$(BIN)/python -m tests.bench.operations$(if $(ONLY), --only "$(ONLY)")
 	$(BIN)/python -m tests.bench.calls
 
 bench-flags: $(VENV)/.dev ## the cost of a feature flag check
