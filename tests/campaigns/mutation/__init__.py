@@ -6,13 +6,13 @@ copy of the checkout. ``equivalent.toml`` lists the mutants that cannot change b
 
 Cosmic Ray's own runner is not used, because it runs one fixed command for every mutant, and edits the checkout.
 
-The mutants are drawn at random from the functions that carry the guarantees: locks and election, registration and
-discovery's mirror, a consumer group's backlog and commits, the reading of settings, and the outbox. A mutant deletes a
-statement, or applies one of Cosmic Ray's operators. Those negate a condition, shift a boundary or a number, swap an
-operator, skip a loop or disable an exception handler. Log calls, error texts, annotations and constants are not
-changed.
+The mutants are drawn at random from the functions that carry the guarantees: locks and election, registration with its
+health checks, discovery's mirror, a consumer group's backlog and commits, the reading of settings, the outbox, the
+client, and the server's leases and Raft. A mutant deletes a statement, or applies one of Cosmic Ray's operators. Those
+negate a condition, shift a boundary or a number, swap an operator, skip a loop or disable an exception handler. Log
+calls, error texts, annotations and constants are not changed.
 
-Each mutant gets at most a minute of tests, from the recipes' part of ``make test`` and from the slow tests of its own
+Each mutant gets at most a minute of tests, from the recipes' part of ``make test`` and from all tests of its own
 package, all on kvserver. A test that fails or hangs twice kills the mutant. A survivor that cannot change behaviour is
 *equivalent*, and does not count. Those judgements are model-labelled, and ``tests/campaigns/mutation/equivalent.toml``
 gives the reason for each.

@@ -26,6 +26,8 @@ from tests.campaigns.summary import print_summary
 
 SCORE_MIN = 0.9
 
+TEST_PATHS = ["tests/recipes", "tests/lease", "tests/raft"]
+
 EQUIVALENT = Path(__file__).with_name("equivalent.toml")
 
 
@@ -115,7 +117,7 @@ def main() -> int:
     parser.add_argument("--mutants", type=int, default=120, help="the size of the sample (default: %(default)s)")
     parser.add_argument("--seed", type=int, default=0, help="selects the sample (default: %(default)s)")
     parser.add_argument("--jobs", type=int, default=2 * (os.cpu_count() or 1), help="parallel runs of pytest")
-    parser.add_argument("--tests", nargs="+", default=["tests/recipes"], help="directories and files of tests to use")
+    parser.add_argument("--tests", nargs="+", default=TEST_PATHS, help="directories and files of tests to use")
     parser.add_argument(
         "--seconds", type=float, default=60, help="a mutant's tests take at most this long (default: %(default)s)"
     )

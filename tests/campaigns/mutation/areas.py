@@ -10,10 +10,10 @@ ROOT = Path(__file__).resolve().parents[3]
 
 @dataclass(frozen=True)
 class Area:
-    """A part of the library.
+    """A part of the library or the server.
 
     Attributes:
-        patterns: Its modules, relative to ``recipes`` and without the suffix.
+        patterns: Its modules, relative to the checkout and without the suffix.
         tests: The node id prefixes of its own tests. They run first, and count even if they are in the slow suite.
     """
 
@@ -23,7 +23,7 @@ class Area:
     @property
     def modules(self) -> list[str]:
         """The paths of its modules, relative to the checkout."""
-        paths = [path for pattern in self.patterns for path in (ROOT / "recipes").glob(f"{pattern}.py")]
+        paths = [path for pattern in self.patterns for path in ROOT.glob(f"{pattern}.py")]
         return sorted(path.relative_to(ROOT).as_posix() for path in paths)
 
 
@@ -32,25 +32,33 @@ def _in(package: str, names: str) -> tuple[str, ...]:
 
 
 AREAS = {
-    "locks": Area(("locks/*",), ("tests/recipes/locks/",)),
+    "locks": Area(("recipes/locks/*",), ("tests/recipes/locks/",)),
     "discovery": Area(
         (
-            *_in("discovery", "registration shared_registration discovery instance_set removal_grace outlier_ejection"),
-            *_in("_core", "prefix_mirror _mirror_proof leased_key"),
+            *_in("recipes/discovery", "registration shared_registration discovery instance_set"),
+            *_in("recipes/discovery", "removal_grace outlier_ejection"),
+            *_in("recipes/_core", "prefix_mirror _mirror_proof leased_key"),
         ),
         ("tests/recipes/discovery/", "tests/recipes/core/"),
     ),
     "groups": Area(
         (
-            *_in("pubsub/consumer_group", "backlog committer offsets shard _batch* _delivery* _read_buffer"),
-            *_in("pubsub/consumer_group", "_attempt_counts _crash_suspects _key_queues _pending_offsets"),
+            *_in("recipes/pubsub/consumer_group", "backlog committer offsets shard _batch* _delivery* _read_buffer"),
+            *_in("recipes/pubsub/consumer_group", "_attempt_counts _crash_suspects _key_queues _pending_offsets"),
         ),
         ("tests/recipes/pubsub/",),
     ),
     "settings": Area(
-        _in("config", "_reading/* reloader callbacks fallback _bases _field_type"), ("tests/recipes/config/",)
+        _in("recipes/config", "_reading/* reloader callbacks fallback _bases _field_type"), ("tests/recipes/config/",)
     ),
-    "outbox": Area(("integrations/_outbox/*",), ("tests/recipes/outbox/",)),
+    "outbox": Area(("recipes/integrations/_outbox/*",), ("tests/recipes/outbox/",)),
+    "client": Area(
+        ("recipes/client/**/*",),
+        _in("tests/recipes", "client/ sync/ test_store_replaced.py test_interpreter_fallbacks.py"),
+    ),
+    "health": Area(_in("recipes/discovery", "health_check network_check"), ("tests/recipes/discovery/",)),
+    "lease": Area(("kvserver/lease/*",), ("tests/lease/",)),
+    "raft": Area(("kvserver/raft/*",), ("tests/raft/",)),
 }
 
 MODULES = {module: area for area in AREAS.values() for module in area.modules}

@@ -73,7 +73,7 @@ def test_syntax_that_the_parser_skips_is_an_error():
 
 def test_every_pattern_of_an_area_names_a_module():
     patterns = [pattern for area in AREAS.values() for pattern in area.patterns]
-    assert [pattern for pattern in patterns if not any((ROOT / "recipes").glob(f"{pattern}.py"))] == []
+    assert [pattern for pattern in patterns if not any(ROOT.glob(f"{pattern}.py"))] == []
 
 
 def test_sample_depends_only_on_its_seed(monkeypatch):
