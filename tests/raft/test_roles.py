@@ -1,0 +1,273 @@
+"""What a member takes into a new role, what it leaves behind, and on which tick it acts."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvserver.raft import (
+    ConfChange,
+    ConfChangeError,
+    ConfChangePendingError,
+    ConfChangeSingle,
+    ConfChangeType,
+    Config,
+    ConfState,
+    Entry,
+    EntryType,
+    HardState,
+    InitialState,
+    Message,
+    MessageType,
+    NotLeaderError,
+    RawNode,
+    Role,
+    Snapshot,
+    TransferringError,
+)
+from kvserver.raft.rawnode import ENTRY_MEMORY_BYTES
+from tests.raft.script import FixedRng
+from tests.raft.test_rawnode import follow
+
+ELECTION_TICKS = 10
+VOTERS = ConfState(voters=(1, 2, 3))
+
+
+def change(kind: ConfChangeType, member_id: int) -> ConfChange:
+    return ConfChange((ConfChangeSingle(kind, member_id),))
+
+
+def member(*entries: Entry, conf_state: ConfState = VOTERS, **settings: int) -> RawNode:
+    """Return member 1 in term 1."""
+    config = Config(1, FixedRng(1), election_ticks=ELECTION_TICKS, pre_vote=False, **settings)
+    return RawNode(config, InitialState(HardState(1), Snapshot(0, 0, conf_state), list(entries)))
+
+
+def sent(node: RawNode, kind: MessageType | None = None) -> list[Message]:
+    """Do all pending work, and return the messages of one type."""
+    messages = []
+    while (ready := node.ready()) is not None:
+        follow(node, ready)
+        messages += [*ready.messages, *ready.messages_after_persist]
+        if ready.needs_persist:
+            node.persisted(ready)
+    return [message for message in messages if message.type is kind]
+
+
+def elect(node: RawNode) -> RawNode:
+    node.campaign()
+    sent(node)
+    node.step(Message(MessageType.VOTE_RESPONSE, 1, 2, node.term))
+    sent(node)
+    assert node.is_leader
+    return node
+
+
+def acknowledge(leader: RawNode, from_id: int) -> None:
+    leader.step(Message(MessageType.APPEND_RESPONSE, 1, from_id, leader.term, index=leader.last_index()))
+
+
+def established(**settings: int) -> RawNode:
+    """Return a leader whose first entry member 2 has acknowledged."""
+    leader = elect(member(**settings))
+    acknowledge(leader, 2)
+    sent(leader)
+    return leader
+
+
+def tick(node: RawNode, ticks: int, *responding: int) -> None:
+    for _ in range(ticks):
+        node.tick()
+        for from_id in responding:
+            node.step(Message(MessageType.HEARTBEAT_RESPONSE, 1, from_id, node.term))
+
+
+@pytest.mark.parametrize("is_inherited", [True, False], ids=["of an earlier leader", "its own"])
+def test_leader_rejects_a_membership_change_until_the_previous_one_is_applied(is_inherited: bool) -> None:
+    first = change(ConfChangeType.ADD_LEARNER_NODE, 4)
+    second = change(ConfChangeType.ADD_LEARNER_NODE, 5)
+    if is_inherited:
+        leader = elect(member(Entry(1, 1, EntryType.CONF_CHANGE, first.encode())))
+    else:
+        leader = established()
+        leader.propose_conf_change(first)
+        sent(leader)
+    with pytest.raises(ConfChangePendingError):
+        leader.propose_conf_change(second)
+    acknowledge(leader, 2)
+    with pytest.raises(ConfChangePendingError):  # committed, but not applied
+        leader.propose_conf_change(second)
+    sent(leader)
+    assert leader.propose_conf_change(second) == 3
+
+
+def test_invalid_membership_change_is_rejected_when_proposed_and_ignored_when_applied() -> None:
+    leader = established()
+    leave_joint = ConfChange()
+    with pytest.raises(ConfChangeError):
+        leader.propose_conf_change(leave_joint)
+    assert leader.last_index() == 1
+    assert leader.apply_conf_change(leave_joint) == VOTERS
+    with pytest.raises(NotLeaderError):
+        member().propose_conf_change(change(ConfChangeType.ADD_NODE, 4))
+
+
+def test_reelected_leader_has_no_transfer_reads_or_progress_of_its_earlier_term() -> None:
+    leader = established()
+    leader.read_index(b"pending")
+    sent(leader)
+    leader.read_index(b"waiting")
+    leader.transfer_leader(3)
+    leader.step(Message(MessageType.HEARTBEAT, 1, 3, leader.term + 1, reject=True))
+    assert leader.is_unheard
+    with pytest.raises(NotLeaderError):
+        leader.propose(b"")
+    elect(leader)
+    assert (leader.lead_transferee, leader.is_unheard, leader.status().progress[2].match) == (0, False, 0)
+    assert not leader.has_committed_in_term
+    acknowledge(leader, 2)
+    assert sent(leader, MessageType.HEARTBEAT) == []  # no read round begins
+    assert leader.propose(b"x") == 3
+
+
+def test_leader_sends_heartbeats_at_its_interval() -> None:
+    leader = established(heartbeat_ticks=3)
+    counts = []
+    for _ in range(7):
+        leader.tick()
+        counts.append(len(sent(leader, MessageType.HEARTBEAT)))
+    assert counts == [0, 0, 2, 0, 0, 2, 0]
+
+
+def test_leader_steps_down_after_a_whole_election_timeout_without_a_quorum() -> None:
+    leader = established()
+    tick(leader, 2 * ELECTION_TICKS - 1)
+    assert leader.is_leader
+    assert [one.was_active for one in leader.status().progress.values()] == [True, True, False]
+    leader.tick()
+    assert (leader.role, leader.leader_id) == (Role.FOLLOWER, 0)
+
+
+def test_transfer_is_aborted_after_an_election_timeout_that_a_repeated_request_does_not_extend() -> None:
+    leader = established()
+    tick(leader, 3, 2)
+    for _ in range(ELECTION_TICKS):
+        leader.transfer_leader(3)
+        with pytest.raises(TransferringError):
+            leader.propose(b"x")
+        tick(leader, 1, 2)
+    assert leader.propose(b"x") == 2
+
+
+def test_transfer_is_aborted_when_its_target_is_removed() -> None:
+    leader = established()
+    leader.propose_conf_change(change(ConfChangeType.REMOVE_NODE, 3))
+    leader.transfer_leader(3)
+    acknowledge(leader, 2)
+    sent(leader)
+    assert leader.propose(b"x") == 3
+
+
+@pytest.mark.parametrize("responding", [(2,), ()], ids=["with a quorum", "without"])
+def test_leader_tells_a_member_that_it_is_unheard_only_while_a_quorum_responds(responding: tuple[int, ...]) -> None:
+    leader = established(check_quorum=False)
+
+    def unheard_after(ticks: int) -> set[int]:
+        tick(leader, ticks, *responding)
+        return {message.to_id for message in sent(leader, MessageType.HEARTBEAT) if message.reject}
+
+    assert unheard_after(ELECTION_TICKS) == set()
+    assert unheard_after(1) == ({3} if responding else set())
+    assert leader.status().progress[2].heartbeats == (ELECTION_TICKS + 1) * len(responding)
+    acknowledge(leader, 3)
+    assert 3 not in unheard_after(ELECTION_TICKS)
+
+
+@pytest.mark.parametrize(
+    ("message", "postpones"),
+    [
+        (Message(MessageType.HEARTBEAT, 1, 2, 1), True),
+        (Message(MessageType.APPEND, 1, 2, 1), True),
+        (Message(MessageType.VOTE, 1, 2, 1), True),
+        (Message(MessageType.PRE_VOTE, 1, 2, 2), False),
+        (Message(MessageType.HEARTBEAT, 1, 2, 1, force=True), False),
+    ],
+    ids=["heartbeat", "append", "granted vote", "granted pre-vote", "overtaking heartbeat"],
+)
+def test_election_timeout_restarts_only_for_a_leader_or_a_granted_vote(message: Message, postpones: bool) -> None:
+    follower = member()
+    tick(follower, 4)
+    follower.step(message)
+    tick(follower, ELECTION_TICKS - (1 if postpones else 5))
+    assert follower.role is Role.FOLLOWER
+    follower.tick()
+    assert follower.role is Role.CANDIDATE
+
+
+@pytest.mark.parametrize(("suspect", "role"), [(2, Role.CANDIDATE), (3, Role.FOLLOWER)])
+def test_follower_that_forgets_its_leader_campaigns_after_the_given_ticks(suspect: int, role: Role) -> None:
+    follower = member()
+    follower.step(Message(MessageType.HEARTBEAT, 1, 2, 1))
+    follower.forget_leader(suspect, 3)
+    tick(follower, 2)
+    assert (follower.role, follower.leader_id) == (Role.FOLLOWER, 0 if suspect == 2 else 2)
+    follower.tick()
+    assert follower.role is role
+
+
+def test_learner_drops_a_silent_leader_without_campaigning() -> None:
+    learner = member(conf_state=ConfState(voters=(2, 3), learners=(1,)))
+    learner.step(Message(MessageType.HEARTBEAT, 1, 2, 1, index=7))
+    tick(learner, ELECTION_TICKS - 1)
+    assert (learner.leader_id, learner.leader_commit_index) == (2, 7)
+    learner.tick()
+    assert (learner.role, learner.leader_id) == (Role.FOLLOWER, 0)
+
+
+def test_leader_drops_reads_above_its_limit() -> None:
+    leader = established(pending_reads_max=2)
+    assert leader.read_index(b"pending")
+    sent(leader)
+    assert [leader.read_index(context) for context in (b"waiting", b"dropped")] == [True, False]
+
+
+def test_write_limit_splits_a_backlog_and_each_part_is_acknowledged_once_it_is_durable() -> None:
+    follower = member()
+    follower.write_bytes_max = 10
+    for index in (1, 2):
+        entry = Entry(1, index, 0, bytes(10))
+        follower.step(Message(MessageType.APPEND, 1, 2, 1, index=index - 1, log_term=index - 1, entries=[entry]))
+    for index in (1, 2):
+        ready = follower.ready()
+        assert [entry.index for entry in ready.entries] == [index]
+        assert [message.index for message in ready.messages_after_persist] == [index]
+        follower.persisted(ready)
+
+
+def test_memory_estimates_follow_appends_and_compactions() -> None:
+    leader = elect(member(conf_state=ConfState(voters=(1,))))
+    for size in (10, 20, 30):
+        leader.propose(bytes(size))
+        sent(leader)
+    assert [leader.index_before(size) for size in (0, 29, 30, 50)] == [4, 4, 3, 2]
+    assert leader.bytes_after(2) == 50 + 2 * ENTRY_MEMORY_BYTES
+    leader.compact(3)
+    assert leader.bytes_after(0) == 30 + ENTRY_MEMORY_BYTES
+    assert leader.index_before(1000) == 3
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "message_bytes_max",
+        "inflight_messages_max",
+        "committed_entries_max",
+        "committed_bytes_max",
+        "uncommitted_bytes_max",
+        "pending_reads_max",
+        "heartbeat_ticks",
+    ],
+)
+def test_smallest_valid_limit_is_one(name: str) -> None:
+    member(**{name: 1})
+    with pytest.raises(ValueError, match="must"):
+        member(**{name: 0})

@@ -1,0 +1,107 @@
+"""A channel and streams without a server, for tests in virtual time. The test plays the server's part."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+from google.protobuf.message import Message
+
+from kvserver.errors import Code
+from kvserver.wire.errors import GrpcError
+from recipes.client.transport.channel import Channel
+from recipes.client.transport.settings import ChannelConfig
+from tests.support.virtual_time import elapsed, settle
+
+
+def fixed_random(value: float = 1.0) -> Any:
+    """Return a random source without jitter: the default selects the longest delays, and the first endpoint."""
+    return SimpleNamespace(random=lambda: value, randrange=lambda _: 0, uniform=lambda low, high: high)
+
+
+def script(*outcomes: object) -> AsyncMock:
+    """Return an async function with these outcomes in turn, the last one forever. ``times`` lists when it was called.
+
+    An exception is raised, a function is called and awaited, and a protobuf message is returned as it is.
+    """
+    left = list(outcomes)
+
+    async def next_outcome(*args: object, **options: object) -> object:
+        function.times.append(elapsed())
+        outcome = left.pop(0) if len(left) > 1 else left[0]
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return await outcome() if isinstance(outcome, Callable) else outcome
+
+    function = AsyncMock(side_effect=next_outcome, times=[])
+    return function
+
+
+def after(seconds: float, outcome: object) -> Callable[[], Any]:
+    """Return an outcome for :func:`script` that takes time."""
+
+    async def wait() -> object:
+        await asyncio.sleep(seconds)
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
+
+    return wait
+
+
+class Stream:
+    """Records the requests of a stream and their times."""
+
+    def __init__(self, connection: object) -> None:
+        self.machine = connection
+        self.opened_at = elapsed()
+        self.sent: list[bytes] = []
+        self.sent_at: list[float] = []
+        self.is_cancelled = False
+        self._responses: asyncio.Queue[bytes | GrpcError | None] = asyncio.Queue()
+
+    def send(self, message: bytes) -> None:
+        if self.is_cancelled:
+            raise GrpcError(Code.CANCELLED, "cancelled")
+        self.sent.append(message)
+        self.sent_at.append(elapsed())
+
+    async def recv(self) -> bytes | None:
+        response = await self._responses.get()
+        if isinstance(response, GrpcError):
+            raise response
+        return response
+
+    def cancel(self) -> None:
+        self.is_cancelled = True
+        self._responses.put_nowait(GrpcError(Code.CANCELLED, "cancelled"))
+
+    async def respond(self, response: Message | None) -> None:
+        """Deliver a response, or the end of the stream."""
+        self._responses.put_nowait(None if response is None else response.SerializeToString())
+        await settle()
+
+    async def fail(self, code: Code = Code.UNAVAILABLE, message: str = "connection lost") -> None:
+        self._responses.put_nowait(GrpcError(code, message))
+        await settle()
+
+
+def scripted_channel() -> Mock:
+    """Return a channel that appends each new stream to its ``streams``, unless ``refusals`` has an error to raise."""
+    channel = Mock(spec=Channel, streams=[], refusals=[], is_unreachable=False, closed=False)
+    channel.config = ChannelConfig.parse("member:1")
+    channel.open_connection = SimpleNamespace(silent_seconds=3.0)
+    channel.stream_failed.return_value = False
+    channel.invalidate_token.return_value = False
+
+    async def open_stream(path: bytes, **options: object) -> Stream:
+        if channel.refusals:
+            raise channel.refusals.pop(0)
+        channel.streams.append(Stream(channel.open_connection))
+        return channel.streams[-1]
+
+    channel.stream.side_effect = open_stream
+    return channel

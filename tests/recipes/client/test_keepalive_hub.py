@@ -1,0 +1,296 @@
+"""When leases are renewed, hedged, given up and revoked, against scripted responses. In virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from kvserver.errors import Code
+from kvserver.proto import rpc_pb2
+from recipes.client import retry
+from recipes.client.lease_clock import LeaseClock
+from recipes.client.transport import keepalive
+from recipes.client.transport.keepalive import KeepaliveHub, LeaseKeeper, revoke_quietly
+from recipes.errors import ClientError, LeaseNotFoundError, UnavailableError
+from tests.recipes.client.scripted import Stream, after, fixed_random, script, scripted_channel
+from tests.support.virtual_time import START, elapsed, in_virtual_time, now, settle
+
+virtual = in_virtual_time(keepalive, retry)
+
+TTL = 30
+
+
+async def until(seconds: float) -> None:
+    """Run everything that is due up to this time since the test began."""
+    await asyncio.sleep(START + seconds - now())
+    await settle()
+
+
+class Server:
+    """A hub, and the server's side of its latest stream. Hedged renewals get no response by default."""
+
+    def __init__(self, jitter: float = 1.0) -> None:
+        self.channel = scripted_channel()
+        self.channel.request_on_stream = script(asyncio.Future)
+        self.channel.unary = script(b"")
+        self.hub = KeepaliveHub(self.channel, rng=fixed_random(jitter))
+        self.states: list[tuple[float, str]] = []
+
+    @property
+    def stream(self) -> Stream:
+        return self.channel.streams[-1]
+
+    @property
+    def revoked(self) -> list[int]:
+        calls = [call.args for call in self.channel.unary.call_args_list]
+        return [rpc_pb2.LeaseRevokeRequest.FromString(call[1]).ID for call in calls if call[0].endswith(b"Revoke")]
+
+    async def add(self, lease_id: int = 1, ttl: int = TTL) -> LeaseKeeper:
+        clock = LeaseClock(ttl, now())
+        keeper = LeaseKeeper(lease_id, clock, lambda state: self.states.append((round(elapsed(), 1), state.value)))
+        self.hub.add(keeper)
+        await settle()
+        return keeper
+
+    async def respond_at(self, seconds: float, lease_id: int = 1, ttl: int = TTL) -> None:
+        await until(seconds)
+        await self.stream.respond(rpc_pb2.LeaseKeepAliveResponse(ID=lease_id, TTL=ttl))
+
+
+@pytest.mark.parametrize(("jitter", "interval"), [(0.0, 8), (0.5, 9), (1.0, 10)])
+@virtual
+async def test_lease_is_renewed_every_third_of_its_ttl_less_the_jitter(jitter: float, interval: int) -> None:
+    server = Server(jitter)
+    await server.add()
+    for number in (1, 2, 3):
+        await server.respond_at(number * interval + 0.05)
+    assert (server.stream.sent_at, server.states) == ([interval, 2 * interval, 3 * interval], [])
+    assert not server.hub.was_stalled()
+    server.channel.unary.assert_not_called()
+
+
+@pytest.mark.parametrize(("responded_at", "next_sent_at"), [(13, 21), (18, 25)])
+@virtual
+async def test_late_response_moves_the_next_renewal_before_a_proxys_own(responded_at: int, next_sent_at: int) -> None:
+    server = Server()
+    keeper = await server.add()
+    await server.respond_at(responded_at)
+    await until(26)
+    assert server.stream.sent_at == [10, next_sent_at]
+    assert keeper.clock.acknowledged_at == pytest.approx(START + 10)
+
+
+@pytest.mark.parametrize("is_resumable", [False, True])
+@virtual
+async def test_unanswered_lease_is_hedged_then_lost_and_revoked_unless_it_is_resumable(is_resumable: bool) -> None:
+    server = Server()
+    keeper = await server.add()
+    keeper.is_resumable = is_resumable
+    await until(40)
+    assert server.states == [(15, "suspended"), (30, "lost")]
+    assert server.channel.request_on_stream.times == [15, 20, 25]
+    assert server.channel.leave.call_count == 3
+    assert server.revoked == [1] * (not is_resumable)
+    assert asyncio.all_tasks() == {asyncio.current_task()}
+    await server.add(2)
+    assert [stream.is_cancelled for stream in server.channel.streams] == [True, False]
+
+
+@virtual
+async def test_leases_that_are_overdue_together_cause_one_failover() -> None:
+    server = Server()
+    await server.add(1)
+    await server.add(2)
+    await until(16)
+    assert (server.channel.request_on_stream.times, server.channel.leave.call_count) == ([15, 15], 1)
+
+
+@pytest.mark.parametrize("ttl", [1, TTL, 0])
+@virtual
+async def test_answered_hedge_moves_the_stream_and_counts_if_the_lease_exists(ttl: int) -> None:
+    server = Server()
+    response = rpc_pb2.LeaseKeepAliveResponse(TTL=ttl).SerializeToString()
+    server.channel.request_on_stream = script(after(0.2, response))
+    keeper = await server.add()
+    await until(15.3)
+    assert server.states == [(15, "suspended")] + [(15.2, "connected")] * (ttl > 0)
+    assert keeper.clock.acknowledged_at == pytest.approx(START + 15 * (ttl > 0))
+    assert [stream.sent_at for stream in server.channel.streams] == [[10], [15.2]]
+
+
+@virtual
+async def test_lease_that_the_server_has_ended_is_lost_without_a_revocation() -> None:
+    server = Server()
+    keeper = await server.add()
+    keeper.is_resumable = True
+    await server.respond_at(1, lease_id=9, ttl=0)
+    await server.respond_at(2)  # nothing was sent, so it cannot count
+    assert keeper.clock.acknowledged_at == START
+    await server.respond_at(10, ttl=0)
+    await until(100)
+    assert (server.states, server.revoked, keeper.is_resumable) == ([(10, "lost")], [], False)
+    assert "expired or was revoked" in keeper.clock.reason
+    assert (server.stream.sent_at, server.stream.is_cancelled) == ([10], False)
+
+
+@virtual
+async def test_poke_renews_a_lease_immediately_until_it_is_removed() -> None:
+    server = Server()
+    keeper = await server.add()
+    server.hub.remove(LeaseKeeper(1, keeper.clock, Mock()))  # another keeper of the same lease
+    await until(1)
+    server.hub.poke(keeper)
+    await until(2)
+    timer = keeper.timer
+    server.hub.remove(keeper)
+    server.hub.poke(keeper)
+    await until(100)
+    assert (server.stream.sent_at, server.states, timer.cancelled()) == ([1], [], True)
+
+
+@pytest.mark.parametrize(
+    ("code", "is_retryable", "resent"),
+    [(Code.UNAVAILABLE, False, [1, 2]), (Code.UNAUTHENTICATED, True, [1, 2]), (Code.PERMISSION_DENIED, False, [2])],
+)
+@virtual
+async def test_new_stream_resends_the_unanswered_renewals_except_a_rejected_one(code, is_retryable, resent) -> None:
+    server = Server()
+    server.channel.stream_failed.return_value = is_retryable
+    for lease_id in (1, 2, 3):
+        await until(lease_id - 1)
+        await server.add(lease_id)
+    await until(11.5)
+    await server.stream.fail(code)
+    assert [rpc_pb2.LeaseKeepAliveRequest.FromString(sent).ID for sent in server.stream.sent] == resent
+    await server.respond_at(11.55, lease_id=2)
+    assert server.hub._keepers[2].clock.acknowledged_at == pytest.approx(START + 11.5)
+
+
+@virtual
+async def test_reconnects_back_off_until_a_stream_responds() -> None:
+    server = Server()
+    server.channel.refusals += [UnavailableError("down"), KeyError()]
+    await server.add()
+    await until(1)
+    await server.stream.fail()
+    await server.respond_at(2)
+    await server.stream.respond(None)
+    assert [stream.opened_at for stream in server.channel.streams] == [0.02, 1.04, 2]
+    assert [stream.is_cancelled for stream in server.channel.streams] == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("members", "ttl", "suspended_at"),
+    [(b"", 6, 4), (b"", 2, 1.8), (b"", 10, 5), (b"\n\0", 6, 3), (UnavailableError("down"), 6, 3)],
+    ids=["proxy", "proxy and shortest TTL", "proxy and long TTL", "server", "unknown"],
+)
+@virtual
+async def test_only_a_short_lease_behind_a_proxy_gets_a_grace_period(members, ttl: int, suspended_at: float) -> None:
+    server = Server()
+    server.channel.unary = script(members)
+    await server.add(ttl=ttl)
+    await until(0.95 * ttl)
+    assert server.states == [(suspended_at, "suspended")]
+    assert [call.kwargs for call in server.channel.unary.call_args_list] == [{"read_only": True, "local": True}] * (
+        ttl < 10
+    )
+
+
+@virtual
+async def test_each_stream_checks_for_a_proxy_and_ends_its_check() -> None:
+    server = Server()
+    server.channel.unary = script(asyncio.Future)
+    await server.add(ttl=6)
+    await until(2.5)
+    await server.stream.fail()
+    await server.hub.close()
+    await settle()
+    assert server.channel.unary.times == [2, 2.5]
+    assert asyncio.all_tasks() == {asyncio.current_task()}
+
+
+@pytest.mark.parametrize(("end", "stalled_until"), [("response", 18), ("grant", 18), ("", 35.1)])
+@virtual
+async def test_stall_lasts_until_shortly_after_a_server_responds(end: str, stalled_until: float) -> None:
+    server = Server()
+    await server.add()
+    await until(16)
+    if end:
+        await (server.respond_at(16) if end == "response" else server.add(2))
+    await until(stalled_until - 0.1)
+    assert server.hub.was_stalled()
+    await until(stalled_until + 0.1)
+    assert not server.hub.was_stalled()
+
+
+@virtual
+async def test_hub_is_redialing_only_while_it_has_leases_and_no_server() -> None:
+    server = Server()
+    server.channel.is_unreachable = True
+    assert not server.hub.is_redialing()
+    await server.add()
+    assert server.hub.is_redialing()
+    server.channel.is_unreachable = False
+    assert not server.hub.is_redialing()
+
+
+@pytest.mark.parametrize(("seconds", "closed_at"), [(0.5, 16.5), (60, 17)])
+@pytest.mark.parametrize("at_exit", [False, True])
+@virtual
+async def test_close_waits_briefly_for_revocations_and_ends_every_task(at_exit, seconds, closed_at) -> None:
+    server = Server()
+    server.channel.unary = script(after(seconds, b""))
+    await server.add()
+    await until(16)
+    server.hub.revoke_soon(2, TTL)
+    await settle()
+    await (server.hub.end() if at_exit else server.hub.close())
+    assert (elapsed(), server.revoked) == (closed_at, [2, 1] if at_exit else [2])
+    assert asyncio.all_tasks() == {asyncio.current_task()}
+    server.channel.close.assert_awaited_once()
+    await until(100)
+    assert server.states == [(15, "suspended")]
+
+
+@pytest.mark.parametrize("outcome", [b"", UnavailableError("down"), RuntimeError("closed")])
+@virtual
+async def test_background_txn_is_sent_once_and_its_failure_is_no_error(outcome: object) -> None:
+    server = Server()
+    server.channel.unary = script(after(1, outcome))
+    server.hub.txn_soon(rpc_pb2.TxnRequest())
+    await settle()
+    [task] = server.hub._revoking
+    assert await task is (outcome == b"")
+    await settle()
+    assert (server.channel.unary.call_count, server.hub._revoking) == (1, set())
+
+
+def test_hub_whose_loop_is_closed_ignores_calls() -> None:
+    loop = asyncio.new_event_loop()
+    loop.close()
+    channel = scripted_channel()
+    hub = KeepaliveHub(channel, loop)
+    hub.revoke_soon(1, TTL)
+    asyncio.run(hub.close())
+    assert channel.mock_calls == []
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "is_gone", "seconds"),
+    [
+        ([after(1, UnavailableError("down")), b""], True, 1),
+        ([LeaseNotFoundError()], True, 0),
+        ([ClientError(Code.PERMISSION_DENIED, "denied")], False, 0),
+        ([RuntimeError("closed")], False, 0),
+        ([UnavailableError("down")], False, 7),
+    ],
+)
+@virtual
+async def test_revocation_is_retried_only_through_outages(outcomes, is_gone: bool, seconds: int) -> None:
+    channel = scripted_channel()
+    channel.unary = script(*outcomes)
+    assert await revoke_quietly(channel, 1, 7) is is_gone
+    assert elapsed() == pytest.approx(seconds, abs=0.05)
+    assert (channel.unary.call_args_list[0].args[2], channel.unary.call_args.kwargs) == (5, {"read_only": True})
