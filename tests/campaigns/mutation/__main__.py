@@ -43,17 +43,26 @@ class Outcome:
 def select(filters: list[str], count: int, seed: int) -> list[Mutant]:
     """Return a sample of the mutants that are in one of the named areas, or have one of the texts in their name."""
 
-    def is_wanted(mutant: Mutant) -> bool:
-        return any(AREAS[text] is MODULES[mutant.module] if text in AREAS else text in mutant.name for text in filters)
-
-    sources = {module: (ROOT / module).read_text(encoding="utf-8") for module in MODULES}
-    population = [mutant for module in sources for mutant in mutants_of(module, sources[module]) if is_wanted(mutant)]
+    population = []
+    for module in MODULES:
+        # Deriving the mutants of all modules takes many seconds.
+        if candidates := [text for text in filters if _may_select(text, module)]:
+            mutants = mutants_of(module, (ROOT / module).read_text(encoding="utf-8"))
+            population += [one for one in mutants if any(text in AREAS or text in one.name for text in candidates)]
     if not population:
         raise SystemExit(f"No mutant matches {' or '.join(filters)}. The areas are: {', '.join(AREAS)}.")
     print(f"Drawing {min(count, len(population))} of {len(population)} mutants with seed {seed}.", flush=True)
     # Ranking by name keeps the sample nearly the same when some functions change.
     ranked = sorted(population, key=lambda mutant: Random(f"{seed} {mutant.name}").random())
     return list(islice(filter(Mutant.compiles, ranked), count))
+
+
+def _may_select(text: str, module: str) -> bool:
+    """Return False if a filter names another area, or another file."""
+    if text in AREAS:
+        return AREAS[text] is MODULES[module]
+    stem, suffix, _ = text.partition(".py")
+    return not suffix or module.endswith(stem + suffix)
 
 
 def try_all(

@@ -137,8 +137,8 @@ def test_every_judgement_of_equivalence_names_a_module_of_an_area():
 @needs_linux("the supervisor adopts orphaned processes")
 @pytest.mark.processes
 def test_campaign_reports_a_killed_mutant_and_a_survivor(tmp_path):
-    tested = "Outliers.report:AddNot:1"
-    untested = "Transfer._attempt:ExceptionReplacer:1"
+    tested = "outlier_ejection.py:Outliers.report:AddNot:1"
+    untested = "transfer.py:Transfer._attempt:ExceptionReplacer:1"
     options = ["--jobs=1", "--seconds=1", "--tests", "tests/recipes/discovery/test_outlier_ejection.py"]
     command = [sys.executable, "-m", "tests.campaigns.mutation", tested, untested, *options]
     environment = os.environ | {"XDG_CACHE_HOME": str(tmp_path)}
