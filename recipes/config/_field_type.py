@@ -88,7 +88,7 @@ class _Variant:
     is_below_parser: bool = False
 
     def has_mark(self, mark: str) -> bool:
-        return any(rules.get(mark) is True for rules in (*self.via, self.rules))
+        return self.rules.get(mark) is True or any(rules.get(mark) is True for rules in self.via)
 
     @property
     def is_raw(self) -> bool:
@@ -201,7 +201,7 @@ class FieldType:
         """The schemas of the variants, except those that allow anything."""
         return [one.rules for one in self.variants if one.rules]
 
-    @property
+    @cached_property
     def is_raw(self) -> bool:
         """Whether the application's code sees the value, or one around it, before pydantic does."""
         return any(one.is_raw for one in self.variants)
@@ -303,12 +303,12 @@ class FieldType:
                     yield from self.item(index).unknown_fields(item, (*path, str(index)))
         elif isinstance(plain, dict) and self._groups:
             is_closed = all(one.is_model and not one.rules.get("additionalProperties") for one in self._groups)
-            known = dict.fromkeys(name for one in self._groups for name in one.properties)
+            known = {name for one in self._groups for name in one.properties}
             for name, value in plain.items():
                 if is_closed and name not in known:
                     yield (*path, name), _closest(name, known)
                 elif isinstance(value, dict | list):
-                    yield from self.field(name).unknown_fields(value, (*path, name))
+                    yield from self.main_field(name).unknown_fields(value, (*path, name))
 
     # validation
 
@@ -319,7 +319,7 @@ class FieldType:
         kind = self.narrowed(value) if self.discriminators and isinstance(value, dict) else self
         outcomes = []
         for variant in kind.variants:
-            found = list(replace(self, variants=[variant])._findings(variant, value, path))
+            found = list(FieldType(self.root, [variant])._findings(variant, value, path))
             if not found:
                 return []
             rank = any(one.is_certain for one in found), not has_type(value, variant.rules), len(found)
@@ -327,22 +327,23 @@ class FieldType:
         return min(outcomes, key=lambda outcome: outcome[0])[1] if outcomes else []
 
     def _findings(self, variant: _Variant, value: Json, path: Path) -> Iterator[Finding]:
-        is_certain = not variant.is_raw
         wrong = value_problem(value, variant.rules)
         if wrong is None and self.root.get(STANDARD_FORMATS_MARK) and isinstance(value, str | int | float):
             wrong = format_problem(value, variant.rules)
         if wrong is not None:
-            yield Finding(path, wrong, is_certain)
+            yield Finding(path, wrong, is_certain=not self.is_raw)
         elif isinstance(value, list):
             for index, item in enumerate(value):
                 yield from self.item(index).findings(item, (*path, str(index)))
         elif isinstance(value, dict):
             for name in as_list(variant.rules.get("required")):
                 if isinstance(name, str) and name not in value:
-                    yield Finding((*path, name), "is missing", is_certain)
+                    yield Finding((*path, name), "is missing", is_certain=not self.is_raw)
             for name, inner in value.items():
                 if variant.rules_of_main_name(name) is False:
-                    yield Finding((*path, name), no_such_field(_closest(name, variant.properties)), is_certain)
+                    yield Finding(
+                        (*path, name), no_such_field(_closest(name, variant.properties)), is_certain=not self.is_raw
+                    )
                 else:
                     yield from self.main_field(name).findings(inner, (*path, name))
 
@@ -435,8 +436,7 @@ class FieldType:
 
     def inner(self, schemas: Sequence[Json]) -> FieldType:
         """Return the type of a value inside this one, given the schemas that it may match."""
-        is_raw = self.is_raw
-        variants = [one for schema in schemas for one in self._resolved(as_object(schema), (), is_raw)]
+        variants = [one for schema in schemas for one in self._resolved(as_object(schema), (), self.is_raw)]
         tags = (as_object(union.get("discriminator")).get("propertyName") for one in variants for union in one.via)
         return FieldType(self.root, variants, [tag for tag in tags if tag])
 

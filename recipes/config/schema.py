@@ -17,12 +17,15 @@ from typing import TypeAlias, cast
 
 from recipes.client.types import Json
 from recipes.config._field_type import (
+    ACCEPTED_MARK,
     ALIASES_MARK,
+    ANY_CASE_MARK,
     REQUIRED_MARK,
     FieldType,
     Finding,
     as_list,
     as_object,
+    has_marks,
     no_such_field,
 )
 from recipes.config.document import Path, walk
@@ -99,7 +102,8 @@ def _bare(value: Json, rules: tuple[str, ...]) -> Json:
 def examine(document: Json, schema: Schema, *, is_yaml: bool = False) -> SchemaReport:
     """Return all that a schema says about a document. Errors name each field by its main name."""
     root = FieldType.of(schema)
-    document = root.with_main_names(document)
+    if has_marks(schema, ACCEPTED_MARK, ANY_CASE_MARK):
+        document = root.with_main_names(document)
     notes = ScalarNotes(errors=_binary_problems(document, schema))
     meant = _coerced(document, root, (), notes) if is_yaml else document
     ambiguous = tuple(note.partition(": ")[0] + ": " for note in notes.errors)

@@ -112,8 +112,9 @@ def value_problem(value: Json, rules: Mapping[str, Json]) -> str | None:
     allowed = rules.get("enum")
     if isinstance(allowed, list) and str(value) not in map(str, allowed):
         return f"should be one of {', '.join(map(str, allowed))}"
-    for keyword, (argument, error) in _BOUNDS.items() if kind in _BOUNDED else ():
-        if isinstance(bound := rules.get(keyword), str | int | float):
+    for keyword, bound in rules.items():
+        if keyword in _BOUNDS and kind in _BOUNDED and isinstance(bound, str | int | float):
+            argument, error = _BOUNDS[keyword]
             # A rule is skipped if it does not suit the type, or is a pattern that Python cannot compile.
             with suppress(SchemaError, TypeError, re.error):
                 bounds = {argument: re.compile(str(bound)) if keyword == "pattern" else bound}

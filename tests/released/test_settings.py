@@ -7,9 +7,10 @@ import os
 import socket
 import subprocess
 import sys
+from typing import Annotated
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, BeforeValidator
 
 from recipes.sync import Client, ConfigStore, Service
 from recipes.testing import EmbeddedNode
@@ -101,6 +102,27 @@ def test_old_and_new_kvctl_edit_one_key_and_redact_each_others_secrets() -> None
         assert json.loads(run_old(*old_config, "get", "c")) == shown
         run_old(*old_config, "set", "c", "price=2")
         assert json.loads(kvctl(node.endpoint, "config", "get", "c")[0]) == shown | {"price": 2}
+
+
+def test_old_kvctl_checks_edits_against_the_current_schema() -> None:
+    class Plans(Settings):
+        limits: dict[str, int] = {"free": 1, "pro": 9}
+        hosts: Annotated[list[str], BeforeValidator(lambda text: text.split(","))] = []
+
+    old = {**os.environ, "PYTHONPATH": str(checkout(LATEST))}
+    with EmbeddedNode() as node:
+
+        def error_of_old_set(change: str) -> str:
+            command = ["-m", "recipes.ctl", "--endpoints", node.endpoint, "config", "set", "c", change, "--wait=0"]
+            return subprocess.run([sys.executable, "-P", *command], env=old, capture_output=True, text=True).stderr
+
+        svc = Service("new", endpoints=node.endpoint)
+        settings = svc.config("c", Plans, default=Plans())
+        with svc:
+            until(settings.store.schema)
+            assert "the rest of the program's default would be lost" in error_of_old_set("limits.pro=20")
+            assert error_of_old_set("hosts=a,b") == ""
+            settings.wait_for(lambda now: now.hosts == ["a", "b"], timeout=60)
 
 
 def test_status_joins_the_layers_of_an_old_process_and_forgets_it_after_a_kill() -> None:
