@@ -57,7 +57,6 @@ from recipes.config.schema import (
     ScalarNotes,
     coerce_scalars,
     rules_at,
-    unknown_fields,
     without_values,
 )
 from recipes.config.schema_generator import LenientSchemaGenerator, SharedSchemaGenerator
@@ -300,7 +299,7 @@ class Binding(Generic[Model]):
         """
         return {
             path: meant
-            for path, meant in unknown_fields(plain, self.own_schema).items()
+            for path, meant in self._root.unknown_fields(plain)
             if has_field(merged, path) and self._is_the_same(merged, with_field(merged, path, None))
         }
 
@@ -347,6 +346,10 @@ class Binding(Generic[Model]):
     def own_schema(self) -> dict[str, Json]:
         """The model's JSON schema. Do not modify it."""
         return self.schema()
+
+    @cached_property
+    def _root(self) -> FieldType:
+        return FieldType.of(self.own_schema)
 
     @cached_property
     def traits(self) -> LenientSchemaGenerator:

@@ -339,29 +339,17 @@ def flatten(plain: Json) -> Raw:
 # secrets
 
 
-def redact(plain: Json, secrets: Iterable[Path], before: Json = None) -> Json:
-    """Return plain data with its secrets redacted.
-
-    Args:
-        plain: The data.
-        secrets: The paths of the secret fields.
-        before: An earlier version. Secrets that differ from it are marked as changed.
+def redact(plain: Json, secrets: Iterable[Path]) -> Json:
+    """Return plain data with the values at some paths redacted.
 
     >>> redact({"db": {"password": "x", "host": "h"}}, [("db", "password")])
     {'db': {'password': '<secret>', 'host': 'h'}}
     """
     wanted = tuple(secrets)
-    if not wanted:
-        return plain
-    if isinstance(plain, dict):
-        old = before if isinstance(before, dict) else {}
-        return {name: _shown(name, value, wanted, old.get(name)) for name, value in plain.items()}
-    if isinstance(plain, list):
-        items = before if isinstance(before, list) else []
-        return [
-            _shown(place, value, wanted, items[place] if place < len(items) else None)
-            for place, value in enumerate(plain)
-        ]
+    if wanted and isinstance(plain, dict):
+        return {name: _shown(name, value, wanted) for name, value in plain.items()}
+    if wanted and isinstance(plain, list):
+        return [_shown(place, value, wanted) for place, value in enumerate(plain)]
     return plain
 
 
@@ -386,14 +374,12 @@ def secrets_below(secrets: Iterable[Path], name: str | int) -> tuple[Path, ...]:
     return tuple(inner)
 
 
-def _shown(name: str | int, value: Json, secrets: tuple[Path, ...], before: Json) -> Json:
+def _shown(name: str | int, value: Json, secrets: tuple[Path, ...]) -> Json:
     inner = secrets_below(secrets, name)
     if name == "":  # In a tree that cannot be read, this is a value in place of the group.
         inner += secrets
     replaces_group = any(path[:1] != ("**",) for path in inner) and _may_be_group(name, value, inner)
-    if () in inner or replaces_group:
-        return HIDDEN if before is None or before == value else HIDDEN_CHANGED
-    return redact(value, inner, before)
+    return HIDDEN if () in inner or replaces_group else redact(value, inner)
 
 
 def _may_be_group(name: str | int, value: Json, secrets: tuple[Path, ...]) -> bool:

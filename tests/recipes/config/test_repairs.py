@@ -10,6 +10,7 @@ from pydantic import BaseModel, FilePath, SecretStr
 
 from recipes import Client, ConfigStore, HotConfig
 from recipes.client.txn import Put
+from recipes.inventory.configurations import Configuration, locate
 from tests.recipes.config.commands import config
 from tests.recipes.ctl.test_admin import SECONDS, Kvctl
 from tests.recipes.ctl.test_config import schema_of
@@ -39,6 +40,7 @@ async def test_commands_warn_if_the_readers_use_the_other_layout(kv: Client, con
     for command in ("set c price=15 --wait=0", "publish c --wait=0", f"rollback c {version} --wait=0", "get c"):
         assert advice in await config(*command.split(), *wrong, stdin='{"price": 16}')
         assert "warning" not in await config(*command.split(), *right, stdin='{"price": 16}')
+    assert await locate(kv, ["c"]) == [Configuration("c", is_tree)]  # The console's link, although both layouts exist.
 
 
 @pytest.mark.parametrize("repair", ["rollback", "publish"])
