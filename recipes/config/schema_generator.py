@@ -153,7 +153,7 @@ def _converts_input(schema: Any, config: Mapping[str, Any]) -> bool:
         case "tagged-union":
             return callable(schema["discriminator"])
         case "default":
-            return schema.get("on_error", "raise") != "raise"
+            return schema.get("on_error") in ("omit", "default")
         case "str":
             strips = schema.get("strip_whitespace", config.get("str_strip_whitespace"))
             is_constrained = "pattern" in schema or "max_length" in schema

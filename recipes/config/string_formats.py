@@ -46,8 +46,8 @@ _FORMATS: dict[str, tuple[Any, str]] = {
 
 
 _TYPES: dict[str, tuple[Any, str]] = {
-    "object": (pydantic.InstanceOf[dict], "a group of fields"),
-    "array": (pydantic.InstanceOf[list], "a list"),
+    "object": (pydantic.InstanceOf[dict[str, Any]], "a group of fields"),
+    "array": (pydantic.InstanceOf[list[Any]], "a list"),
     "string": (pydantic.InstanceOf[str], "a string"),
     "number": (float, "a number"),
     "integer": (int, "an integer"),
