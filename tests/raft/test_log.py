@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -178,3 +180,37 @@ def test_raft_log_slices_stay_within_the_byte_limit_and_are_never_empty(
     if start + len(found) < stop:
         assert actual + len(log.slice(start + len(found), stop)[0].data) > limit
     assert log.bytes_bound(start - 1, stop - 1) >= sum(len(entry.data) for entry in log.slice(start, stop))
+
+
+def test_entries_are_equal_only_if_all_their_fields_are() -> None:
+    others = [
+        Entry(1, 2, 0, b"a"),
+        Entry(9, 2, 0, b"a"),
+        Entry(1, 9, 0, b"a"),
+        Entry(1, 2, 1, b"a"),
+        Entry(1, 2, 0, b""),
+    ]
+    assert [Entry(1, 2, 0, b"a") == other for other in (*others, "text")] == [True] + [False] * 5
+
+
+def test_raft_log_byte_bounds_cover_the_entries_after_any_sequence_of_changes() -> None:
+    rng = random.Random(1)
+    log = RaftLog(InitialState(entries=[Entry(1, 1, 0, b"abc")]))
+    for term in range(2, 300):
+        action = rng.choice(["append", "append", "truncate", "compact", "restore"])
+        if action == "append":
+            log.append([Entry(term, log.last + 1, 0, bytes(rng.randrange(1, 9)))])
+        elif action == "truncate" and log.last > log.commit:
+            log.truncate(log.last)
+        elif action == "compact":
+            log.commit_to(rng.randint(log.offset, log.last))
+            log.handed_committed = log.applied = log.commit
+            log.compact(log.commit)
+        elif action == "restore" and rng.random() < 0.2:
+            log.restore(Snapshot(log.last + 2, term))
+            assert (log.stable, log.handed_stable, log.conf_change_index) == (log.last, log.last, 0)
+        for upto in range(log.offset, log.last + 1):
+            size = sum(len(entry.data) for entry in log.slice(log.first, upto + 1))
+            assert size <= log.bytes_bound(log.offset, upto) <= log.bytes_total
+        assert log._mark_index == list(range(log.offset, log.last + 1))
+        assert len(log._mark_bytes) == len(log._mark_index)

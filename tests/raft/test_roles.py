@@ -16,6 +16,7 @@ from kvserver.raft import (
     EntryType,
     HardState,
     InitialState,
+    InvariantError,
     Message,
     MessageType,
     NotLeaderError,
@@ -271,3 +272,101 @@ def test_smallest_valid_limit_is_one(name: str) -> None:
     member(**{name: 1})
     with pytest.raises(ValueError, match="must"):
         member(**{name: 0})
+
+
+@pytest.mark.parametrize("kind", [MessageType.VOTE, MessageType.PRE_VOTE, MessageType.APPEND, MessageType.HEARTBEAT])
+def test_request_of_an_earlier_term_is_answered_with_the_current_term(kind: MessageType) -> None:
+    follower = member()
+    follower.step(Message(MessageType.HEARTBEAT, 1, 2, 5))
+    sent(follower)
+    follower.step(Message(kind, 1, 3, 4))
+    is_vote = kind in (MessageType.VOTE, MessageType.PRE_VOTE)
+    [response] = sent(follower, MessageType[f"{kind.name}_RESPONSE"] if is_vote else MessageType.APPEND_RESPONSE)
+    assert (response.to_id, response.term, response.reject, follower.leader_id) == (3, 5, is_vote, 2)
+
+
+def test_candidate_that_a_majority_rejects_becomes_a_follower() -> None:
+    candidate = member()
+    candidate.campaign()
+    sent(candidate)
+    candidate.step(Message(MessageType.TIMEOUT_NOW, 1, 2, 2))
+    for from_id in (2, 3):
+        assert (candidate.role, candidate.term) == (Role.CANDIDATE, 2)
+        candidate.step(Message(MessageType.VOTE_RESPONSE, 1, from_id, 2, reject=True))
+    assert (candidate.role, candidate.leader_id, candidate.vote) == (Role.FOLLOWER, 0, 1)
+
+
+def test_candidate_follows_the_winner_of_its_term() -> None:
+    candidate = member()
+    candidate.campaign()
+    sent(candidate)
+    candidate.step(Message(MessageType.HEARTBEAT, 1, 2, 2))
+    assert (candidate.role, candidate.leader_id) == (Role.FOLLOWER, 2)
+
+
+def test_late_grant_of_an_earlier_pre_vote_is_not_counted() -> None:
+    node = RawNode(Config(1, FixedRng(1)), InitialState(HardState(1), Snapshot(0, 0, VOTERS)))
+    node.campaign()
+    sent(node)
+    node.step(Message(MessageType.PRE_VOTE_RESPONSE, 1, 2, 1))
+    assert node.role is Role.PRE_CANDIDATE
+    node.step(Message(MessageType.PRE_VOTE_RESPONSE, 1, 2, 2))
+    assert node.role is Role.CANDIDATE
+
+
+@pytest.mark.parametrize(("ticks", "is_granted"), [(ELECTION_TICKS - 1, False), (ELECTION_TICKS, True)])
+def test_follower_ignores_candidates_for_the_shortest_election_timeout(ticks: int, is_granted: bool) -> None:
+    follower = RawNode(Config(1, FixedRng(5)), InitialState(HardState(1), Snapshot(0, 0, VOTERS)))
+    follower.step(Message(MessageType.HEARTBEAT, 1, 2, 1))
+    tick(follower, ticks)
+    follower.step(Message(MessageType.VOTE, 1, 3, 2))
+    assert (follower.vote, follower.leader_id) == ((3, 0) if is_granted else (0, 2))
+
+
+@pytest.mark.parametrize(
+    "stale",
+    [
+        Message(MessageType.APPEND, 1, 2, 1, entries=[Entry(1, 1, 0, b"")]),
+        Message(MessageType.SNAPSHOT, 1, 2, 1, snapshot=Snapshot(1, 1, ConfState(voters=(2,)))),
+    ],
+    ids=["append", "snapshot"],
+)
+def test_follower_answers_what_it_has_compacted_with_its_commit_index(stale: Message) -> None:
+    follower = member(Entry(1, 1, 0, b""), Entry(1, 2, 0, b""))
+    follower.step(Message(MessageType.HEARTBEAT, 1, 2, 1, commit=2))
+    sent(follower)
+    follower.compact(2)
+    follower.step(Message(MessageType.SNAPSHOT, 1, 2, 1))  # without a snapshot, which is ignored
+    follower.step(stale)
+    assert [(one.index, one.reject) for one in sent(follower, MessageType.APPEND_RESPONSE)] == [(2, False)]
+    assert (follower.last_index(), follower.conf_state) == (2, VOTERS)
+
+
+def test_leader_resends_from_the_match_index_after_a_pipelined_append_is_rejected() -> None:
+    leader = established()
+    for data in (b"lost", b"rejected"):
+        leader.propose(data)
+        sent(leader)
+    leader.step(Message(MessageType.APPEND_RESPONSE, 1, 2, leader.term, index=2, reject=True, reject_hint=1))
+    assert [(one.index, len(one.entries)) for one in sent(leader, MessageType.APPEND)] == [(1, 2)]
+    leader.propose(b"held back while the member is probed")
+    assert sent(leader, MessageType.APPEND) == []
+    with pytest.raises(InvariantError, match="acknowledged 5"):
+        leader.step(Message(MessageType.APPEND_RESPONSE, 1, 2, leader.term, index=5))
+
+
+def test_leader_sends_a_snapshot_only_to_a_member_that_has_responded_recently() -> None:
+    leader = established()
+    leader.compact(1)
+    leader.report_unreachable(3)
+    leader._progress[3].probe_sent = False
+    leader.propose(b"x")
+    assert sent(leader, MessageType.SNAPSHOT) == []
+    leader.step(Message(MessageType.HEARTBEAT_RESPONSE, 1, 3, leader.term))
+    assert [one.to_id for one in sent(leader, MessageType.SNAPSHOT)] == [3]
+
+
+def test_follower_ignores_a_request_to_transfer_the_leadership() -> None:
+    follower = member()
+    follower.transfer_leader(2)
+    assert (follower.lead_transferee, follower.ready()) == (0, None)

@@ -12,20 +12,27 @@ from google.protobuf.message import Message
 
 from kvserver.errors import Code
 from kvserver.wire.errors import GrpcError
+from recipes import Client
 from recipes.client.transport.channel import Channel
 from recipes.client.transport.settings import ChannelConfig
+from tests.support.processes import refusing_port
 from tests.support.virtual_time import elapsed, settle
+
+
+def offline_client(**options: Any) -> Client:
+    """Return a client without a server. The test replaces the methods that it needs."""
+    return Client(f"127.0.0.1:{refusing_port()}", **options)
 
 
 def fixed_random(value: float = 1.0) -> Any:
     """Return a random source without jitter: the default selects the longest delays, and the first endpoint."""
-    return SimpleNamespace(random=lambda: value, randrange=lambda _: 0, uniform=lambda low, high: high)
+    return SimpleNamespace(random=lambda: value, randrange=lambda _: 0, uniform=max, seed=Mock())
 
 
 def script(*outcomes: object) -> AsyncMock:
     """Return an async function with these outcomes in turn, the last one forever. ``times`` lists when it was called.
 
-    An exception is raised, a function is called and awaited, and a protobuf message is returned as it is.
+    An exception is raised, a function is called and awaited, and anything else is returned.
     """
     left = list(outcomes)
 
@@ -92,7 +99,7 @@ class Stream:
 def scripted_channel() -> Mock:
     """Return a channel that appends each new stream to its ``streams``, unless ``refusals`` has an error to raise."""
     channel = Mock(spec=Channel, streams=[], refusals=[], is_unreachable=False, closed=False)
-    channel.config = ChannelConfig.parse("member:1")
+    channel.config = ChannelConfig.parse(f"127.0.0.1:{refusing_port()}")
     channel.open_connection = SimpleNamespace(silent_seconds=3.0)
     channel.stream_failed.return_value = False
     channel.invalidate_token.return_value = False

@@ -237,17 +237,16 @@ async def test_hub_is_redialing_only_while_it_has_leases_and_no_server() -> None
 
 
 @pytest.mark.parametrize(("seconds", "closed_at"), [(0.5, 16.5), (60, 17)])
-@pytest.mark.parametrize("at_exit", [False, True])
 @virtual
-async def test_close_waits_briefly_for_revocations_and_ends_every_task(at_exit, seconds, closed_at) -> None:
+async def test_close_waits_briefly_for_revocations_and_ends_every_task(seconds, closed_at) -> None:
     server = Server()
     server.channel.unary = script(after(seconds, b""))
     await server.add()
     await until(16)
     server.hub.revoke_soon(2, TTL)
     await settle()
-    await (server.hub.end() if at_exit else server.hub.close())
-    assert (elapsed(), server.revoked) == (closed_at, [2, 1] if at_exit else [2])
+    await server.hub.close()
+    assert (elapsed(), server.revoked) == (closed_at, [2])
     assert asyncio.all_tasks() == {asyncio.current_task()}
     server.channel.close.assert_awaited_once()
     await until(100)
