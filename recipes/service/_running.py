@@ -2,6 +2,7 @@
 
 import traceback
 
+from recipes.service._loop_watchdog import LoopWatchdog
 from recipes.service.handler_loops import HandlerLoops
 from recipes.service.problem_record import ProblemRecord
 from recipes.service.startup_report import report_late, report_shutdown_limits, report_start, report_unregistered
@@ -11,6 +12,7 @@ from recipes.service.topics.broadcast import BroadcastLoops
 __all__ = [
     "BroadcastLoops",
     "HandlerLoops",
+    "LoopWatchdog",
     "ProblemRecord",
     "create_groups",
     "report_late",

@@ -80,7 +80,7 @@ class ProblemRecord:
         await asyncio.wait({self._task})
 
     async def _maintain(self) -> None:
-        writer = RecordWriter(self._client, logger, f"service {self._service}: the problem record", self._log_denied)
+        writer = _writer(self._client, self._service)
         while True:
             await self._wait_until(bool)
             sessions = PrivateSession(self._client, self._ttl)
@@ -106,11 +106,6 @@ class ProblemRecord:
             if not self._current():
                 return
 
-    def _log_denied(self, _: ClientError) -> None:
-        # Not a warning: the problem was one.
-        grant = grant_command(self._client, self._service)
-        logger.info("service %s: kvctl cannot show its problems; run: %s", self._service, grant)
-
     def _current(self) -> list[Problem]:
         return [report.problem for report in self._problems.current(now())[:STORED_PROBLEMS_MAX]]
 
@@ -123,6 +118,29 @@ class ProblemRecord:
             with suppress(TimeoutError):
                 async with asyncio.timeout(None if math.isinf(expires_at) else expires_at - now()):
                     await self._changed.wait()
+
+
+async def keep_stored(client: Client, service: str, ttl: int | timedelta, problem: Problem) -> None:
+    """Keep one problem in a separate record until cancelled, for a process whose own record cannot be written."""
+    key = problem_key(service, unique_owner())
+
+    async def write(session: Session | None) -> None:
+        await client.put(key, _encode([problem]), lease=session)
+
+    sessions = PrivateSession(client, ttl)
+    try:
+        await _writer(client, service).maintain(sessions, write, asyncio.Event().wait)
+    finally:
+        with past_deadline(True):
+            await sessions.close()
+
+
+def _writer(client: Client, service: str) -> RecordWriter:
+    def log_denied(_: ClientError) -> None:
+        # Not a warning: the problem was one.
+        logger.info("service %s: kvctl cannot show its problems; run: %s", service, grant_command(client, service))
+
+    return RecordWriter(client, logger, f"service {service}: the problem record", log_denied)
 
 
 def _encode(problems: Iterable[Problem]) -> bytes:

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from recipes.config.hot_config import HotConfig
     from recipes.config.reader_record import ReaderRecord
     from recipes.service import _running as running
-    from recipes.service._running import BroadcastLoops, HandlerLoops, ProblemRecord
+    from recipes.service._running import BroadcastLoops, HandlerLoops, LoopWatchdog, ProblemRecord
     from recipes.service.registration import Announcer, Cause
     from recipes.service.tasks.deferral import Deferral
     from recipes.service.topics.broadcast import Broadcast
@@ -95,6 +95,7 @@ class _Run:
     stopping: asyncio.Task[None] | None = None
     supervisor: Supervisor | None = None
     problem_record: ProblemRecord | None = None
+    watchdog: LoopWatchdog | None = None
     leaderships: dict[str, Leadership] = field(default_factory=dict)
     reader_records: list[ReaderRecord] = field(default_factory=list)
     starting: asyncio.Lock = field(default_factory=asyncio.Lock)  # a stop waits for it
@@ -326,6 +327,7 @@ class Runtime:
                 await run.resources.enter()
                 run.supervisor = Supervisor(self.name)
                 run.problem_record = running.ProblemRecord(self.client, self.name, self.ttl, run.supervisor)
+                run.watchdog = running.LoopWatchdog(self.client, self.name, self.ttl)
                 if self.configs and not run.hurried.is_set():
                     await first_of(config_internals.run_initial_callbacks(self.configs), run.hurried.wait())
                 run.broadcasts = running.BroadcastLoops(
@@ -496,6 +498,8 @@ class Runtime:
             async with self._opened:
                 try:
                     async with AsyncExitStack() as steps:
+                        if run.watchdog is not None:
+                            steps.callback(run.watchdog.close)
                         if run.problem_record is not None:
                             steps.push_async_callback(run.problem_record.close)
                         if run.resources is not None:

@@ -1,0 +1,134 @@
+"""Reports that a started service's event loop is blocked.
+
+Leases are renewed on their own thread, so such a process keeps its leaderships, shards and jobs. Its timeouts and its
+problem record need the blocked loop. The watchdog therefore runs on the lease loop, and stores the problem through a
+connection and a lease of its own. It only reports: the blocking call may still return, and rely on those rights.
+
+It counts checks instead of measuring time. While the process is suspended it makes none, so that raises no alarm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import itertools
+import sys
+import threading
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from traceback import walk_stack
+from types import FrameType, TracebackType
+
+from recipes._base.lifecycle import first_of, start_detached
+from recipes._base.loggers import get_logger
+from recipes._base.problem import Problem
+from recipes._core.problems import ProblemReporter
+from recipes.client.client import Client, client_for
+from recipes.client.event_loops.background import lease_loop
+from recipes.client.event_loops.concurrency import start_os_thread
+from recipes.client.event_loops.cross_thread import post_unless_closed
+from recipes.service.problem_record import keep_stored
+
+logger = get_logger("recipes.service.watchdog")
+
+BLOCKED_SECONDS = 20.0
+"""How long the loop must run no callback before that is a problem."""
+
+CHECKS = 10
+"""How often the watchdog checks within that time."""
+
+_KIND = "event_loop_blocked"
+_REMEDY = (
+    "move that call to a thread with asyncio.to_thread(), or make its handler a plain function; if it hangs, restart "
+    "the process, which keeps its locks, leaderships, shards and jobs until then"
+)
+
+_Stack = list[tuple[FrameType, int]]
+"""Frames and their current lines, innermost first."""
+
+
+class LoopWatchdog:
+    """Watches the running event loop until it is closed. Create and close it on that loop."""
+
+    def __init__(self, client: Client, service: str, ttl: int | timedelta) -> None:
+        self._connect = partial(client_for, client._core.config, client.namespace)
+        self._service = service
+        self._subject = f"service {service!r}"
+        self._ttl = ttl
+        self._problem = ProblemReporter(client, logger, _KIND, self._subject)
+        self._loop = asyncio.get_running_loop()
+        self._thread = threading.get_ident()
+        self._has_responded = True
+        self._lease_loop = lease_loop()
+        self._task: asyncio.Task[None] | None = None
+        post_unless_closed(self._lease_loop, self._start)
+
+    def close(self) -> None:
+        """Stop watching. A stored problem is deleted in the background."""
+        self._problem.discard()
+        post_unless_closed(self._lease_loop, self._cancel)
+
+    def _respond(self) -> None:
+        self._thread = threading.get_ident()  # A loop that was stopped can continue on another thread.
+        self._has_responded = True
+        self._problem.clear()
+
+    # on the lease loop
+
+    def _start(self) -> None:
+        self._task = start_detached(self._watch(), name="recipes-watchdog")
+
+    def _cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _watch(self) -> None:
+        while not self._loop.is_closed():
+            if self._has_responded:
+                self._has_responded = False
+                post_unless_closed(self._loop, self._respond)
+            if await self._stays_blocked(CHECKS):
+                await first_of(self._report(), self._stays_blocked(None))
+
+    async def _stays_blocked(self, checks: int | None) -> bool:
+        """Return True after this many checks, or False once the loop responds or does not run. None sets no limit."""
+        for _ in itertools.islice(itertools.count(), checks):
+            await asyncio.sleep(BLOCKED_SECONDS / CHECKS)
+            if self._has_responded or not self._loop.is_running():
+                return False
+        return True
+
+    async def _report(self) -> None:
+        """Log the problem, and keep it stored until cancelled."""
+        frame = sys._current_frames().get(self._thread)  # Under gevent, the identifier is that of a greenlet.
+        stack = [] if frame is None else list(walk_stack(frame))
+        cause = f"its event loop has been blocked for more than {BLOCKED_SECONDS:g} s{_location(stack)}"
+        # The loop may be blocked in a log handler, holding its lock. Waiting for that here would stop the renewals.
+        report = partial(self._problem.report, cause, _REMEDY, error=_as_error(stack))
+        start_os_thread(report, "recipes-watchdog", daemon=True)
+        problem = Problem(_KIND, self._subject, cause, _REMEDY, datetime.now(UTC))
+        async with self._connect() as client:
+            await keep_stored(client, self._service, self._ttl, problem)
+
+
+def _location(stack: _Stack) -> str:
+    """Describe the line to change: the application's outermost one since the last ``await``, or else the innermost."""
+    if not stack:
+        return ""
+    coroutines = (depth for depth, (frame, _) in enumerate(stack) if frame.f_code.co_flags & inspect.CO_COROUTINE)
+    since_await = stack[: next(coroutines, 0) + 1]
+    of_application = [entry for entry in since_await if not _is_ours(entry[0])]
+    frame, line = of_application[-1] if of_application else stack[0]
+    return f" in {frame.f_code.co_name}() at {frame.f_code.co_filename}:{line}"
+
+
+def _is_ours(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).startswith("recipes.")
+
+
+def _as_error(stack: _Stack) -> TimeoutError | None:
+    """Return the stack as an exception's traceback, which log handlers and error trackers know how to show."""
+    traceback = None
+    for frame, line in stack:
+        traceback = TracebackType(traceback, frame, frame.f_lasti, line or 0)
+    return None if traceback is None else TimeoutError("the event loop is blocked here").with_traceback(traceback)

@@ -1,0 +1,157 @@
+"""A blocked event loop is reported from the lease loop, and loses nothing by that."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Iterator
+
+import pytest
+
+from recipes import Client, Service, Session, sync
+from recipes.client.event_loops.background import lease_loop
+from recipes.client.event_loops.cross_thread import run_blocking
+from recipes.inventory.problems import read_problems
+from recipes.service import _loop_watchdog
+from recipes.service._loop_watchdog import BLOCKED_SECONDS, CHECKS
+from recipes.service.problem_record import decode_problems
+from recipes.testing import EmbeddedNode
+from tests.support.clock import Clock
+from tests.support.waiting import SECONDS_MAX, eventually, until
+
+
+class Checks:
+    """Lets the watchdog make its checks one at a time. Its methods block, and with them the caller's event loop."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._clock = Clock()
+        self._clock.control(monkeypatch, _loop_watchdog)
+
+    def make(self, count: int, seconds_apart: float = BLOCKED_SECONDS / CHECKS) -> None:
+        for _ in range(count):
+            self._wait_for_timer()
+            self._clock.advance(seconds_apart)
+        self._wait_for_timer()
+
+    def _wait_for_timer(self) -> None:
+        while True:
+            run_blocking(asyncio.sleep(0), lease_loop(), SECONDS_MAX)
+            if self._clock.pending:
+                return
+
+
+@pytest.fixture
+def endpoint(node: EmbeddedNode) -> str:
+    return node.endpoint
+
+
+@pytest.fixture
+def checks(monkeypatch: pytest.MonkeyPatch) -> Checks:
+    return Checks(monkeypatch)
+
+
+@pytest.fixture
+def svc(checks: Checks, endpoint: str, namespace: str) -> Service:
+    return Service("web", endpoints=endpoint, namespace=namespace, ttl=600)
+
+
+@pytest.fixture
+def operator(endpoint: str, namespace: str) -> Iterator[sync.Client]:
+    """A client that works while the test's loop is blocked."""
+    with sync.Client(endpoint, namespace=namespace, timeout=SECONDS_MAX) as client:
+        yield client
+
+
+def stored_causes(operator: sync.Client) -> list[str]:
+    """Read on another thread, since the blocking client warns about a call on an event loop."""
+    records = []
+    reader = threading.Thread(target=lambda: records.extend(operator.range("services.", prefix=True)))
+    reader.start()
+    reader.join()
+    return [one.problem.cause for one in decode_problems((record.key, record.value) for record in records)]
+
+
+def is_reporting() -> bool:
+    async def find() -> bool:
+        return any(task.get_coro().__qualname__ == "LoopWatchdog._report" for task in asyncio.all_tasks())
+
+    return run_blocking(find(), lease_loop(), SECONDS_MAX)
+
+
+@pytest.mark.asyncio
+async def test_blocked_loop_is_reported_with_its_line_and_keeps_its_leadership(
+    svc: Service, checks: Checks, operator: sync.Client, kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    @svc.leader("planner")
+    async def plan() -> None:
+        await asyncio.Event().wait()
+
+    async def charge() -> list[str]:
+        checks.make(CHECKS + 1)
+        until(lambda: caplog.records and stored_causes(operator))
+        return stored_causes(operator)
+
+    async with svc:
+        await eventually(lambda: svc.is_leader("planner"))
+        (cause,) = await charge()
+        assert f"blocked for more than 20 s in charge() at {__file__}:" in cause
+        assert [problem.kind for problem in svc.health().problems] == ["event_loop_blocked"]
+        assert [record.levelname for record in caplog.records] == ["WARNING"]
+        assert cause in caplog.text
+        assert "in charge\n" in caplog.text
+        await eventually(lambda: not svc.health().problems)
+        checks.make(1)
+
+        async def is_deleted() -> bool:
+            return not await read_problems(kv)
+
+        await eventually(is_deleted)
+        assert svc.is_leader("planner")
+
+
+@pytest.mark.asyncio
+async def test_loop_that_is_blocked_in_a_log_handler_does_not_block_the_renewals(
+    svc: Service, checks: Checks, operator: sync.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with svc:
+        with caplog.handler.lock:
+            checks.make(CHECKS + 1)
+            until(lambda: stored_causes(operator))
+        until(lambda: any(record.levelno == logging.WARNING for record in caplog.records))
+
+
+@pytest.mark.slow
+@pytest.mark.asyncio
+async def test_session_that_is_tied_to_a_blocked_loop_still_expires(
+    svc: Service, checks: Checks, operator: sync.Client, kv: Client
+) -> None:
+    async with svc, Session(svc.client, ttl=2, tied_to_loop=True) as session:
+        checks.make(CHECKS + 1)
+        until(lambda: stored_causes(operator))
+        until(session.lost.is_set)
+
+
+@pytest.mark.asyncio
+async def test_short_blocks_raise_no_alarm(svc: Service, checks: Checks) -> None:
+    async with svc:
+        for _ in range(3):
+            checks.make(CHECKS - 1)
+            assert not is_reporting()
+            await asyncio.sleep(0)
+            await asyncio.sleep(0)
+
+
+@pytest.mark.asyncio
+async def test_suspended_process_raises_no_alarm(svc: Service, checks: Checks) -> None:
+    async with svc:
+        checks.make(2, seconds_apart=3600)
+        assert not is_reporting()
+
+
+def test_loop_that_is_not_running_raises_no_alarm(svc: Service, checks: Checks) -> None:
+    with asyncio.Runner() as runner:
+        runner.run(svc.start())
+        checks.make(2 * CHECKS)
+        assert not is_reporting()
+        runner.run(svc.stop())
