@@ -11,6 +11,7 @@ from __future__ import annotations
 from kvserver.errors import Code
 
 AUTH_DISABLED_TEXT = "etcdserver: authentication is not enabled"
+LOGIN_FAILED_TEXT = "etcdserver: authentication failed, invalid user ID or password"
 LEARNER_TEXT = "etcdserver: rpc not supported for learner"
 
 NO_LEADER_TEXT = "etcdserver: no leader"

@@ -19,7 +19,7 @@ from tornado.iostream import StreamClosedError
 from tornado.web import HTTPError, RequestHandler, StaticFileHandler
 
 from kvserver.errors import Code
-from recipes._base.error_classification import AUTH_DISABLED_TEXT, STALE_TOKEN_TEXTS
+from recipes._base.error_classification import AUTH_DISABLED_TEXT, LOGIN_FAILED_TEXT, STALE_TOKEN_TEXTS
 from recipes._base.loggers import get_logger
 from recipes.client.maintenance import read_snapshot
 from recipes.client.types import Json
@@ -68,7 +68,7 @@ VIEWS_MAX = 20
 """The maximum number of live pages per browser."""
 
 
-SIGN_IN_TEXTS = STALE_TOKEN_TEXTS | {"etcdserver: authentication failed, invalid user ID or password"}
+SIGN_IN_TEXTS = STALE_TOKEN_TEXTS | {LOGIN_FAILED_TEXT}
 """Cluster errors that mean the user must sign in."""
 
 

@@ -52,7 +52,7 @@ def check_of(check: Check | str | None, address: str, timeout: float, service: s
     target = check
     virtual_host = ""
     if check.startswith("/"):
-        virtual_host = service  # Callers send the service's name as the host.
+        virtual_host = service  # Callers send the service's name as the host and as the TLS name.
         scheme, _, rest = address.rpartition("://")
         target = f"{'https' if scheme.lower() == 'https' else 'http'}://{rest.partition('/')[0]}{check}"
     try:

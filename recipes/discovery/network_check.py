@@ -6,7 +6,11 @@ import asyncio
 import logging
 from base64 import b64encode
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from contextvars import ContextVar
 from functools import partial
+from ssl import SSLError
+from typing import NamedTuple
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 
 from recipes._base.loggers import get_logger
@@ -20,6 +24,10 @@ STARTING_SECONDS = 5.0
 
 CHECK_SHARE_MAX = 0.9
 """The share of the check interval that a check may take, so that its own timeout fires first and is logged."""
+
+HTTPS_PORT = 443
+
+_is_checking = ContextVar("is_checking", default=False)
 
 
 class ProbeFailedError(Exception):
@@ -84,7 +92,7 @@ class NetworkCheck(Probe):
         seconds: The timeout of one check.
         label: What the log calls the check.
         log: The logger for failures.
-        virtual_host: A ``Host`` header to try if the application rejects the URL's own.
+        virtual_host: The ``Host`` header and TLS name to try if the application rejects the URL's own.
 
     Raises:
         ValueError: The target is none of these.
@@ -132,48 +140,86 @@ def _authorization(url: SplitResult) -> dict[str, str]:
     return {"Authorization": f"Basic {b64encode(credentials).decode()}"}
 
 
+class _Names(NamedTuple):
+    """The ``Host`` header and the TLS name of a request. An empty one is that of the URL."""
+
+    host: str = ""
+    tls: str = ""
+
+    def describe(self, problem: str) -> str:
+        if self.tls:
+            return f"{problem} (with Host and TLS name: {self.tls})"
+        return f"{problem} (with Host: {self.host})" if self.host else problem
+
+
+class _Outcome(NamedTuple):
+    """What is wrong, if anything, and whether the names in the request may be the reason."""
+
+    problem: str = ""
+    is_rejection: bool = False
+
+
 class _HttpCheck:
-    """Requests a URL with the ``Host`` header that the application last accepted, since it may log each rejection."""
+    """Requests a URL with the names that the application last accepted, since it may log each rejection."""
 
     def __init__(self, url: SplitResult, seconds: float, virtual_host: str) -> None:
         self._url = url
         self._seconds = seconds
-        self._host_headers: list[dict[str, str]] = [{}]
-        if virtual_host:
-            self._host_headers.append({"Host": quote(virtual_host)})
+        self._candidates = [_Names()]
+        if name := quote(virtual_host):
+            self._candidates.append(_Names(host=name))  # An HTTPS server may have a certificate for its address.
+            if url.scheme == "https":
+                self._candidates.append(_Names(host=name, tls=quote(virtual_host, safe="")))
 
     async def problem(self) -> str:
         rejections: dict[str, str] = {}  # the first description of each distinct response
-        for header in self._host_headers:
-            status, problem = await _request(self._url, self._seconds, header)
+        for names in self._candidates:
+            # Tornado cannot cancel a request, and logs the failure of an abandoned one.
+            problem, is_rejection = await asyncio.shield(_request(self._url, self._seconds, names))
             if not problem:
-                self._host_headers = [header, *(other for other in self._host_headers if other != header)]
-            # Frameworks respond to an unknown host with a redirect, 400, 403, 404 or 421.
-            if not 300 <= status < 500:
+                self._candidates = [names, *(other for other in self._candidates if other != names)]
+            if not is_rejection:
                 return problem
-            rejections.setdefault(problem, f"{problem} (with Host: {header['Host']})" if header else problem)
+            rejections.setdefault(problem, names.describe(problem))
         return "; ".join(rejections.values())
 
 
-async def _request(url: SplitResult, seconds: float, headers: dict[str, str]) -> tuple[int, str]:
-    """Return the status, or 0 without a response, and what is wrong."""
+async def _request(url: SplitResult, seconds: float, names: _Names) -> _Outcome:
+    """Send one request. Run it in a task of its own, because it changes the context."""
     from tornado.httpclient import AsyncHTTPClient, HTTPClientError
     from tornado.httputil import HTTPInputError
+    from tornado.simple_httpclient import HTTPStreamClosedError, SimpleAsyncHTTPClient
 
-    async def fetch() -> tuple[int, str]:
-        try:
-            response = await AsyncHTTPClient().fetch(
-                url._replace(netloc=url.netloc.rpartition("@")[2]).geturl(),
-                headers=_authorization(url) | headers,
+    _is_checking.set(True)
+    logging.getLogger("tornado.general").addFilter(_is_outside_check)
+    netloc = url.netloc.rpartition("@")[2]
+    try:
+        with ExitStack() as stack:
+            if names.tls:  # Tornado takes the TLS name from the URL, so that name has to resolve to the instance.
+                netloc = f"{names.tls}:{url.port or HTTPS_PORT}"
+                client: AsyncHTTPClient = SimpleAsyncHTTPClient(
+                    force_instance=True, hostname_mapping={names.tls: url.hostname}
+                )
+                stack.callback(client.close)
+            else:
+                client = AsyncHTTPClient()
+            await client.fetch(
+                url._replace(netloc=netloc).geturl(),
+                headers=_authorization(url) | ({"Host": names.host} if names.host else {}),
                 request_timeout=seconds,
                 follow_redirects=False,
                 user_agent="kvctl",
                 streaming_callback=lambda _: None,
             )
-        except HTTPClientError as error:
-            return error.code, str(error)
-        except (HTTPInputError, OSError) as error:
-            return 0, str(error) or type(error).__name__
-        return response.code, ""
+    except HTTPClientError as error:
+        # Frameworks respond to an unknown host with a redirect, 400, 403, 404 or 421. nginx may close the connection.
+        return _Outcome(str(error), 300 <= error.code < 500 or isinstance(error, HTTPStreamClosedError))
+    except (HTTPInputError, OSError, ValueError) as error:  # the last for a name that TLS cannot carry
+        was_closed = isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError)
+        return _Outcome(str(error) or type(error).__name__, was_closed or isinstance(error, SSLError | ValueError))
+    return _Outcome()
 
-    return await asyncio.shield(fetch())  # Tornado cannot cancel a request, and logs the failure of an abandoned one
+
+def _is_outside_check(_: logging.LogRecord) -> bool:
+    """Drop Tornado's warning about a check's failed handshake. Another name may pass; otherwise the check says why."""
+    return not _is_checking.get()

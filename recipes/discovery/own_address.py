@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import ipaddress
 import logging
 import re
 import socket
 from collections.abc import Sequence
 
+from recipes._base.error_classification import LOGIN_FAILED_TEXT
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.retry import Retry
 from recipes.client.transport.endpoints import Endpoint, parse_endpoints
 from recipes.client.transport.settings import EmbeddedEndpoint, SocketFile
-from recipes.errors import ClientError
+from recipes.errors import ClientError, is_transient
 
 logger = get_logger(__name__)
 
@@ -22,6 +24,9 @@ LOOPBACK = "127.0.0.1"
 ANY_IPV4 = "0.0.0.0"
 PORT_MAX = 65535
 """The highest TCP port."""
+
+ADDRESS_POLL_SECONDS = 3.0
+"""How often a detected address is checked, since the machine can lose it."""
 
 
 def join_host_port(host: str, port: int | str) -> str:
@@ -68,13 +73,51 @@ async def routable_host(client: Client) -> str:
     host = await wait_for_own_host(client.endpoints)
     if host != LOOPBACK:
         return host
+    retry = Retry(logger, "not registered yet", level=logging.WARNING, on=_prevents_registration)
     try:
-        members = await Retry(logger, "not registered yet", level=logging.WARNING).call(client.cluster.members)
-        peers = parse_endpoints([url for member in members for url in member.peer_urls])
-        return await asyncio.to_thread(source_host, peers)
+        return await retry.call(lambda: _host_towards_peers(client))
     except (ClientError, OSError, ValueError) as error:
         logger.warning("registering 127.0.0.1, which other machines cannot reach; pass address= (%s)", error)
         return LOOPBACK
+
+
+def _prevents_registration(error: BaseException) -> bool:
+    """Return whether the record could not be written either, so that waiting is better than settling for loopback."""
+    return is_transient(error) or (isinstance(error, ClientError) and error.message.endswith(LOGIN_FAILED_TEXT))
+
+
+async def _host_towards_peers(client: Client) -> str:
+    members = await client.cluster.members()
+    peers = parse_endpoints([url for member in members for url in member.peer_urls])
+    return await asyncio.to_thread(source_host, peers)
+
+
+async def next_host(client: Client, host: str) -> str:
+    """Wait until this machine has lost a detected address, and return its new one, which is never loopback."""
+    while True:
+        await asyncio.sleep(ADDRESS_POLL_SECONDS)
+        if is_local(host):
+            continue
+        try:
+            found = await asyncio.to_thread(source_host, client.endpoints)
+            if found == LOOPBACK:
+                found = await _host_towards_peers(client)
+        except (ClientError, OSError, ValueError) as error:
+            logger.info("this machine no longer has the address %s, and no other is known yet: %s", host, error)
+            continue
+        if found not in (host, LOOPBACK):
+            logger.info("this machine's address has changed from %s to %s", host, found)
+            return found
+
+
+def is_local(host: str) -> bool:
+    """Return False if the operating system says that this machine does not have an IP address."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.bind((host, 0))
+    except OSError as error:
+        return error.errno != errno.EADDRNOTAVAIL
+    return True
 
 
 def source_host(endpoints: Sequence[Endpoint]) -> str:

@@ -14,6 +14,7 @@ without a lease and apply that key whenever they write the record, so the reques
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from datetime import timedelta
@@ -76,9 +77,8 @@ class SharedRegistration(Registration):
         check_timeout: float | None = None,
     ) -> SharedRegistration:
         """Return an unopened registration; the arguments are those of ``Registry.register``."""
-        instance_id = address.rpartition("://")[2].replace("/", "-")
         instance = Instance(
-            service, instance_id, address, MappingProxyType(dict(metadata or {})), weight, tags, version
+            service, _id_of(address), address, MappingProxyType(dict(metadata or {})), weight, tags, version
         )
         ttl = check_ttl(ttl)
         interval = check_interval or ttl / 3
@@ -226,6 +226,27 @@ class SharedRegistration(Registration):
         if not await self._client.txn(when=when, then=[put]):
             return None
         return is_replaced or bool(siblings)
+
+
+async def move_requested_status(client: Client, instance: Instance, new_address: str) -> None:
+    """Make an operator's request for an instance apply to its new address instead. Retries after any error."""
+    old_key = requested_status_key(instance.service, instance.id)
+    new_key = requested_status_key(instance.service, _id_of(new_address))
+    retry = Retry(logger, f"registration of {instance}", level=logging.WARNING)
+    while True:
+        try:
+            request = await client.get(old_key)
+            if request is None:  # There was none, or a sibling has moved it.
+                return
+            then: list[Operation] = [Put(new_key, request.value), Delete(old_key)]
+            if await client.txn(when=[_has_value(old_key, request.value)], then=then):
+                return
+        except ClientError as error:
+            await retry.backoff(error)
+
+
+def _id_of(address: str) -> str:
+    return address.rpartition("://")[2].replace("/", "-")
 
 
 def _value_of(item: KeyValue | None) -> bytes | None:

@@ -523,12 +523,14 @@ class BaseService(Generic[Enqueued]):
 
         Args:
             port: The port to register. The host defaults to the address from which this machine reaches the cluster.
+                If the machine loses that address, the instance is registered again with the new one.
             address: The ``HOST:PORT`` to register, or only the host if you also pass ``port``. The host ``0.0.0.0``
                 stands for this machine's address.
             check: The health check. The instance is listed only while it passes. ``"tcp"`` checks that the port accepts
                 connections. A URL, or a path such as ``"/healthz"``, must respond with 2xx. A function must return
-                True, or a response object with a status below 400. None disables the check. If a path responds with 3xx
-                or 4xx, the check also tries the service's name as the ``Host`` header, which is what callers send.
+                True, or a response object with a status below 400. None disables the check. If a path gets a 3xx, a
+                4xx, a TLS failure or a closed connection, the check also asks as callers do, with the service's name as
+                the ``Host`` header and the TLS name.
             drain: Seconds that callers get to stop choosing the instance before its port closes.
             metadata: Key-value labels.
             tags: Tags that callers can filter by.

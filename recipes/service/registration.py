@@ -21,8 +21,8 @@ from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.discovery.network_check import NetworkCheck
-from recipes.discovery.own_address import ANY_IPV4, join_host_port, routable_host, url_host, wildcard_host
-from recipes.discovery.shared_registration import SharedRegistration
+from recipes.discovery.own_address import ANY_IPV4, join_host_port, next_host, routable_host, url_host, wildcard_host
+from recipes.discovery.shared_registration import SharedRegistration, move_requested_status
 from recipes.formats import Native
 from recipes.service.process.gunicorn_master import GunicornMaster
 
@@ -100,13 +100,27 @@ class Announcer:
         self._opening = start_detached(self._open(client), name="recipes-announce")
 
     async def _open(self, client: Client) -> None:
+        """Register. With a detected address, register again whenever it changes, until the draining cancels this."""
         address = self._address or join_host_port(ANY_IPV4, self._port)
-        if wildcard_host(address) == ANY_IPV4:  # not [::], whose server may refuse this machine's IPv4 address
-            address = address.replace(ANY_IPV4, url_host(await routable_host(client)), 1)
+        if wildcard_host(address) != ANY_IPV4:  # also [::], whose server may refuse this machine's IPv4 address
+            await self._register(client, address)
+            return
+        host = await routable_host(client)
+        current = address.replace(ANY_IPV4, url_host(host), 1)
+        while True:
+            registration = await self._register(client, current)
+            host = await next_host(client, host)
+            current = address.replace(ANY_IPV4, url_host(host), 1)
+            self.registration = None
+            self.lease.set(0)
+            await registration.close()  # The address is the instance's ID, so the record cannot be updated.
+            await move_requested_status(client, registration.instance, current)
+
+    async def _register(self, client: Client, address: str) -> SharedRegistration:
         self.registration = self._create(client, address)
         self.registration.report_lease_to(self.lease)
         self._apply_updates()
-        await self.registration.open()
+        return await self.registration.open()
 
     def update(self, fields: Mapping[str, Any]) -> None:
         """Change fields of the current and of every later registration. Safe on any thread."""

@@ -23,8 +23,17 @@ from recipes.ctl.process.command import supervised
 from recipes.ctl.process.supervisor import Supervisor
 from recipes.ctl.sidecar.health_checks import external_check
 from recipes.ctl.sidecar.readiness import notify
-from recipes.discovery.network_check import CHECK_SHARE_MAX
-from recipes.discovery.own_address import LOOPBACK, PORT_MAX, is_bare_host, join_host_port, wait_for_own_host
+from recipes.discovery.health_check import Check
+from recipes.discovery.network_check import CHECK_SHARE_MAX, Probe
+from recipes.discovery.own_address import (
+    ADDRESS_POLL_SECONDS,
+    LOOPBACK,
+    PORT_MAX,
+    is_bare_host,
+    join_host_port,
+    next_host,
+    wait_for_own_host,
+)
 from recipes.discovery.registration import Registration
 from recipes.discovery.registry import Registry
 from recipes.formats import format_of
@@ -84,20 +93,42 @@ class _Registrar:
         self, invocation: Invocation, client: Client, programs: Supervisor, address: str, environ: Mapping[str, str]
     ) -> None:
         self._invocation = invocation
+        self._client = client
         self._port = None if address else environ["PORT"]
-        self._registration_at = partial(_registration, invocation, client, programs, environ=environ)
+        self._probe_at = partial(_probe, invocation, programs, environ=environ)
         self._registration = self._registration_at(address or f"{LOOPBACK}:{self._port}")  # validates the flags now
+
+    def _registration_at(self, address: str) -> Registration:
+        self._probe = self._probe_at(address)
+        return _registration(self._invocation, self._client, address, None if self._probe is None else self._check)
+
+    async def _check(self) -> bool:
+        return self._probe is None or await self._probe.verify()
 
     async def run(self, on_registered: Callable[[], None] = lambda: None) -> None:
         """Register, and wait until cancelled; the registration lasts until :meth:`aclose`."""
-        if self._port is not None:
-            host = await _own_host(self._invocation)
-            await self._registration.close()
-            self._registration = self._registration_at(join_host_port(host, self._port))
+        if self._port is None:
+            await self._keep_registered(on_registered)
+            return
+        host = await _own_host(self._invocation)
+        await self._registration.close()
+        self._registration = self._registration_at(join_host_port(host, self._port))
+        await first_of(self._keep_registered(on_registered), self._follow_address(host, self._port))
+
+    async def _keep_registered(self, on_registered: Callable[[], None]) -> None:
         await self._registration.open()
         await self._registration.registered()
         on_registered()
         await asyncio.Future()
+
+    async def _follow_address(self, host: str, port: str) -> None:
+        """Update the record and the check whenever the detected address changes. The ID and the status stay."""
+        while True:
+            host = await next_host(self._client, host)
+            address = join_host_port(host, port)
+            self._probe = self._probe_at(address)
+            with suppress(TimeoutError):  # An unhealthy instance gets the update when its check passes.
+                await self._registration.update(address=address, timeout=ADDRESS_POLL_SECONDS)
 
     async def drain(self, seconds: float) -> None:
         """Mark the instance as draining, and wait for callers to notice."""
@@ -113,16 +144,20 @@ class _Registrar:
         await self._registration.close()
 
 
-def _registration(
-    invocation: Invocation, client: Client, programs: Supervisor, address: str, environ: Mapping[str, str]
-) -> Registration:
+def _probe(invocation: Invocation, programs: Supervisor, address: str, environ: Mapping[str, str]) -> Probe | None:
+    """Return the health check of the flags, if they have one."""
+    text = _with_port(invocation.flags.text("check"), environ)
+    if not text:
+        return None
+    interval = seconds_of(invocation, "check-interval", zero=False)
+    seconds = min(seconds_of(invocation, "check-timeout", zero=False), interval * CHECK_SHARE_MAX)
+    return external_check(text, address, seconds, programs, environ)
+
+
+def _registration(invocation: Invocation, client: Client, address: str, check: Check | None) -> Registration:
     """Return an unopened registration built from the flags."""
     flags = invocation.flags
     interval = seconds_of(invocation, "check-interval", zero=False)
-    check = None
-    if text := _with_port(flags.text("check"), environ):
-        seconds = min(seconds_of(invocation, "check-timeout", zero=False), interval * CHECK_SHARE_MAX)
-        check = external_check(text, address, seconds, programs, environ).verify
     try:
         weight = float(flags.text("weight"))
     except ValueError:

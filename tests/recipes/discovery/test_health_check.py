@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import ssl
 import threading
 from base64 import b64encode
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, nullcontext
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,6 +20,7 @@ from recipes.discovery import health_check
 from recipes.discovery.network_check import ProbeFailedError
 from recipes.testing import EmbeddedNode
 from tests.recipes.discovery.both_apis import both_apis, entered
+from tests.support.certificates import TestAuthority
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -170,16 +173,21 @@ async def test_invalid_url_is_rejected_without_its_password(url: str) -> None:
 
 
 @asynccontextmanager
-async def virtual_hosts(**statuses: int) -> AsyncIterator[tuple[str, list[str]]]:
-    """Serve one status for the host ``web``, and one for the ``address``. Yield the address and the hosts requested."""
+async def virtual_hosts(tls: ssl.SSLContext | None = None, **statuses: int) -> AsyncIterator[tuple[str, list[str]]]:
+    """Serve one status for the host ``web``, and one for the ``address``; 0 closes the connection.
+
+    Yields:
+        The address, and the hosts that were requested.
+    """
     hosts = []
 
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         hosts.append("web" if b"Host: web\r\n" in await reader.readuntil(b"\r\n\r\n") else "address")
-        writer.write(b"HTTP/1.1 %d Status\r\nContent-Length: 0\r\n\r\n" % statuses[hosts[-1]])
+        if status := statuses[hosts[-1]]:
+            writer.write(b"HTTP/1.1 %d Status\r\nContent-Length: 0\r\n\r\n" % status)
         writer.close()
 
-    async with await asyncio.start_server(respond, "127.0.0.1") as server:
+    async with await asyncio.start_server(respond, "127.0.0.1", ssl=tls) as server:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}", hosts
 
 
@@ -189,7 +197,9 @@ async def virtual_hosts(**statuses: int) -> AsyncIterator[tuple[str, list[str]]]
         (200, 400, "address address", ""),
         (400, 200, "address web web", ""),
         (301, 200, "address web web", ""),
+        (0, 200, "address web web", ""),
         (503, 200, "address address", "HTTP 503"),
+        (599, 200, "address address", "HTTP 599"),
         (404, 503, "address web address web", "HTTP 503"),  # The address may work once the application has started.
         (400, 404, "address web address web", "HTTP 400.*HTTP 404.*Host: web"),
     ],
@@ -203,6 +213,42 @@ async def test_path_check_sends_the_service_name_as_the_host_if_the_address_is_r
             with pytest.raises(ProbeFailedError, match=problem) if problem else nullcontext():
                 await check()
     assert hosts == requested.split()
+
+
+@pytest.mark.parametrize(
+    ("certified", "address_status", "web_status", "requested", "problem"),
+    [
+        ("127.0.0.1", 200, 503, "address address", ""),
+        ("127.0.0.1", 421, 200, "address web web", ""),
+        ("web", 503, 200, "web web", ""),
+        ("web", 200, 503, "web web", "HTTP 503"),
+        ("other", 200, 200, "", "not valid for '127.0.0.1'.*not valid for 'web'.*TLS name: web"),
+    ],
+)
+async def test_https_path_check_accepts_a_certificate_for_the_address_or_for_the_service(
+    certified: str,
+    address_status: int,
+    web_status: int,
+    requested: str,
+    problem: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    authority = TestAuthority(tmp_path)
+    pair = authority.server("server", certified)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(pair.cert, pair.key)
+    trusting = ssl.create_default_context(cafile=authority.file)
+    monkeypatch.setattr("tornado.simple_httpclient._HTTPConnection._get_ssl_options", lambda *_: trusting)
+    async with virtual_hosts(tls, address=address_status, web=web_status) as (address, hosts):
+        check: Any = health_check.check_of("/healthz", f"https://{address}", 30, "web")
+        for _ in range(2):
+            with pytest.raises(ProbeFailedError, match=problem) if problem else nullcontext():
+                await check()
+    assert hosts == requested.split()
+    logging.getLogger("tornado.general").warning("from the application")
+    assert caplog.messages == ["from the application"]
 
 
 @both_apis
