@@ -4,15 +4,19 @@ The client may have reconnected to a store with another history, such as a resto
 revisions that the watch had already passed. So the mirror is compared with the store at the revision that its watch has
 reached. Later writes do not disturb that comparison, and the watch can stay.
 
-A small mirror is compared whole. For a large one, that would make a fleet's reconnect quadratic, so it uses an
-*anchor*: the newest leased record that it had before the reconnect. Lease IDs are random, so a store that has the same
-record at the same revision is taken to share the mirror's history up to there. That leaves the later changes:
+A small mirror is compared whole. For a large one, that would make a fleet's reconnect quadratic, so it first makes a
+quick check with an *anchor*: the newest leased record that it had before the reconnect. Lease IDs are random, so a
+store that has the same record at the same revision most likely shares the mirror's history up to there. That leaves the
+later changes:
 
 - The records written since the anchor are compared.
 - The keys that the mirror saw deleted since the anchor must be absent.
 - The number of keys must be equal, so the store has deleted no others.
 - If the mirror has not seen every deletion since the anchor, the number of keys at the anchor must show that it has
   missed none.
+
+The quick check is no proof. After a disk was rolled back, a surviving lease can write the same record at the same
+revision again. So a full comparison follows later (:meth:`MirrorProof.doubt_everything`).
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ from recipes._core.file_cache import State
 from recipes.client.internals import ExpectedRead
 from recipes.client.pagination import PAGE_KEYS
 
-SMALL_KEYS_MAX = 8
+SMALL_KEYS_MAX = 32
 """A mirror with at most this many keys is always compared whole."""
 
 DELETIONS_MAX = 32
@@ -46,6 +50,7 @@ class MirrorProof:
 
     Attributes:
         uses_old_revisions: Whether the store may be read at the anchor's revision, which may have been compacted.
+        relied_on_anchor: Whether the last plan was only a quick check.
     """
 
     def __init__(self, key: bytes, end: bytes, listed_revision: int) -> None:
@@ -56,6 +61,7 @@ class MirrorProof:
         self._doubted_after: int | None = None
         self._is_plan_current = False
         self.uses_old_revisions = True
+        self.relied_on_anchor = False
 
     @property
     def is_needed(self) -> bool:
@@ -74,6 +80,11 @@ class MirrorProof:
         if self._doubted_after is None:
             self._doubted_after = revision
 
+    def doubt_everything(self) -> None:
+        """Trust no record as an anchor, so that the next plan compares the whole mirror."""
+        self._is_plan_current = False
+        self._doubted_after = 0
+
     def confirm(self) -> None:
         """Record that the last plan's reads have matched. They say nothing about a reconnect since that plan."""
         if self._is_plan_current:
@@ -85,6 +96,7 @@ class MirrorProof:
         if self._doubted_after is None:
             return []
         anchor = self._anchor_revision(state, self._doubted_after)
+        self.relied_on_anchor = anchor > 0
         records = [record for record in state.values() if record.mod_revision >= anchor]
         if len(records) > PAGE_KEYS:
             return None

@@ -10,6 +10,7 @@ from typing import TypeAlias
 
 from kvserver.proto import kv_pb2, rpc_pb2
 from recipes._base.lifecycle import start_detached
+from recipes._core._rejected_watch import retry_seconds
 from recipes.client.client import Client
 from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.client.idempotent_writes import fence
@@ -136,8 +137,11 @@ class LeasedKey:
     def _own_key_event(self, error: ClientError | None) -> None:
         if error is None:
             self._own_key_gone()
-        elif isinstance(error, CompactedError) and self._checking is None:
-            self._checking = start_detached(self._check_own_key())
+        elif isinstance(error, CompactedError):
+            if self._checking is None:
+                self._checking = start_detached(self._check_own_key())
+        elif self._own is not None and self._session.state is not SessionState.LOST:
+            self._timer = start_later(retry_seconds(), partial(self._watch, self._own.next_revision - 1))
 
     async def _check_own_key(self) -> None:
         """Read the key and restart its watch, which failed because of a compaction."""

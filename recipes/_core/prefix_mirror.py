@@ -21,13 +21,13 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from kvserver.errors import Code
 from kvserver.proto import kv_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes._base.instruments import forget_view, report_staleness
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import for_recipe, get_logger
 from recipes._core._mirror_proof import MirrorProof
+from recipes._core._rejected_watch import RejectedWatch
 from recipes._core.file_cache import Snapshot, State
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
@@ -38,8 +38,7 @@ from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import now
 from recipes.client.pagination import list_range
 from recipes.client.retry import Retry, is_transient
-from recipes.client.transport.permission_advice import Need, grant_command
-from recipes.client.transport.watch import Subscription, WatchSink, WatchSpec
+from recipes.client.transport.watch import Subscription, WatchHub, WatchSink, WatchSpec
 from recipes.errors import NO_SPACE_TEXT, ClientError, CompactedError, StoreReplacedError, UnavailableError
 
 logger = get_logger("recipes._parts.mirror")
@@ -53,8 +52,8 @@ RECHECK_SECONDS_MAX = 5.0
 RELIST_SECONDS_MAX = 1.0
 """Maximum jitter before relisting after the store was replaced, for the same reason."""
 
-DENIED_RETRY_SECONDS = 4.0
-"""Mean interval at which a view checks whether a revoked permission has returned."""
+REJECTED_RECHECK_SECONDS_MAX = 30.0
+"""The longest backoff after the cluster has rejected a verification, although it keeps the watch running."""
 
 STALE_PROBLEM_SECONDS = 10.0
 """A view that cannot resume for this long has a problem. A failover, an election or a restart takes less."""
@@ -87,8 +86,8 @@ class Mirror(WatchSink):
             that is empty. Must not block.
         on_failed: Called when the mirror stops because the server rejected a request.
         on_watching: Called whenever a watch has started after a listing.
-        subject: What a long-lived view calls itself in messages. If access is denied, it then reports a problem, and
-            resumes when the permission returns. Without a subject, the mirror stays stopped.
+        subject: What a long-lived view calls itself in messages. After any rejection, it then reports a problem,
+            and relists with backoff. Without a subject, the mirror stays stopped.
         single: Mirror one key, not a prefix.
         resumes: Whether to resume watching in a forked child.
         reported_as: The view's kind and name in the staleness metric. With a subject, lasting staleness is then also a
@@ -118,9 +117,10 @@ class Mirror(WatchSink):
         self._on_change = on_change
         self._on_failed = on_failed
         self._on_watching = on_watching
-        self._denied: ProblemReporter | None = None
+        self._rejected: RejectedWatch | None = None
         if subject is not None:
-            self._denied = ProblemReporter(client, self._logger, "watch_denied", subject, inherited=resumes)
+            effect = "not updating, and keeping its last state"
+            self._rejected = RejectedWatch(client, self._logger, subject, effect, inherited=resumes)
         self._stale: ProblemReporter | None = None
         if subject is not None and reported_as is not None:
             self._stale = ProblemReporter(client, self._logger, "view_stale", subject, inherited=resumes)
@@ -132,11 +132,13 @@ class Mirror(WatchSink):
     def reset(self) -> None:
         """Forget the state of a closed mirror, so that it can be started again."""
         self._subscription: Subscription | None = None
+        self._watches: WatchHub | None = None  # A service's client gets another hub once this one is closed.
         self._relisting: asyncio.Task[None] | None = None
         self._rechecking: asyncio.Task[None] | None = None
         self._closed = False
         self._stale_since: float | None = None
         self._stale_timer: asyncio.TimerHandle | None = None
+        self._comparison_timer: asyncio.TimerHandle | None = None
         self._listed_on: object = None  # the connection of the last listing, until its watch starts
         self._proof = MirrorProof(self._key, self._end, 0)
         self._missed_through = 0
@@ -160,6 +162,7 @@ class Mirror(WatchSink):
         self._relisting = None
         self._rechecking = None
         self._stale_timer = None
+        self._comparison_timer = None
         if self._started and not self._closed:
             self._was_current_at_fork |= self._stale_since is None
             self.on_interrupted()
@@ -255,6 +258,17 @@ class Mirror(WatchSink):
         else:
             self._started = True
             self.apply_listing(state, revision, first=True)
+        self._report_metric()
+
+    def start_after_rejection(self, error: ClientError) -> None:
+        """Start empty after :meth:`start` has raised, and retry the listing. Only for a mirror with a subject."""
+        self._started = True
+        self._stale_since = now()
+        self._watches = self._client._core.watches
+        self._end_with(error)
+        self._report_metric()
+
+    def _report_metric(self) -> None:
         if self._reported_as is not None:
             report_staleness(self, *self._reported_as, Mirror._staleness)
 
@@ -262,11 +276,12 @@ class Mirror(WatchSink):
         """Stop watching. The state remains readable."""
         self._closed = True
         forget_view(self)
-        if self._denied is not None:
-            self._denied.discard()
+        if self._rejected is not None:
+            self._rejected.problem.discard()
         if self._stale is not None:
             self._stale.discard()
         self._cancel_stale_timer()
+        self._cancel_comparison()
         if self._subscription is not None:
             self._subscription.close()
         tasks = {task for task in (self._relisting, self._rechecking) if task is not None}
@@ -327,14 +342,15 @@ class Mirror(WatchSink):
         self.revision = revision
         self._listed_on = self._client._core.channel.open_connection
         self._proof = MirrorProof(self._key, self._end, revision)
+        self._cancel_comparison()
         self._missed_through = 0 if self._was_current_at_fork else revision
         self._was_current_at_fork = False
         if self._subscription is not None:
             self._subscription.close()
-        watches = self._client._core.watches
-        watches.saw_listing(revision, max(state.values(), key=_written, default=None))
+        self._watches = self._client._core.watches
+        self._watches.saw_listing(revision, max(state.values(), key=_written, default=None))
         spec = WatchSpec(self._key, self._end, progress=True)
-        self._subscription = watches.add(spec, self, start_revision=revision + 1)
+        self._subscription = self._watches.add(spec, self, start_revision=revision + 1)
         self._mark_current()
         if changes or first:
             self._on_change(changes)
@@ -350,8 +366,8 @@ class Mirror(WatchSink):
 
     def on_started(self, revision: int) -> None:
         self._end_outage()
-        if self._denied is not None:
-            self._denied.clear()
+        if self._rejected is not None:
+            self._rejected.problem.clear()
         if self._on_watching is not None:
             self._on_watching()
         if self._listed_on is None or self._listed_on is not self._client._core.channel.open_connection:
@@ -363,7 +379,8 @@ class Mirror(WatchSink):
         self._recheck_soon()
 
     def on_silence_ended(self) -> None:
-        self._mark_current()  # The same server has kept the watch, so there is nothing to recheck.
+        self._mark_current()  # The same server has kept the watch, so there is no new doubt.
+        self._start_recheck()  # A full comparison may have become due meanwhile.
 
     def _end_outage(self) -> None:
         if self._stale_since is not None and self._subscription is not None:
@@ -387,8 +404,7 @@ class Mirror(WatchSink):
 
     def _report_stale(self) -> None:
         self._stale_timer = None
-        is_explained = self._denied is not None and self._denied.is_active
-        if self._stale is not None and not is_explained and not self._client._core.watches.closed:
+        if self._stale is not None and not self._is_rejected and not self._client._core.watches.closed:
             self._stale.report(
                 "not updating, and keeping its last state: no server confirms that it is current",
                 "check the cluster with `kvctl endpoint health` and list every member as an endpoint; "
@@ -397,9 +413,29 @@ class Mirror(WatchSink):
 
     def _recheck_soon(self) -> None:
         self._proof.note_reconnect(self.revision)
+        self._start_recheck()
+
+    def _start_recheck(self) -> None:
         is_running = self._rechecking is not None and not self._rechecking.done()
-        if not is_running and not self._closed:
+        if self._needs_proof() and not is_running and not self._closed:
             self._rechecking = start_detached(self._recheck())
+
+    def _schedule_comparison(self) -> None:
+        """Schedule the full comparison that follows a quick check. Further reconnects do not postpone it."""
+        if self._comparison_timer is None:
+            delay = self._client._core.verifier.reserve_comparison(len(self.state))
+            self._comparison_timer = start_later(delay, self._compare_whole)
+
+    def _compare_whole(self) -> None:
+        self._comparison_timer = None
+        self._proof.doubt_everything()
+        if self._stale_since is None:  # Otherwise the end of the outage starts it.
+            self._start_recheck()
+
+    def _cancel_comparison(self) -> None:
+        if self._comparison_timer is not None:
+            self._comparison_timer.cancel()
+            self._comparison_timer = None
 
     async def _recheck(self) -> None:
         """Verify the mirror after a reconnect, and relist if it may differ from the store.
@@ -408,17 +444,17 @@ class Mirror(WatchSink):
         3.5.16, a watch that resumes exactly at the compact revision misses that revision's deletions (etcd #18089).
         """
         retry = Retry(self._logger, self._subject)
+        rejections = Retry(self._logger, self._subject, max_backoff=REJECTED_RECHECK_SECONDS_MAX)
         while self._needs_proof():
             try:
                 if await self._verify():
                     self._proof.confirm()
+                    if self._proof.relied_on_anchor:
+                        self._schedule_comparison()
                 elif self._needs_proof() and not await self._list_and_take():
                     await self._list_without_events()
             except ClientError as error:
-                if not is_transient(error):
-                    self._logger.info("%s: %s", self._subject, error)  # The next resumption tries again.
-                    return
-                await retry.backoff(error)
+                await (retry if is_transient(error) else rejections).backoff(error)
 
     def _needs_proof(self) -> bool:
         """Return whether to verify. A mirror whose watch has ended either relists anyway or has stopped."""
@@ -491,13 +527,8 @@ class Mirror(WatchSink):
 
     def _end_with(self, error: ClientError) -> None:
         self._cancel_stale_timer()  # the cluster has responded, and its error is reported instead
-        if self._denied is not None and error.code == Code.PERMISSION_DENIED:
-            grant = grant_command([Need("read", self._key, self._end)])
-            self._denied.report(
-                f"not updating, and keeping its last state ({error})",
-                f"grant read access with `{grant}`, and it resumes by itself",
-            )
-            self.relist(DENIED_RETRY_SECONDS * (0.5 + random.random()))
+        if self._rejected is not None and not self._is_client_closed:
+            self.relist(self._rejected.report(error, self._key, self._end))
         if self._on_failed is not None:
             self._on_failed(error)
         else:
@@ -506,13 +537,20 @@ class Mirror(WatchSink):
     @property
     def end_level(self) -> int:
         """The log level for a stopped mirror: DEBUG if the client was closed, or if a problem already says it."""
-        is_reported = self._denied is not None and self._denied.is_active
-        return logging.DEBUG if is_reported or self._client._core.watches.closed else logging.ERROR
+        return logging.DEBUG if self._is_rejected or self._client._core.watches.closed else logging.ERROR
+
+    @property
+    def _is_rejected(self) -> bool:
+        return self._rejected is not None and self._rejected.problem.is_active
+
+    @property
+    def _is_client_closed(self) -> bool:
+        return self._watches is not None and self._watches.closed
 
     async def _relist(self, delay: float) -> None:
         await asyncio.sleep(delay)
         retry = Retry(self._logger, self._subject)
-        while not self._closed:
+        while not self._closed and not self._is_client_closed:
             try:
                 if await self._list_and_take():
                     self.relists += 1

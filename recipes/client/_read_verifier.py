@@ -7,11 +7,13 @@ cancelled, the next caller takes over, so there is no background task to close.
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
 from kvserver.proto import kv_pb2, rpc_pb2
+from recipes.client.lease_clock import now
 from recipes.client.transport.rpc import Rpc
 from recipes.errors import ClientError
 
@@ -20,6 +22,12 @@ TXN_READS_MAX = 128
 
 TXN_BYTES_MAX = 1 << 20
 """The most data that one txn is expected to return."""
+
+COMPARED_KEYS_PER_SECOND = 5
+"""The mean rate of one client's full comparisons. A fleet of 2,000 thus reads 10,000 keys per second."""
+
+COMPARISON_SECONDS_MAX = 600.0
+"""The longest period for one comparison, so that a very large cache is not wrong for hours."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +61,18 @@ class ReadVerifier:
         self._rpc = rpc
         self._checks: list[_Check] = []
         self._turn = asyncio.Lock()
+        self._reserved_until = 0.0
+
+    def reserve_comparison(self, keys: int) -> float:
+        """Return the seconds after which a caller may read this many keys in order to compare them.
+
+        Each caller gets a period in proportion to its keys, after those of earlier callers, and a random time in it.
+        """
+        present = now()
+        period = min(keys / COMPARED_KEYS_PER_SECOND, COMPARISON_SECONDS_MAX)
+        begins_at = max(present, self._reserved_until)
+        self._reserved_until = begins_at + period
+        return begins_at - present + random.random() * period
 
     async def verify(self, plan: Plan, delay: float) -> bool:
         """Return whether all the planned reads return what is expected; False if they do not fit into a txn.

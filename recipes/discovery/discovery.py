@@ -386,6 +386,7 @@ class Discovery(Openable):
         return instance if self._tags.issubset(instance.tags) else None
 
     def _watching(self) -> None:
+        self._opening = None  # Its listing may have been rejected before.
         self._condition.resume()
 
     def _failed(self, error: ClientError) -> None:
@@ -417,9 +418,8 @@ class Discovery(Openable):
     async def _open_in_background(self) -> None:
         try:
             await self.open()
-        except ClientError as error:  # the view stays empty
-            logger.warning("service %s: cannot read its instances: %s", self.service, error)
-            self._condition.end(error)
+        except ClientError as error:
+            self._mirror.start_after_rejection(error)
             raise
 
     async def close(self) -> None:

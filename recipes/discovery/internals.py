@@ -55,5 +55,11 @@ async def wait_until_open(view: Discovery) -> None:
 
 
 def is_closed(view: Discovery) -> bool:
-    """Return whether a view was closed, or could not be opened."""
-    return view._mirror.closed or (view._opening is not None and view._opening.error is not None)
+    """Return whether a view was closed."""
+    return view._mirror.closed
+
+
+def is_rejected(view: Discovery) -> bool:
+    """Return whether the cluster has rejected every listing since :func:`open_soon`. The view keeps retrying."""
+    opening = view._opening
+    return opening is not None and opening.error is not None

@@ -38,6 +38,7 @@ from recipes._base.arguments import TimeLimit, as_tuple
 from recipes._base.instance import Instance, Status
 from recipes._base.lifecycle import Condition, Openable, start_detached
 from recipes._base.loggers import get_logger
+from recipes._core.problems import ProblemReporter
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import Origin, keep, register_after_fork
@@ -46,11 +47,11 @@ from recipes.client.lease_clock import SessionState
 from recipes.client.retry import Retry
 from recipes.client.session import Session
 from recipes.client.session_internals import can_resume_lease, resume_lease, set_resumable
-from recipes.client.transport.watch import Subscription, WatchSink, WatchSpec
 from recipes.client.txn import Delete, Lease, Operation, Put
+from recipes.discovery._record_watch import RecordWatch
 from recipes.discovery.health_check import CHECK_FAILURES, Check, HealthCheck
 from recipes.discovery.own_address import wildcard_host
-from recipes.errors import ClientError, LeaseNotFoundError
+from recipes.errors import ClientError, LeaseNotFoundError, is_transient
 from recipes.formats import Format, Native, SkyDns
 
 logger = get_logger("recipes.registration")
@@ -119,7 +120,7 @@ class Registration(Openable):
         self._has_random_id = has_random_id
         self._origin: Origin | None = None
         self._session: Session | None = None
-        self._subscription: Subscription | None = None
+        self._watch: RecordWatch | None = None
         self._put_revision = 0
         self._stored: Instance | None = None
         self._task: asyncio.Task[None] | None = None
@@ -137,9 +138,9 @@ class Registration(Openable):
 
     def after_fork(self) -> None:
         """Drop the parent's session and tasks in a forked child. An unopened registration can still be opened."""
-        keep((self._session, self._subscription, self._task, self._checking))
+        keep((self._session, self._watch, self._task, self._checking))
         self._session = None
-        self._subscription = None
+        self._watch = None
         self._task = None
         self._checking = None
         if self._origin is None and self._has_random_id:  # otherwise all children would share one ID
@@ -274,20 +275,35 @@ class Registration(Openable):
             self._put_revision = await self._put(session)
             self.registrations += 1
         # 4. Watch its key. A deletion or a foreign write marks the record as dirty.
-        if self._subscription is None or self._subscription.closed:
-            spec = WatchSpec(self._client.namespace + self._key, progress=True)
-            self._subscription = self._client._core.watches.add(spec, _Sink(self), self._put_revision + 1)
+        if self._watch is None or self._watch.has_ended:
+            self._watch = RecordWatch(
+                self._client,
+                self._key,
+                self._put_revision + 1,
+                logger=logger,
+                subject=f"registration of {instance}",
+                on_event=self._key_changed,
+                on_ended=self._watch_ended,
+            )
         # 5. Wake the callers of registered().
         self._stored = instance
         self._condition.notify_all()
 
     async def _reconcile(self) -> None:
+        rejected = ProblemReporter(self._client, logger, "registration_rejected", f"registration of {self._instance}")
+        try:
+            await self._keep_registered(rejected)
+        finally:
+            rejected.discard()
+
+    async def _keep_registered(self, rejected: ProblemReporter) -> None:
         """Call :meth:`_register` whenever the record is out of date, with backoff after a failure."""
         retry = Retry(logger, f"registration of {self._instance}", level=logging.WARNING)
         while self._state is RegistrationState.PENDING:
             awaits_health = not self.healthy and self._session is None
             if self._is_synced() or awaits_health:
                 retry.reset()
+                rejected.clear()
                 await self._wakeup.wait()
                 continue
             try:
@@ -296,7 +312,14 @@ class Registration(Openable):
                 logger.info("registration of %s: %s; requesting a new lease", self._instance, error)
                 await retry.backoff()
             except (ClientError, OSError) as error:
-                await retry.backoff(error)
+                if isinstance(error, OSError) or is_transient(error):
+                    await retry.backoff(error)
+                    continue
+                rejected.report(
+                    f"the cluster rejects its record ({error})",
+                    "correct the cause, such as a missing permission or a changed password, and it resumes by itself",
+                )
+                await retry.backoff()
             except Exception:  # a closed client or a bug: waiters must not block forever
                 if self._client._core.channel.closed:
                     logger.warning(
@@ -381,10 +404,10 @@ class Registration(Openable):
             self._wakeup.notify_all()
 
     def _unwatch(self) -> None:
-        subscription = self._subscription
-        self._subscription = None
-        if subscription is not None:
-            subscription.close()
+        watch = self._watch
+        self._watch = None
+        if watch is not None:
+            watch.close()
 
     # watch events
 
@@ -546,18 +569,3 @@ def _warn_if_wildcard(instance: Instance) -> None:
             instance,
             instance.address,
         )
-
-
-class _Sink(WatchSink):
-    """Forwards watch events to a registration."""
-
-    __slots__ = ("_registration",)
-
-    def __init__(self, registration: Registration) -> None:
-        self._registration = registration
-
-    def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
-        self._registration._key_changed(events[-1])
-
-    def on_failed(self, error: ClientError) -> None:
-        self._registration._watch_ended()

@@ -129,7 +129,10 @@ class Resolver:
     def find(self, host: str) -> Upstream | None:
         """Return the upstream of a host if it is known without I/O."""
         if host in self._given:
-            return self._given[host]
+            given = self._given[host]
+            if given.error is not None and not is_opening(given.view):  # The view has recovered from the rejection.
+                given.error = None
+            return given
         if self._core is not None and self._core.channel.closed:  # a Service's client connects again, its views do not
             self._opened = {}
             self._core = None

@@ -10,6 +10,7 @@ from recipes._base.lazy_module import LazyModule
 from recipes.client.event_loops.background import background_loop
 from recipes.client.event_loops.cross_thread import run_blocking
 from recipes.client.event_loops.loop_bypass import running_loop
+from recipes.errors import ClientError
 from recipes.service.runtime import Runtime
 
 if TYPE_CHECKING:
@@ -31,7 +32,8 @@ class Views:
     def add(self, arguments: Hashable, create: Callable[[], Discovery]) -> Discovery:
         """Return a view. On a running service it is opened now, and later calls with equal arguments share it.
 
-        A caller on an event loop cannot wait for the first listing, so its view is empty until then.
+        A caller on an event loop cannot wait for the first listing, so its view is empty until then, and retries after
+        a rejection. Any other caller gets that error.
         """
         if not self._is_open:
             self._declared.append(view := create())
@@ -40,13 +42,21 @@ class Views:
         view = self._late.get(arguments) or create()
         if internals.is_closed(view):
             view = create()
+        is_own = False
         if self._late.get(arguments) is not view:
             self._forget_closed()
-            if (winner := self._late.setdefault(arguments, view)) is view:  # another thread may have been faster
+            winner = self._late.setdefault(arguments, view)  # another thread may have been faster
+            is_own = winner is view
+            if is_own:
                 internals.open_soon(view, loop)
             view = winner
         if running_loop() is None:
-            run_blocking(internals.wait_until_open(view), loop)
+            try:
+                run_blocking(internals.wait_until_open(view), loop)
+            except ClientError:
+                if is_own:  # The caller does not get the view, so it must not keep retrying.
+                    run_blocking(view.close(), loop)
+                raise
         return view
 
     def _loop(self) -> asyncio.AbstractEventLoop:
@@ -74,8 +84,11 @@ class Views:
             raise (error.exceptions[0] if isinstance(error, ExceptionGroup) else error) from None
 
     async def close(self) -> None:
-        """Close the views. The next start opens them again, except late ones that the application has closed."""
+        """Close the views. The next start opens them again, except late ones that are closed or rejected."""
         self._is_open = False
+        for view in self._late.copy().values():
+            if internals.is_rejected(view):
+                await view.close()
         self._forget_closed()
         for view in self._all():
             await view.close()

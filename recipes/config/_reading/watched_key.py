@@ -225,7 +225,8 @@ class WatchedKey:
         self._on_change()
 
     def _on_failed(self, error: ClientError) -> None:
-        logger.log(self.document.end_level, "configuration %s stopped reloading: %s", self._key, error)
+        level = min(self.document.end_level, self.rollout.end_level)  # Either may be the first to report a problem.
+        logger.log(level, "configuration %s stopped reloading: %s", self._key, error)
 
 
 def newest_revision(state: Mapping[bytes, kv_pb2.KeyValue]) -> int:

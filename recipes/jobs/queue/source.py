@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from recipes._base.lifecycle import first_of, start_detached
 from recipes._base.loggers import get_logger
+from recipes._core._rejected_watch import retry_seconds
 from recipes._core.crash_isolation import Suspicion
 from recipes._core.handler_runner import Runner
 from recipes._core.leased_key import WakeSink
@@ -191,10 +192,11 @@ class Source:
                 attempt.cancel(StopReason.CANCEL)
 
     def _watch_failed(self, error: ClientError) -> None:
-        """Leave the report to the claims, which need the same permission. The next claim watches again."""
+        """Watch again after a delay. Leave the report to the claims, which need the same permission."""
         name = self._store.name
         logger.info("queue %r: cannot watch for cancellations: %s", name, error, extra={"queue": name})
-        self._notices = None
+        if self._notices is not None and not self._store.client._core.watches.closed:
+            self._notices.relist(retry_seconds())
 
     async def stop_claiming(self) -> None:
         """Leave the wait list."""

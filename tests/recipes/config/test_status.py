@@ -44,7 +44,7 @@ class Strict(Settings):
 @pytest.fixture(autouse=True)
 def _short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader_record, "DELAY_SECONDS_MIN", 0.01)
-    monkeypatch.setattr("recipes._core.prefix_mirror.DENIED_RETRY_SECONDS", 0.05)
+    monkeypatch.setattr("recipes._core._rejected_watch.RETRY_SECONDS", 0.05)
     monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", SECONDS)
 
 

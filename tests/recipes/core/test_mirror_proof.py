@@ -31,6 +31,12 @@ KEYS = [bytes([letter]) for letter in b"abcdefghijklmn"]
 REVISIONS = 24
 
 
+@pytest.fixture(autouse=True)
+def _quick_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let these few keys count as a large mirror."""
+    monkeypatch.setattr(_mirror_proof, "SMALL_KEYS_MAX", 8)
+
+
 class Write(NamedTuple):
     """A put, or a deletion if the value is None."""
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,9 +15,10 @@ import pytest_asyncio
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2
 from recipes import Client, ClientError, Session
-from recipes._core import prefix_mirror
+from recipes._core import _rejected_watch, prefix_mirror
 from recipes._core.file_cache import Snapshot
 from recipes._core.prefix_mirror import Change, Mirror
+from recipes.client._read_verifier import COMPARED_KEYS_PER_SECOND
 from recipes.client.transport.keepalive import KeepaliveHub
 from recipes.client.txn import Delete, Put
 from recipes.errors import NO_SPACE_TEXT, CompactedError, StoreReplacedError, UnavailableError
@@ -114,8 +116,9 @@ class Scene:
 
 @pytest_asyncio.fixture
 async def scene(kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
-    for name in ("RECHECK_SECONDS_MAX", "RELIST_SECONDS_MAX", "DENIED_RETRY_SECONDS", "CACHED_START_SECONDS"):
+    for name in ("RECHECK_SECONDS_MAX", "RELIST_SECONDS_MAX", "CACHED_START_SECONDS"):
         monkeypatch.setattr(prefix_mirror, name, NEVER)
+    monkeypatch.setattr(_rejected_watch, "RETRY_SECONDS", NEVER)
     client = await connect()
     scene = Scene(kv, client, Requests(client, monkeypatch))
     monkeypatch.setattr(prefix_mirror, "start_later", scene.timers.call_later)
@@ -449,7 +452,7 @@ async def test_large_mirror_keeps_its_watch_if_its_newest_record_is_older_than_a
 ) -> None:
     monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
     async with Session(scene.kv, ttl=600) as session:
-        await scene.kv.txn(then=[Put(f"app/{number}", "1", lease=session) for number in range(20)])
+        await scene.kv.txn(then=[Put(f"app/{number}", "1", lease=session) for number in range(40)])
         await scene.kv.put("unrelated", "")
         await compact(scene.kv)
         mirror = await scene.start()
@@ -494,9 +497,9 @@ async def test_store_that_is_replaced_before_the_watch_starts_is_noticed(
 
 
 @pytest.mark.parametrize("rejected", ["watch", "listing"])
-async def test_permanent_error_stops_the_mirror_and_is_reported_once(scene: Scene, rejected: str) -> None:
+async def test_permanent_error_stops_a_mirror_without_a_subject(scene: Scene, rejected: str) -> None:
     errors: list[ClientError] = []
-    mirror = await scene.start(on_failed=errors.append, **VIEW)
+    mirror = await scene.start(on_failed=errors.append)
     error = cancelled()
     scene.requests.fail("Range", error)
     fail_watches(scene.client, error if rejected == "watch" else CompactedError())
@@ -544,7 +547,7 @@ async def test_denied_view_has_one_problem_and_does_not_retry_immediately(
 
 
 async def test_denied_view_resumes_when_the_permission_returns(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(prefix_mirror, "DENIED_RETRY_SECONDS", 0)
+    monkeypatch.setattr(_rejected_watch, "RETRY_SECONDS", 0)
     started = []
     await scene.start(on_watching=lambda: started.append(problems(scene.client)), **VIEW)
     scene.requests.fail("Range", denied())
@@ -562,10 +565,109 @@ async def test_errors_that_hit_a_whole_fleet_are_followed_by_a_random_delay(
 ) -> None:
     mirror = await scene.start(**VIEW)
     delays: list[float] = []
-    monkeypatch.setattr(prefix_mirror, "random", SimpleNamespace(random=lambda: 0.25))
+    for module in (prefix_mirror, _rejected_watch):
+        monkeypatch.setattr(module, "random", SimpleNamespace(random=lambda: 0.25))
     monkeypatch.setattr(mirror, "relist", delays.append)
     fail_watches(scene.client, error)
     assert delays == [share * NEVER]
+
+
+@pytest.mark.parametrize(("error", "factors"), [(denied(), [1, 1, 1, 1]), (cancelled(), [1, 2, 4, 4])], ids=repr)
+async def test_backoff_grows_unless_a_permission_is_missing(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, error: ClientError, factors: list[int]
+) -> None:
+    mirror = await scene.start(**VIEW)
+    delays: list[float] = []
+    monkeypatch.setattr(_rejected_watch, "random", SimpleNamespace(random=lambda: 0.5))
+    monkeypatch.setattr(mirror, "relist", delays.append)
+    for _ in factors:
+        mirror.on_failed(error)
+    assert delays == [factor * NEVER for factor in factors]
+
+
+async def test_rejected_view_stops_retrying_when_its_client_is_closed(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await scene.start(**VIEW)
+    scene.timers.control(monkeypatch, prefix_mirror)
+    fail_watches(scene.client, cancelled())
+    (retrying,) = tasks_in(prefix_mirror.__name__)
+    await scene.client.close()
+    scene.timers.advance(2 * NEVER)
+    await retrying
+    assert scene.requests.sent == []
+
+
+async def test_rejected_verification_is_repeated(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
+    mirror = await scene.start(**VIEW)
+    await scene.lose_event("a")
+    scene.requests.fail("Range", denied())
+    mirror.on_resumed()
+    await eventually(scene.names)
+
+
+# Rollbacks
+
+
+@asynccontextmanager
+async def rolled_back(scene: Scene, keys: int) -> AsyncIterator[Mirror]:
+    """Yield a mirror that has reconnected. Its newest leased record is right, and an older one is wrong."""
+    async with Session(scene.kv, ttl=600) as session:
+        await scene.kv.txn(then=[Put(f"app/{number}", "1", lease=session) for number in range(keys - 1)])
+        await scene.kv.put("app/z", "1", lease=session)
+        mirror = await scene.start(**VIEW)
+        mirror.state[scene.client.namespace + b"app/0"].value = b"undone"
+        mirror.on_resumed()
+        await eventually(lambda: not tasks_in(prefix_mirror.__name__))
+        yield mirror
+
+
+def is_wrong(mirror: Mirror) -> bool:
+    return any(record.value == b"undone" for record in mirror.state.values())
+
+
+async def test_mirror_of_32_keys_is_compared_whole_after_a_reconnect(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
+    async with rolled_back(scene, 32) as mirror:
+        assert not is_wrong(mirror)
+        assert scene.timers.pending == 0
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "reconnect", "outage", "silence"])
+async def test_larger_mirror_is_compared_whole_after_its_quick_check(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, meanwhile: str
+) -> None:
+    monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
+    async with rolled_back(scene, 33) as mirror:
+        assert is_wrong(mirror)
+        assert scene.requests.sent == ["Txn"]
+        if meanwhile == "reconnect":
+            mirror.on_resumed()
+            await eventually(lambda: not tasks_in(prefix_mirror.__name__))
+            assert scene.timers.pending == 1
+        elif meanwhile != "nothing":
+            mirror.on_interrupted()
+        scene.timers.advance(33 / COMPARED_KEYS_PER_SECOND)
+        if meanwhile in ("outage", "silence"):
+            assert not tasks_in(prefix_mirror.__name__)
+            (mirror.on_resumed if meanwhile == "outage" else mirror.on_silence_ended)()
+        await eventually(lambda: not is_wrong(mirror))
+
+
+async def test_full_comparison_of_a_correct_mirror_takes_one_request_and_keeps_its_watch(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prefix_mirror, "RECHECK_SECONDS_MAX", 0)
+    async with rolled_back(scene, 33) as mirror:
+        mirror.state[scene.client.namespace + b"app/0"].value = b"1"
+        before = watches(scene.client)
+        scene.timers.advance(60)
+        await eventually(lambda: not tasks_in(prefix_mirror.__name__))
+        assert (scene.requests.sent, scene.timers.pending) == (["Txn", "Txn"], 0)
+        assert watches(scene.client) == before
 
 
 # Starting from a cache

@@ -33,6 +33,7 @@ async def test_reconnect_takes_two_small_reads_and_replaces_no_watch(
         await round_trips(kv)
 
     monkeypatch.setattr(_read_verifier, "asyncio", SimpleNamespace(Lock=asyncio.Lock, sleep=until_resumed))
+    monkeypatch.setattr(_read_verifier.ReadVerifier, "reserve_comparison", lambda *_: NEVER)
     sizes = []
     unary = Channel.unary
 
@@ -62,3 +63,11 @@ async def test_reconnect_takes_two_small_reads_and_replaces_no_watch(
             assert len(sizes) == 2
             assert sum(sizes) < 1000
             assert before == set(watches(client))
+
+
+def test_full_comparisons_of_a_client_follow_each_other_at_a_bounded_rate(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_read_verifier, "now", lambda: 1000.0)
+    monkeypatch.setattr(_read_verifier, "random", SimpleNamespace(random=lambda: 0.5))
+    verifier = Client("127.0.0.1:1")._core.verifier
+    delays = [verifier.reserve_comparison(keys) for keys in (100, 1000, 10**6)]
+    assert delays == [10, 20 + 100, 220 + 300]

@@ -267,7 +267,7 @@ async def test_wait_for_waits_until_an_instance_is_up(kv: Client) -> None:
 async def test_wait_for_raises_while_access_is_denied_and_works_afterwards(
     kv: Client, client: Client, requests: Requests, view: Discovery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(prefix_mirror, "DENIED_RETRY_SECONDS", 0)
+    monkeypatch.setattr("recipes._core._rejected_watch.RETRY_SECONDS", 0)
     granted = asyncio.Event()
     requests.before("Range", granted.wait)
     fail_watches(client, denied())

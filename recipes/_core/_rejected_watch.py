@@ -1,0 +1,56 @@
+"""The problem of a long-lived watch that the cluster has rejected, and the backoff before its next attempt."""
+
+from __future__ import annotations
+
+import logging
+import random
+
+from kvserver.errors import Code
+from recipes._core.problems import ProblemReporter
+from recipes.client.client import Client
+from recipes.client.transport.permission_advice import Need, grant_command
+from recipes.errors import ClientError
+
+RETRY_SECONDS = 4.0
+"""The mean delay after the first rejection, and after each one for a missing permission."""
+
+DOUBLINGS_MAX = 2
+"""How often the delay doubles after other rejections. A failed login costs the server a password hash."""
+
+
+class RejectedWatch:
+    """Reports the problem ``watch_denied`` from a rejection until the watch has started again.
+
+    Args:
+        client: The watch's client.
+        logger: The recipe's logger.
+        subject: What is affected.
+        effect: What the subject does meanwhile.
+        inherited: Whether a forked child has the problem too.
+
+    Attributes:
+        problem: The owner discards it when it closes.
+    """
+
+    def __init__(
+        self, client: Client, logger: logging.Logger, subject: str, effect: str, *, inherited: bool = False
+    ) -> None:
+        self.problem = ProblemReporter(client, logger, "watch_denied", subject, inherited=inherited)
+        self._effect = effect
+        self._doublings = 0
+
+    def report(self, error: ClientError, key: bytes, end: bytes = b"") -> float:
+        """Report a rejection for the absolute range [key, end), and return the seconds until the next attempt."""
+        if error.code == Code.PERMISSION_DENIED:
+            self._doublings = 0
+            action = f"grant read access with `{grant_command([Need('read', key, end)])}`"
+        else:
+            self._doublings = min(self._doublings + 1, DOUBLINGS_MAX) if self.problem.is_active else 0
+            action = "correct the cause, such as a deleted user or a changed password"
+        self.problem.report(f"{self._effect} ({error})", f"{action}, and it resumes by itself")
+        return retry_seconds(self._doublings)
+
+
+def retry_seconds(doublings: int = 0) -> float:
+    """Return a delay after a rejection, with jitter because a whole fleet is rejected at the same time."""
+    return RETRY_SECONDS * (1 << doublings) * (0.5 + random.random())
