@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
@@ -45,6 +46,9 @@ class Message:
     failures: int = 0
     hangs: float = 0
     crashes: int = 0
+    returned_by: str = ""  # "release" or "nack", which the handler calls until the awaited messages are settled
+    awaited: Sequence[Message] = ()
+    fixed_kind: str = ""
     kills: int = 0  # how many of its crashes have happened
     id: str = ""
     offset: int = 0
@@ -53,7 +57,7 @@ class Message:
 
     @property
     def kind(self) -> str:
-        return KINDS[self.number % len(KINDS)]
+        return self.fixed_kind or KINDS[self.number % len(KINDS)]
 
     @property
     def payload(self) -> str:
@@ -73,6 +77,7 @@ class Attempt:
     """A call of a handler. ``tries`` counts the earlier failures, as its delivery says.
 
     Its outcome is "split" if it failed or timed out in a batch with other messages, and "late" if it timed out alone.
+    It is "release" or "nack" if the handler called that method.
     ``timeouts`` says how often the handler's timeout passes during a call with only this message.
     """
 
@@ -85,7 +90,7 @@ class Attempt:
     @property
     def tries_used(self) -> int:
         """The most attempts that the group may count for it."""
-        return 0 if self.outcome == "split" else max(1, self.timeouts)
+        return 0 if self.outcome in ("split", "release") else max(1, self.timeouts)
 
 
 @dataclass
@@ -132,12 +137,14 @@ class TopicLedger:
     Attributes:
         messages: All that a publisher has tried to send, by number.
         published: Those that the store has accepted, by id, in the order of their offsets.
+        by_key: The same, by ordering key.
     """
 
     def __init__(self, simulation: Simulation) -> None:
         self._simulation = simulation
         self.messages: list[Message] = []
         self.published: dict[bytes, Message] = {}
+        self.by_key: defaultdict[str | None, list[Message]] = defaultdict(list)
 
     @property
     def retained(self) -> list[Message]:
@@ -162,6 +169,7 @@ class TopicLedger:
         message.offset = offset
         message.stored_at = self._simulation.world.now
         self.published[message_id] = message
+        self.by_key[message.key].append(message)
 
     def _delete(self, message: Message) -> None:
         self._simulation.log(f"{message} is deleted")
@@ -230,13 +238,6 @@ class GroupLedger:
             if event.type == Event.PUT and self._members_with_added_kind:
                 self.histories[self._topic.message_of(event.kv.value)].is_ignored = False
 
-    def _may_fail_without_call(self, message: Message) -> bool:
-        """Return whether workers with and without a handler for a message have run since it was published."""
-        fleet = self._simulation.fleet
-        since = message.stored_at
-        workers = [one for one in fleet.workers if one.ended_at >= since or fleet.had_fault(one, since)]
-        return message.kind == KINDS[-1] and len({worker.release.adds_kind for worker in workers}) > 1
-
     @property
     def waiting(self) -> list[Message]:
         return [message for message in self._topic.retained if not self.histories[message].is_settled]
@@ -299,8 +300,9 @@ class GroupLedger:
         attempt.ended_at = self._simulation.world.now
 
     def _check_order(self, message: Message, ahead: Sequence[Message]) -> None:
-        for other in self.waiting:
-            if other.precedes(message) and other not in ahead and not self._may_be_dead(other):
+        for other in self._topic.by_key[message.key]:
+            is_waiting = other.precedes(message) and not other.is_deleted and not self.histories[other].is_settled
+            if is_waiting and other not in ahead and not self._may_be_dead(other):
                 self._simulation.report("order/key", f"{self.name} begins {message} before it has handled {other}")
 
     def _may_be_dead(self, message: Message) -> bool:
@@ -308,8 +310,7 @@ class GroupLedger:
         is_exhausted = any(
             attempt.tries + max(1, attempt.timeouts) >= self._max_tries for attempt in self.histories[message].attempts
         )
-        may_be_exhausted = self._max_tries < math.inf and self._may_fail_without_call(message)
-        return is_exhausted or may_be_exhausted or message in self.to_skip
+        return is_exhausted or message in self.to_skip
 
     def _check_retry(self, message: Message, attempt: Attempt) -> None:
         for failed in filter(self._is_committed, self.histories[message].ended("failed")):
@@ -321,7 +322,7 @@ class GroupLedger:
                 self._simulation.report("time/tries", f"{self.name} has forgotten a failed attempt of {message}")
 
     def _check_tries(self, message: Message, attempt: Attempt) -> None:
-        is_explained = attempt.tries <= self.histories[message].tries_used or self._may_fail_without_call(message)
+        is_explained = attempt.tries <= self.histories[message].tries_used
         if not is_explained and not self._simulation.fleet.had_fault(None, 0):
             self._simulation.report("batches/tries", f"{self.name} has charged {message} with another's failure")
 
@@ -332,8 +333,7 @@ class GroupLedger:
             history = self.histories[message]
             history.is_dead = True
             may_have_crashed = self._simulation.fleet.had_fault(None, message.stored_at)
-            has_unseen_tries = may_have_crashed or self._may_fail_without_call(message)
-            is_exhausted = history.tries_used >= self._max_tries or (self._max_tries < math.inf and has_unseen_tries)
+            is_exhausted = history.tries_used >= self._max_tries or (self._max_tries < math.inf and may_have_crashed)
             if not is_exhausted and message not in self.to_skip:
                 self._simulation.report("time/dead", f"{self.name} dead-letters {message} before its last attempt")
             elif self._is_bystander(message):
@@ -345,4 +345,4 @@ class GroupLedger:
         has_own_cause = message.failures or message.hangs or message.crashes or message in self.to_skip
         has_only_crashes = len(fleet.faults) == sum(one.kills for one in self._topic.messages) > 0
         had_drain = any(message.stored_at <= worker.drained_at < math.inf for worker in fleet.workers)
-        return has_only_crashes and not (has_own_cause or had_drain or self._may_fail_without_call(message))
+        return has_only_crashes and not (has_own_cause or had_drain)

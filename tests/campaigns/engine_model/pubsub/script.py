@@ -16,6 +16,9 @@ POISON = 1000
 TIMEOUT_SECONDS = 2
 """Longer than any call that does not hang."""
 
+ISOLATION_SECONDS = 20
+"""How long the healthy messages of a :class:`Burst` may take: more than all the calls that precede them."""
+
 
 @record
 class Limits(Record):
@@ -79,6 +82,24 @@ class Publish(Step):
 
 
 @record
+class Burst(Step):
+    """Publish messages that cannot be handled yet, and healthy ones that must not wait for them. Each has its own key.
+
+    Attributes:
+        trouble: What happens to the first sort. They always fail, or have the kind that only some releases declare, or
+            the handler releases or nacks them until it has had the healthy ones.
+        count: How many of them there are.
+        healthy: How many healthy ones there are.
+        is_spread: Whether the two sorts are shuffled. Otherwise the healthy ones come last.
+    """
+
+    trouble: Literal["fails", "new kind", "release", "nack"]
+    count: int = 1
+    healthy: int = 1
+    is_spread: bool = False
+
+
+@record
 class Downtime(Step):
     """Stop all members of the groups for a while. The publishers stay.
 
@@ -103,12 +124,32 @@ class Skip(Step):
 
 
 def generate(seed: int) -> Script:
+    if seed % 10 == 9:
+        return _burst_script(seed)
     occasional = [Deploy, Downtime, Downtime, Drain, Kill, Outage, Pause, Skip, Skip]
     script = random_script(seed, _release, _step, usual=[Publish, Publish, Publish, Deploy], occasional=occasional)
     rng = Random(f"variations {seed}")
     for vary in (_with_changing_kinds, _with_crashes, _with_hangs):
         script = vary(rng, script)
     return script
+
+
+def _burst_script(seed: int) -> Script:
+    """Return a script with enough messages to reach a shard's limits."""
+    rng = Random(f"burst {seed}")
+    pick = rng.choice
+    release = Release(shards=pick([1, 2, 8]), concurrency=pick([1, 1, 3]), retry_delay=1)
+    trouble = pick(["fails", "fails", "new kind", "release", "nack"])
+    is_spread = rng.random() < 0.5
+    if trouble == "fails":
+        release = replace(release, batch=pick([50, 500]), max_tries=1)
+        return Script(seed, release, (Burst(0, trouble, pick([40, 120]), 200, is_spread),))
+    if trouble == "new kind":
+        release = replace(release, shards=2, matches_kinds=True, max_tries=pick([MAX_TRIES, None]))
+        canary = Deploy(0, replace(release, adds_kind=True), first=1, every=2 * ISOLATION_SECONDS)
+        return Script(seed, release, (canary, Burst(3, trouble, pick([300, 300, 2200]), 40, is_spread)), workers=2)
+    burst = Burst(0, trouble, pick([1, 3, 20]), 40, is_spread)
+    return Script(seed, replace(release, max_tries=None), (burst,), workers=pick([1, 2]), blocking=rng.random() < 0.2)
 
 
 def _with_changing_kinds(rng: Random, script: Script) -> Script:

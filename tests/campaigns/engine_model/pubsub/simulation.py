@@ -25,10 +25,12 @@ from recipes.pubsub.consumer_group.seek import seek
 from recipes.pubsub.keys import SHARDS, TopicKeys
 from tests.campaigns.engine_model.fleet import Worker, new_service
 from tests.campaigns.engine_model.pubsub.calls import Call, CallLedger
-from tests.campaigns.engine_model.pubsub.ledger import Attempt, GroupLedger, Message, TopicLedger, worker_of
+from tests.campaigns.engine_model.pubsub.ledger import KINDS, Attempt, GroupLedger, Message, TopicLedger, worker_of
 from tests.campaigns.engine_model.pubsub.script import (
+    ISOLATION_SECONDS,
     MAX_TRIES,
     POISON,
+    Burst,
     Downtime,
     Limits,
     Pause,
@@ -55,6 +57,8 @@ FINISH_SECONDS = 240.0
 CONVERGE_SECONDS = 30.0
 
 SKIP_SECONDS = 2.0
+
+BURST_TXN_MESSAGES = 20
 
 LOSS_WARNING = re.compile(r"(trimmed|deleted|expired).* before .*handled")
 LOSS_PROBLEM = "messages_lost"
@@ -136,12 +140,16 @@ class PubSub(Simulation):
         def plain(deliveries: list[Delivery]) -> None:
             with self._handling(worker, group, deliveries) as seconds:
                 current_thread().block(seconds)
+                if give_back := self._give_back(group, deliveries[0]):
+                    give_back()
             if not worker.is_alive:
                 current_thread().block(None)
 
         async def coroutine(deliveries: list[Delivery]) -> None:
             with self._handling(worker, group, deliveries) as seconds:
                 await asyncio.sleep(seconds)
+                if give_back := self._give_back(group, deliveries[0]):
+                    await give_back()
             if not worker.is_alive:
                 await asyncio.Future()
 
@@ -170,6 +178,15 @@ class PubSub(Simulation):
             return [plain if is_blocking else coroutine]
         return [plain_single if is_blocking else single]
 
+    def _give_back(self, group: GroupLedger, delivery: Delivery) -> Callable[[], Any] | None:
+        """Return what a handler calls if a message depends on others that it has not had yet."""
+        message = self._topic.message_of(delivery.message.value)
+        if all(group.histories[other].is_settled for other in message.awaited):
+            return None
+        history = group.histories[message]
+        group.end(message, history.attempts[-1], message.returned_by)
+        return delivery.release if message.returned_by == "release" else partial(delivery.nack, delay=0)
+
     @contextmanager
     def _handling(self, worker: Worker, group: GroupLedger, deliveries: list[Delivery]) -> Iterator[float]:
         messages = [self._topic.message_of(delivery.message.value) for delivery in deliveries]
@@ -187,7 +204,7 @@ class PubSub(Simulation):
             culprit.kills += 1
             call.crashed_at = self.world.now
             self.fleet.kill(worker)
-        else:
+        elif attempts[0].outcome == "unfinished":
             self._end_call(group, call, is_late=timeouts > 0)
 
     def _duration(self, group: GroupLedger, message: Message) -> float:
@@ -238,6 +255,8 @@ class PubSub(Simulation):
         match step:
             case Publish():
                 await self._publish(step)
+            case Burst():
+                await self._burst(step)
             case Downtime():
                 for worker in self.fleet.running:
                     if worker.slot != WEB:
@@ -297,6 +316,42 @@ class PubSub(Simulation):
             elif web.is_serving:
                 await web.run(self.succeeds(self._send(web.service, web.call, batch)))
             await asyncio.sleep(step.every)
+
+    async def _burst(self, step: Burst) -> None:
+        troubles = [step.trouble] * step.count + [None] * step.healthy
+        if step.is_spread:
+            self.world.rng.shuffle(troubles)
+        messages = []
+        healthy: list[Message] = []
+        for number, trouble in enumerate(troubles, len(self._topic.messages)):
+            message = Message(number, f"visitor {number}", 0, 0.01, fixed_kind=KINDS[0])
+            if trouble is None:
+                healthy.append(message)
+            elif trouble == "fails":
+                message.failures = POISON
+            elif trouble == "new kind":
+                message.fixed_kind = KINDS[-1]
+            else:
+                message.returned_by = trouble
+                message.awaited = healthy
+            messages.append(message)
+        self._topic.messages += messages
+        importer = new_service("importer")
+        for start in range(0, len(messages), BURST_TXN_MESSAGES):
+            await self._send(importer, lambda request: request(), messages[start : start + BURST_TXN_MESSAGES])
+        await self._check_isolation(self._groups[0], healthy)
+
+    async def _check_isolation(self, group: GroupLedger, healthy: list[Message]) -> None:
+        """The time counts from the end of the last fault."""
+
+        def late() -> list[Message]:
+            return [message for message in healthy if not group.histories[message].is_settled]
+
+        while not await self.wait_until(lambda: not late(), ISOLATION_SECONDS):
+            if not self.fleet.had_fault(None, self.world.now - ISOLATION_SECONDS):
+                self.report("isolation/delay", f"{len(late())} of {len(healthy)} healthy messages wait for other keys")
+                healthy.clear()  # so that the messages which await them let the run end
+                return
 
     def _new_message(self, step: Publish, index: int) -> Message:
         messages = self._topic.messages
