@@ -1288,7 +1288,7 @@
         - "…: the last member with a handler for … has left"
       fix: |
         The members of a group [declare different kinds](pubsub.md#add-or-remove-a-kind-in-a-rolling-deploy). Finish the
-        deploy, and then retry the group's dead letters. The second warning is expected if the deploy removes the kind.
+        deploy. The second warning is expected if the deploy removes the kind.
         Otherwise restore the handler, and replay the ignored messages with `kvctl topics seek`.
     - messages:
         - "…: member … does not record its kinds"

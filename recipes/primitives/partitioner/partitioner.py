@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from types import MappingProxyType, TracebackType
@@ -57,7 +57,7 @@ from recipes.locks.lock_loss import LossScope
 from recipes.primitives.keys import ASSIGNMENT, PARTITION_CLAIMS, partitioner_base
 from recipes.primitives.partitioner.membership import Membership
 from recipes.primitives.partitioner.partition_count import PartitionCount
-from recipes.primitives.partitioner.rebalancing import Assignment, Assignor
+from recipes.primitives.partitioner.rebalancing import Assignment, Assignor, hand_over
 from recipes.primitives.partitioner.tasks import work_on_all
 
 logger = get_logger("recipes.partitioner")
@@ -525,6 +525,10 @@ class HostedPartitioner(Partitioner):
 
     async def _prepare(self) -> None:
         await concurrently(self._create_group(), super()._prepare())
+
+    async def hand_over(self, number: int, candidates: Collection[str]) -> str | None:
+        """Move one of this member's partitions to one of the candidates. Return its name, or None after a conflict."""
+        return await hand_over(self._client, self.name, number, self.member, candidates)
 
     def withdraw(self) -> None:
         """Leave the group, but keep each owned partition, revoked, until it is released."""

@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -126,6 +126,28 @@ def rebalance(before: Assignment, members: Iterable[str], partitions: int) -> As
     if assigned == owners and not names_departed:
         return before
     return Assignment(before.generation + 1, MappingProxyType(assigned))
+
+
+async def hand_over(client: Client, name: str, number: int, owner: str, candidates: Collection[str]) -> str | None:
+    """Assign one of a member's partitions to the candidate that has the fewest, until the next rebalance.
+
+    Assignors of every release leave that alone, since they rebalance only when the membership changes.
+
+    Returns:
+        The new owner, or None if the assignment has changed or that candidate has left.
+    """
+    base = partitioner_base(name)
+    item = await client.get(base + ASSIGNMENT)
+    if item is None or number not in (before := Assignment.decode(item.value)).of(owner):
+        return None
+    heir = min(candidates, key=lambda member: len(before.of(member)))
+    members = {**before.members, owner: before.of(owner) - {number}, heir: before.of(heir) | {number}}
+    owners = {member: tuple(sorted(numbers)) for member, numbers in members.items() if numbers}
+    result = await client.txn(
+        when=[ModRevision(base + ASSIGNMENT) == item.mod_revision, ModRevision(base + MEMBERS + heir) > 0],
+        then=[Put(base + ASSIGNMENT, Assignment(before.generation + 1, owners).encode())],
+    )
+    return heir if result else None
 
 
 class Assignor:

@@ -4,6 +4,7 @@ Its outcome is applied to each message when the call ends:
 
 - after a success, all are acknowledged, except those that the handler has returned and the later ones of their keys;
 - after a failure, all are requeued for batches of half the size. Only a message that fails alone uses an attempt;
+- after the failure of a probe (:mod:`recipes.pubsub.consumer_group._batch_pacing`), both go last, and nothing is split;
 - after a drain has stopped the call, each has used an attempt, as a single message would have.
 """
 
@@ -68,13 +69,15 @@ class Batch:
 
     Args:
         parts: The messages of each shard. Those of one key are in the order of their delivery.
+        is_probe: Whether they were taken out of turn, to find out if any call can succeed.
 
     Attributes:
         messages: The valid messages, oldest first.
     """
 
-    def __init__(self, parts: dict[Shard, list[Message]]) -> None:
+    def __init__(self, parts: dict[Shard, list[Message]], *, is_probe: bool = False) -> None:
         self.parts = parts
+        self.is_probe = is_probe
         self.messages = sorted((message for part in parts.values() for message in part), key=attrgetter("offset"))
         self._invalid: dict[str, str] = {}
         self._deliveries: dict[str, _BatchDelivery] = {}
@@ -106,10 +109,11 @@ class Batch:
         return BatchTrace({**shard.fields, "message_id": first.id, "attempt": shard.tries(first) + 1}, self.messages)
 
     def unsettled(self) -> dict[Shard, list[Message]]:
-        """Return the valid messages that the handler has neither acknowledged nor rejected."""
+        """Return the valid messages that the handler has neither acknowledged nor rejected. No list is empty."""
         deliveries = list(self._deliveries.values())  # the handler's thread may be adding some
         ended = {one.message.id for one in deliveries if one._settled and one.give_back is None} | self._invalid.keys()
-        return {shard: [one for one in part if one.id not in ended] for shard, part in self.parts.items()}
+        left = {shard: [one for one in part if one.id not in ended] for shard, part in self.parts.items()}
+        return {shard: part for shard, part in left.items() if part}
 
     def succeed(self) -> None:
         """Acknowledge the messages. Raises as :meth:`_settle` does."""
@@ -121,6 +125,8 @@ class Batch:
             self._settle(Shard.requeue)
         elif isinstance(error, AttemptStoppedError):  # a drain stopped it, so the next owner need not wait
             self._settle(partial(Shard.failed, reason=str(error), delay=0))
+        elif len(self.messages) > 1 and self.is_probe:
+            self._settle(Shard.put_last)
         elif len(self.messages) > 1:
             self._settle(partial(Shard.requeue, batch_max=(len(self.messages) + 1) // 2))
         else:
@@ -195,6 +201,7 @@ class BatchAttempt(GroupAttempt[Batch]):
         self.trace = batch.trace
         self._is_retried = is_retried
         self._pacing = pacing
+        self._settings = next(iter(batch.parts)).settings
         for shard in batch.parts:
             shard.add_attempt(self)
 
@@ -211,19 +218,23 @@ class BatchAttempt(GroupAttempt[Batch]):
     async def _settle(self, failure: BaseException | None) -> None:
         if failure is None:
             return
-        shard = next(iter(self.item.parts))
         is_retried = not isinstance(failure, Exception) or self._is_retried(failure)
-        if len(self.item.messages) > 1 and not self._skipped and not self._is_drained:
+        is_split = len(self.item.messages) > 1 and not self.item.is_probe
+        if is_split and not self._skipped and not self._is_drained:
             if self._has_timed_out:
                 self._pacing.timed_out(len(self.item.messages))
             if is_retried:  # Any other exception blames a message, so waiting would not help.
-                self._pacing.failed(self._runner.loop.time(), shard.settings.retry_delay())
+                self._pacing.failed(self._runner.loop.time(), self._settings.retry_delay())
+        if self._pacing.is_stalled and self._began_at:
+            self._settings.failures.report_batches(call_seconds=now() - self._began_at)
         with suppress(SessionLostError):  # the handler's exception is more useful
             self.item.fail(failure, is_retried=is_retried)
 
     def _ack_later(self) -> bool:
         timeout = self._handler.timeout
         count = sum(map(len, self.item.parts.values()))
+        if self._pacing.is_stalled:
+            self._settings.failures.clear_batches()
         self._pacing.succeeded(count, (now() - self._began_at) / timeout if timeout else 0)
         try:
             self.item.succeed()

@@ -11,6 +11,9 @@ from recipes.pubsub.subscriber import Message
 BATCH_BYTES_MAX = 8 * 1024 * 1024
 """Payload bytes at which a batch takes no further message."""
 
+PROBE_SIZE = 2
+"""The smallest batch whose failure uses no attempt."""
+
 
 class BatchRoom:
     """The room that is left in a batch, while a member collects it from its shards.

@@ -1,4 +1,8 @@
-"""Reports a message that holds up its key: it keeps failing with ``max_tries=None``, or its timed-out call goes on."""
+"""Reports the lasting failures of a member's handler.
+
+- A message holds up its key: it keeps failing with ``max_tries=None``, or its timed-out call goes on.
+- Every batch fails.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,9 @@ logger = get_logger("recipes.groupsubscriber")
 LASTING_TRIES = 5
 """The number of failed attempts after which a failure is a problem. By default, it would be a dead letter by then."""
 
+BATCHES_SECONDS = 15.0
+"""How long after a failed batch its problem ends if no further call fails, because no message is left."""
+
 
 class FailureReport:
     """Each problem covers all shards of a member, since an outage of the handler's database affects them all."""
@@ -21,6 +28,7 @@ class FailureReport:
         subject = f"group {group!r} of topic {topic!r}"
         self._problem = ProblemReporter(client, logger, "message_failing", subject)
         self._overdue_problem = ProblemReporter(client, logger, "handler_overdue", subject)
+        self._batches_problem = ProblemReporter(client, logger, "batches_failing", subject)
         self._overdue: list[str] = []
         self._names = (topic, group)
         self._namespace = client.namespace
@@ -37,6 +45,7 @@ class FailureReport:
 
     def forget(self, backlog: Backlog) -> None:
         """Leave a shard's failures to its next owner."""
+        self._batches_problem.discard()
         if self._failing.pop(backlog, None) is not None and not self._report():
             self._problem.discard()
 
@@ -52,6 +61,18 @@ class FailureReport:
             )
         self._reported = message_id
         return message_id is not None
+
+    def report_batches(self, *, call_seconds: float) -> None:
+        """Begin or extend the problem that every batch fails, given the duration of the latest call."""
+        self._batches_problem.report(
+            "every call of its batch handler fails, so it backs off between batches",
+            "fix the handler's error, which is in the log",
+            seconds=BATCHES_SECONDS + 2 * call_seconds,
+        )
+
+    def clear_batches(self) -> None:
+        """Record that a batch has succeeded."""
+        self._batches_problem.clear()
 
     def add_overdue(self, message_id: str) -> None:
         """Record that a message's call has outlived its timeout. The problem names the oldest such message."""

@@ -3,7 +3,7 @@
 The rule: one key's messages leave in order, and only one call has them at a time. Messages with the same key share the
 first digits of their ids. A batch may have several consecutive messages of a key, which is free again when the last of
 them has left the batch. A call that outlives its timeout returns its messages, but *holds* their keys. No message waits
-for another key.
+for another key: those that were released or are due for a retry take turns with all others.
 """
 
 from __future__ import annotations
@@ -27,20 +27,26 @@ _OFFSET = attrgetter("offset")
 
 
 class KeyQueues:
-    """A queue for each key. A message that was taken comes back in :meth:`finish`, :meth:`retry` or :meth:`requeue`.
+    """A queue for each key. A message that was taken blocks its key until :meth:`finish`.
 
     Attributes:
         free: Messages that are the first of their key. A caller may take any for which :meth:`must_wait` is false.
-        due: When each failed message may be delivered again, by id.
+        returned: Messages that were released, or whose retry is due. :meth:`free_returned` gives them their turn.
+        deferred: Messages that this member has no handler for.
+        due: When each failed message may be delivered again, by id. Callers only read it.
         retries: A heap of the messages that wait for their due time.
         size_limits: By id, the largest batch for a message whose last call has failed.
     """
 
     def __init__(self, due: Mapping[str, float], waiting_bytes_max: int) -> None:
         self.free: deque[Message] = deque()
+        self.returned: deque[Message] = deque()
+        self.deferred: deque[Message] = deque()
         self.due = dict(due)
         self.retries: list[tuple[float, str, int, Message]] = []
         self.size_limits: dict[str, int] = {}
+        self._due_retries: set[str] = set()
+        """The ids of the retries in ``returned``."""
         self._behind: dict[str, deque[Message]] = {}
         self._followers: dict[str, int] = {}
         """By key, how many of its messages are in a batch besides the first."""
@@ -53,6 +59,16 @@ class KeyQueues:
     def is_full(self) -> bool:
         """Whether too many bytes wait for their key or for a retry."""
         return self._waiting_bytes >= self._waiting_bytes_max
+
+    @property
+    def is_half_full(self) -> bool:
+        """Whether half as many bytes wait as may."""
+        return 2 * self._waiting_bytes >= self._waiting_bytes_max
+
+    @property
+    def failing(self) -> int:
+        """The number of messages that wait for a retry, whether it is due or not."""
+        return len(self.retries) + len(self._due_retries)
 
     @property
     def has_restrictions(self) -> bool:
@@ -125,11 +141,45 @@ class KeyQueues:
             self._await_retry(message)
 
     def requeue(self, message: Message, batch_max: int | None) -> None:
-        """Like :meth:`retry`, without a delay, and for a batch of at most ``batch_max``."""
+        """Like :meth:`retry`, without a delay. With ``batch_max``, it goes first, in a batch of at most that size."""
         if batch_max is not None:
             self.size_limits[message.id] = batch_max
-        if not self._return_behind(message):
+        if self._return_behind(message):
+            return
+        if batch_max is None:
+            self.returned.append(message)
+        else:
             self.free.appendleft(message)
+
+    def put_last(self, message: Message) -> None:
+        """Like :meth:`requeue`, but behind all free messages."""
+        if not self._return_behind(message):
+            self.free.append(message)
+
+    def free_returned(self, count: int) -> None:
+        """Put up to ``count`` returned messages first in line. A retry runs alone, so it takes a whole turn."""
+        turn = [self.returned.popleft()]
+        if turn[0].id in self._due_retries:
+            self._due_retries.remove(turn[0].id)
+        else:
+            while len(turn) < count and self.returned and self.returned[0].id not in self._due_retries:
+                turn.append(self.returned.popleft())
+        self.free.extendleft(sorted(turn, key=_OFFSET, reverse=True))
+
+    def defer(self, message: Message) -> None:
+        """Return a message, which blocks its key until :meth:`free_deferred`."""
+        self.deferred.append(message)
+        self._waiting_bytes += len(message.value)
+
+    def free_deferred(self) -> None:
+        """Deliver the deferred messages again."""
+        self._waiting_bytes -= sum(len(message.value) for message in self.deferred)
+        self.free += self.deferred
+        self.deferred.clear()
+
+    def forget_due(self, message_id: str) -> None:
+        """Drop the due time of a message that has left the queues, or was never in them."""
+        self.due.pop(message_id, None)
 
     @property
     def next_due(self) -> float:
@@ -137,13 +187,14 @@ class KeyQueues:
         return self.retries[0][0] if self.retries else math.inf
 
     def release_due(self, now: float) -> bool:
-        """Free the retries that are due, and return whether there were any."""
+        """Move the retries that are due to ``returned``, and return whether there were any."""
         waiting = len(self.retries)
         while self.retries and self.retries[0][0] <= now:
             message = heappop(self.retries)[-1]
-            del self.due[message.id]
+            self.forget_due(message.id)
             self._waiting_bytes -= len(message.value)
-            self.free.appendleft(message)
+            self._due_retries.add(message.id)
+            self.returned.append(message)
         return len(self.retries) < waiting
 
     def hold(self, messages: list[Message]) -> None:
@@ -156,21 +207,29 @@ class KeyQueues:
             self.free.extendleft(self._held.pop(message.id[:KEY_DIGITS], ()))
 
     def withdraw(self, message_id: str) -> Message | None:
-        """Remove and return a waiting message. Its key proceeds without it."""
+        """Remove and return a waiting message. Its key proceeds without it. Of two copies, this takes the earlier."""
         key = message_id[:KEY_DIGITS]
         if key not in self._behind:
             return None
-        if (message := remove_by_id(self._behind[key], message_id)) is not None:
+        if (message := self._withdraw_head(message_id)) is not None:
+            self.finish(message)
+        elif (message := remove_by_id(self._behind[key], message_id)) is not None:
             self._waiting_bytes -= len(message.value)
-            return message
-        message = remove_by_id(self.free, message_id) or remove_by_id(self._held.get(key, deque()), message_id)
+        return message
+
+    def _withdraw_head(self, message_id: str) -> Message | None:
+        """Remove and return a waiting message that is the first of its key."""
+        self._due_retries.discard(message_id)
+        for queue in (self.free, self.returned, self._held.get(message_id[:KEY_DIGITS], deque())):
+            if (message := remove_by_id(queue, message_id)) is not None:
+                return message
+        message = remove_by_id(self.deferred, message_id)
         if retry := next((retry for retry in self.retries if retry[1] == message_id), None):
             self.retries.remove(retry)
             heapify(self.retries)
             message = retry[-1]
-            self._waiting_bytes -= len(message.value)
         if message is not None:
-            self.finish(message)
+            self._waiting_bytes -= len(message.value)
         return message
 
     def _await_retry(self, message: Message) -> None:

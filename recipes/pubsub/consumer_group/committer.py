@@ -243,8 +243,8 @@ class Committer:
         self._resume_at = asyncio.get_running_loop().time() + POSTPONED_SECONDS
         for dead in self._pending:
             self._backlog.postpone(dead)
-            if dead.message in self._ended:  # a revived message keeps its key
-                self._ended.remove(dead.message)
+            # A revived message keeps its key. The topic's own copy of it is equal, but is another object.
+            self._ended = [message for message in self._ended if message is not dead.message]
         self._letters.clear()
         self._pending.clear()
 
@@ -302,6 +302,8 @@ class Committer:
         while backlog.dead and len(self._letters) + len(self._ended) < EXTRA_WRITES_MAX:
             dead = backlog.dead[0]
             message = dead.message
+            if any(other.message.id == message.id for other in self._pending):
+                return  # two copies of a message share their letter's key, and a txn cannot write a key twice
             letter = self._dead_letters.letter(dead)
             size += sum(len(put.key) + len(to_value(put.value)) for put in letter)
             if self._letters and size > LETTER_BYTES_MAX:

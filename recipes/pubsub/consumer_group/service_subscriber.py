@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from datetime import timedelta
 
 from recipes._core.host import Host
@@ -11,6 +11,7 @@ from recipes.pubsub.consumer_group._ready_shards import NextAttempt
 from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber
+from recipes.pubsub.consumer_group.shard import Shard
 from recipes.pubsub.consumer_group.shard_count import DeclaredShardCount
 from recipes.pubsub.keys import TopicKeys
 
@@ -50,6 +51,10 @@ class ServiceSubscriber(GroupSubscriber):
     async def create_group(self) -> None:
         """Create the group without joining it, unless it exists."""
         await self._find_begin()
+
+    async def hand_over(self, shard: Shard, candidates: Collection[str]) -> str | None:
+        """Move a shard to one of these members. Return its name, or None if the group has changed meanwhile."""
+        return await self._partitioner.hand_over(shard.partition.number, candidates)
 
     async def run_on(
         self,

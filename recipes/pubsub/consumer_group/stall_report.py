@@ -43,7 +43,10 @@ class StallReport:
     def _report(self) -> None:
         backlog = self._backlog
         blocked = backlog.longest_key_queue()
-        if len(blocked) > max(backlog.failing, len(backlog.in_flight)):
+        if backlog.deferred > max(len(blocked), backlog.returned, len(backlog.in_flight)):
+            cause = f"{backlog.deferred} messages have a kind that only another member handles"
+            remedy = "finish the deploy"
+        elif len(blocked) > max(backlog.failing, len(backlog.in_flight)):
             cause = f"{len(blocked)} messages of one ordering key are waiting, from offset {blocked[0].offset}"
             remedy = "fix what makes that key's handler fail or run slowly, or spread the messages over more keys"
         elif backlog.returned > len(backlog.in_flight):

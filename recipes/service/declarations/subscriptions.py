@@ -21,6 +21,7 @@ from recipes.service.declarations.handler_invocation import Invoker, dead_letter
 from recipes.service.handlers.handler_signature import F, HandlerSignature, UnresolvedAnnotationError
 from recipes.service.handlers.workload import pool_name
 from recipes.service.runtime import Runtime
+from recipes.service.topics._deferred_kinds import DeferredKinds
 from recipes.service.topics._group_kinds import EVERY_KIND, GroupKinds, Kinds
 from recipes.service.topics._kinds import KindHandler, KindRouter
 from recipes.service.topics._subscription_record import Subscription
@@ -67,8 +68,8 @@ def declare_subscription(
             metadata=kinds.encode(),
         )
 
-    def run(next_attempt: NextAttempt, kinds: Kinds) -> Awaitable[None]:
-        return join(kinds).run_on(runtime.host, next_attempt, concurrency, runtime.drain_seconds, hook, seconds)
+    def run(member: ServiceSubscriber, next_attempt: NextAttempt) -> Awaitable[None]:
+        return member.run_on(runtime.host, next_attempt, concurrency, runtime.drain_seconds, hook, seconds)
 
     if batch is None:
         call = invoke.handler(lambda delivery: parser.parse(delivery.message))
@@ -86,7 +87,7 @@ def declare_subscription(
         group=options.group,
         function=function,
         invoke=invoke,
-        run=partial(run, next_attempt, EVERY_KIND),
+        run=lambda: run(join(), next_attempt),
         resolve=parser.resolve,
         concurrency=concurrency,
         pool=pool_name(options.pool),
@@ -97,7 +98,8 @@ def declare_subscription(
     if match is None:
         runtime.declare(record)
     else:
-        _declare_kind(runtime, match, replace(record, kind_handler=KindHandler(signature.label, parser, handler)), run)
+        record = replace(record, kind_handler=KindHandler(signature.label, parser, handler))
+        _declare_kind(runtime, match, record, join, run)
     topics.note_subscription(topic)
     return function
 
@@ -121,7 +123,11 @@ def _check_match(runtime: Runtime, signature: HandlerSignature, match: str | Non
 
 
 def _declare_kind(
-    runtime: Runtime, field: str, record: Subscription, run: Callable[[NextAttempt, Kinds], Awaitable[None]]
+    runtime: Runtime,
+    field: str,
+    record: Subscription,
+    join: Callable[[Kinds], ServiceSubscriber],
+    run: Callable[[ServiceSubscriber, NextAttempt], Awaitable[None]],
 ) -> None:
     """Add a handler to those that share a member."""
     last = runtime.declarations.get(record.description)
@@ -141,10 +147,16 @@ def _declare_kind(
     def group_kinds() -> GroupKinds:
         return GroupKinds(runtime.client, record.name, record.group)
 
-    def run_router() -> Awaitable[None]:
+    async def run_router() -> None:
         router = resolve()
-        unmatched = UnmatchedMessages(router.kinds, group_kinds())
-        return run(one_by_one(partial(router.handler_for, unmatched.handler)), router.kinds)
+        member = join(router.kinds)
+        group = group_kinds()
+        deferred = DeferredKinds(runtime.client, member, router.kinds, group)
+        unmatched = UnmatchedMessages(router.kinds, group, deferred)
+        try:
+            await run(member, one_by_one(partial(router.handler_for, unmatched.handler)))
+        finally:
+            await deferred.close()
 
     def wait_for_kinds() -> Awaitable[None]:
         return group_kinds().wait_until_declared(resolve().kinds)

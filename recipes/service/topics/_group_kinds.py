@@ -1,7 +1,8 @@
 """The kinds that the live members of a consumer group declare. They differ while a deploy adds or removes a kind.
 
 Each member of a service stores its kinds as its partitioner's metadata, which exists for as long as its member key.
-Nothing watches these records. A member reads them at its start, and before it ignores a message.
+Nothing watches these records. A member reads them at its start, before it ignores a message, and
+regularly while it has deferred some.
 
 For a second, a member reuses such a read for all messages that were published before it.
 """
@@ -11,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from recipes._base.loggers import for_recipe, get_logger
@@ -94,7 +96,7 @@ class GroupKinds:
         self._client = client
         self._base = TopicKeys(topic).partitions(group)
         self._reading = asyncio.Lock()
-        self._members: dict[Kinds, str] = {}  # one member for each distinct record
+        self._members: dict[Kinds, list[str]] = {}
         self._revision = 0
         self._expires_at = -math.inf
 
@@ -108,9 +110,23 @@ class GroupKinds:
             if not self.is_current_for(message):
                 await self._read()
 
+    async def refresh(self) -> None:
+        """Read the records. Raises ``ClientError`` if that fails."""
+        async with self._reading:
+            await self._read()
+
     def member_for(self, message: Message) -> str | None:
         """Return the name of a member that has a handler for a message, according to the last read."""
-        return next((member for kinds, member in self._members.items() if kinds.accepts(message)), None)
+        return next((members[0] for kinds, members in self._members.items() if kinds.accepts(message)), None)
+
+    def successors(self, own: Kinds, messages: Collection[Message]) -> list[str]:
+        """Return the members that handle these messages and all of ``own``. They would never hand a shard back."""
+        return [
+            member
+            for kinds, members in self._members.items()
+            if kinds.includes(own) and all(map(kinds.accepts, messages))
+            for member in members
+        ]
 
     async def wait_until_declared(self, own: Kinds) -> None:
         """Wait until no member would ignore the kinds of this process's member, which is joining meanwhile.
@@ -134,8 +150,10 @@ class GroupKinds:
         members = self._base + MEMBERS
         found = await self._client.txn(then=[Get(metadata, prefix=True), Get(members, prefix=True, keys_only=True)])
         records = {item.key.removeprefix(metadata): item.value for item in found.range(0)}
-        distinct = {value: member for member, value in records.items()}
-        self._members = {Kinds.decode(value): member for value, member in distinct.items()}
+        decoded = {value: Kinds.decode(value) for value in set(records.values())}
+        self._members = {}
+        for member, value in records.items():
+            self._members.setdefault(decoded[value], []).append(member)
         self._revision = found.revision
         self._expires_at = now() + CACHE_SECONDS
         return {item.key.removeprefix(members) for item in found.range(1)} - records.keys()

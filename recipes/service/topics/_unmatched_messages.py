@@ -1,7 +1,7 @@
 """What a member does with a message of a kind for which it has no handler.
 
-If no live member declares the kind, the message is acknowledged. Otherwise its attempt fails. The ordinary retries then
-keep its key's order until the shard moves to a member with a handler, or until the message is dead-lettered.
+If no live member declares the kind, the message is acknowledged. Otherwise it is deferred until its shard moves to a
+member with a handler: :mod:`recipes.service.topics._deferred_kinds`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from recipes._core.attempt import Handler
 from recipes.client.retry import Retry
 from recipes.errors import ClientError
 from recipes.pubsub.consumer_group._delivery import Delivery
+from recipes.service.topics._deferred_kinds import DeferredKinds
 from recipes.service.topics._group_kinds import GroupKinds, Kinds
 
 logger = for_recipe(get_logger("recipes.service.topics.subscription"), "pubsub")
@@ -31,13 +32,14 @@ class UnmatchedMessages:
         handler: The handler for such a message.
     """
 
-    def __init__(self, own: Kinds, group: GroupKinds) -> None:
+    def __init__(self, own: Kinds, group: GroupKinds, deferred: DeferredKinds) -> None:
         self.handler = Handler(self._settle, prepare=self._prepare)
         self._own = own
         self._group = group
+        self._deferred = deferred
         self._retry = Retry(logger, group.subject, level=logging.WARNING)
         self._ignored: set[str] = set()
-        self._retried: set[str] = set()
+        self._awaited: set[str] = set()
 
     def _prepare(self, delivery: Delivery) -> Callable[[], Awaitable[bool]] | None:
         return None if self._group.is_current_for(delivery.message) else partial(self._refresh, delivery)
@@ -59,23 +61,23 @@ class UnmatchedMessages:
         if member is None:
             self._ignore(delivery, kind)
             return
-        if _add_new(self._retried, kind):
+        if _add_new(self._awaited, kind):
             logger.warning(
-                "%s: this member has no handler for %s, but member %s has; such messages are retried until their shard "
-                "moves, so finish the deploy, and then retry any dead letters",
+                "%s: this member has no handler for %s, but member %s has; such messages and their keys wait until "
+                "their shard moves, so finish the deploy",
                 self._group.subject,
                 kind,
                 member,
             )
-        await delivery.nack(f"the shard's owner has no handler for {kind}, but member {member} has")
+        self._deferred.add(delivery, kind)
 
     def _ignore(self, delivery: Delivery, kind: str) -> None:
         if (metrics := instruments()) is not None:
             topic = delivery.message.topic
             labels = {"messaging.destination.name": topic, "messaging.consumer.group.name": delivery.group}
             metrics.ignored_messages.add(1, labels)
-        if kind in self._retried:
-            self._retried.remove(kind)
+        if kind in self._awaited:
+            self._awaited.remove(kind)
             logger.warning(
                 "%s: the last member with a handler for %s has left, so such messages are now ignored",
                 self._group.subject,

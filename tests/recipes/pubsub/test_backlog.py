@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import pickle
+import random
 from dataclasses import replace
 
 import pytest
@@ -284,15 +285,84 @@ def test_shard_at_a_limit_is_not_stopped_while_it_holds_nothing_back() -> None:
     assert not backlog.is_stopped
 
 
-def test_due_retry_and_requeued_message_go_before_other_free_messages() -> None:
-    backlog = take_over([message(1, key, place=key) for key in range(3)])
-    first = take(backlog)
-    backlog.failed(first, "an error", due=5)
-    assert backlog.release_due(4.9) == 5
-    assert backlog.release_due(5) == math.inf
-    assert take(backlog) == first
-    backlog.requeue(first)
-    assert take(backlog) == first
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_returned_messages_take_turns_with_each_other_and_with_other_keys(is_retry: bool) -> None:
+    backlog = take_over(messages(6), tries_max=100)
+    offsets = []
+    for _ in range(10):
+        backlog.release_due(0)
+        taken = take(backlog)
+        offsets.append(taken.offset)
+        if taken.offset > 2:
+            backlog.done(taken)
+        elif is_retry:
+            backlog.failed(taken, "an error", due=0)
+        else:
+            backlog.requeue(taken)
+    assert offsets == [1, 1, 2, 1, 3, 2, 4, 1, 5, 2]
+
+
+def test_retry_waits_until_it_is_due() -> None:
+    backlog = take_over(messages(1))
+    backlog.failed(take(backlog), "an error", due=5)
+    assert (backlog.release_due(4.9), take(backlog)) == (5, None)
+    assert (backlog.release_due(5), take(backlog)) == (math.inf, message(1))
+
+
+def test_retries_that_wait_for_their_turn_count_towards_the_limit() -> None:
+    backlog = take_over(messages(300), tries_max=1000)
+    for _ in range(600):
+        backlog.release_due(0)
+        backlog.failed(take(backlog), "an error", due=0)
+        commit(backlog)
+    assert (backlog.admitted, backlog.is_stopped) == (100, True)
+
+
+def test_deferred_messages_block_only_their_keys_and_use_no_attempt() -> None:
+    foreign = [message(offset, key=offset) for offset in range(1, 501)]
+    follower = message(501, key=1)
+    other = message(502)
+    backlog = take_over([*foreign, follower, other])
+    assert not backlog.is_half_full
+    for _ in foreign:
+        backlog.defer(take(backlog))
+    assert take_all(backlog) == [other]
+    assert backlog.is_half_full
+    record = backlog.progress(OWNER)
+    assert (record.offset, record.tries, record.due) == (0, {}, {})
+    backlog.skip({foreign[1].id: 2})
+    assert [letter.message for letter in backlog.dead] == [foreign[1]]
+    backlog.free_deferred()
+    assert take_all(backlog) == [foreign[0], *foreign[2:]]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_each_copy_of_a_revived_message_is_settled_once(seed: int) -> None:
+    """After a retry of the dead letters and a seek, a shard has two copies of each."""
+    rng = random.Random(seed)
+    stored = [message(offset, key=rng.randrange(2)) for offset in range(1, 5)]
+    backlog = take_over(stored, tries_max=3)
+    settled = []
+    for now in range(200):
+        if now == seed % 4:
+            backlog.revive([replace(one) for one in stored], are_all=True)
+        backlog.release_due(now)
+        step = rng.choice(["done", "fail", "fail", "time out", "release"])
+        if (taken := take(backlog)) is not None and step == "done":
+            backlog.done(taken)
+            settled.append(taken)
+        elif taken is not None and step == "release":
+            backlog.requeue(taken)
+        elif taken is not None:
+            backlog.failed(taken, "an error", due=now + rng.randrange(3))
+            if step == "time out" and not backlog.dead:
+                backlog.count_timeout(taken, "a timeout")
+        if rng.random() < 0.2:
+            skipped = rng.choice(stored)
+            backlog.skip({skipped.id: skipped.offset})
+        settled += dead_letter_all(backlog)
+        backlog.ended.clear()
+    assert sorted(one.offset for one in settled) == [1, 1, 2, 2, 3, 3, 4, 4]
 
 
 def test_message_is_dead_lettered_with_its_last_error_after_exactly_max_tries() -> None:

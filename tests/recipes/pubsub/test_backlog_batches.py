@@ -141,3 +141,27 @@ def test_revived_message_and_the_topics_own_copy_are_not_counted_as_one_suspect(
     assert len(admitted) == 1
     [delivered] = take_batch(backlog)
     assert delivered is revived
+
+
+def test_released_batch_takes_turns_with_other_keys() -> None:
+    backlog = take_over(messages(4))
+    batches = []
+    for _ in range(3):
+        batches.append(take_batch(backlog, 2))
+        for one in reversed(batches[-1]):
+            backlog.requeue(one)
+    assert batches == [messages(2), messages(2), messages(2, first=3)]
+
+
+def test_failed_probe_changes_neither_the_attempts_nor_the_split_in_progress() -> None:
+    stored = [*messages(3), *messages(2, key=0, first=4), message(6)]
+    backlog = take_over(stored)
+    for one, batch_max in zip(reversed(take_batch(backlog, 3)), (2, 2, 1), strict=True):
+        backlog.requeue(one, batch_max=batch_max)
+    assert [one.offset for one in backlog.probe_candidates()] == [2, 3, 4, 6]
+    probe = backlog.take_probe(stored[3], BatchRoom(2))
+    assert probe == stored[3:5]
+    for one in reversed(probe):
+        backlog.put_last(one)
+    assert [[one.offset for one in take_batch(backlog)] for _ in range(3)] == [[1], [2, 3], [6, 4, 5]]
+    assert not any(map(backlog.tries, stored))

@@ -39,7 +39,7 @@ def test_size_settles_below_what_fits_into_the_timeout():
     assert min(sizes) >= 50
 
 
-@pytest.mark.parametrize(("timeout_share", "calls"), [(0.1, 9), (0.7, 500)])
+@pytest.mark.parametrize(("timeout_share", "calls"), [(0.1, 8), (0.42, 9), (0.9, 9)])
 def test_size_recovers_with_full_batches_even_if_each_call_has_a_high_fixed_cost(timeout_share, calls):
     pacing = BatchPacing(500)
     pacing.timed_out(4)
@@ -48,3 +48,36 @@ def test_size_recovers_with_full_batches_even_if_each_call_has_a_high_fixed_cost
     for _ in range(calls):
         pacing.succeeded(pacing.size, timeout_share)
     assert pacing.size == 500
+
+
+def test_size_recovers_after_the_handler_was_slow_for_a_while():
+    pacing = BatchPacing(500)
+    for seconds_per_message, calls in ((0.05, 60), (0.0001, 20)):
+        for _ in range(calls):
+            if (share := 0.45 + seconds_per_message * pacing.size) > 1:
+                pacing.timed_out(pacing.size)
+            else:
+                pacing.succeeded(pacing.size, share)
+    assert pacing.size == 500
+
+
+def test_probes_are_fewer_than_the_failures_since_the_last_success():
+    pacing = BatchPacing(500)
+    for _ in range(2):
+        probes = 0
+        for _ in range(40):
+            pacing.failed(0, 1)
+            while pacing.resume_at > 0 and pacing.may_probe:
+                pacing.probed(1)
+                probes += 1
+        assert probes == 36
+        pacing.succeeded(2, 0)
+
+
+def test_probe_has_the_newest_messages_and_then_random_ones():
+    pacing = BatchPacing(500)
+    offsets = [5, 9, 1, 7]
+    assert pacing.choose_probe(offsets) == [1, 3]
+    pacing.probed(9)
+    assert {place for _ in range(100) for place in pacing.choose_probe(offsets)} == {0, 1, 2, 3}
+    assert pacing.choose_probe([*offsets, 10]) == [4, 1]

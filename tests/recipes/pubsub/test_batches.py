@@ -13,7 +13,7 @@ from recipes.pubsub.consumer_group import _batch_pacing, _batch_room
 from recipes.pubsub.consumer_group._ready_shards import ReadyShards
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.testing import expire_session
-from tests.recipes.pubsub.groups import KEYS, commit_prepared, service
+from tests.recipes.pubsub.groups import KEYS, causes, commit_prepared, service
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
@@ -191,7 +191,7 @@ async def test_batch_that_times_out_is_split_and_retry_on_applies_to_the_message
 
 
 async def test_batch_that_times_out_also_shrinks_the_batches_of_other_messages(kv, endpoint, namespace, monkeypatch):
-    monkeypatch.setattr(_batch_pacing, "QUICK_SHARE", 0)
+    monkeypatch.setattr(_batch_pacing.BatchPacing, "_grow", lambda *_: None)
     await fill(kv, 24, keys=1)
     batches = []
 
@@ -227,6 +227,57 @@ async def test_splitting_backs_off_while_every_call_fails_and_then_resumes(kv, e
     async with service(endpoint, namespace, store, 1, batch=24, retry_delay=0.5, max_tries=None):
         await eventually(lambda: len(handled) == 24)
     assert resumed_at[0] >= backoffs[0]
+
+
+async def test_run_of_bad_messages_causes_no_backoff_while_others_can_succeed(kv, endpoint, namespace, monkeypatch):
+    monkeypatch.setattr(_batch_pacing, "BACKOFF_SECONDS_MIN", 3600)
+    monkeypatch.setattr(_batch_pacing, "SPARE_FAILURES", 1)
+    topic = Topic(kv, "orders")
+    for numbers in (range(-20, 0), range(24), range(24, 48)):
+        await commit_prepared(kv, [await topic.prepare_publish(str(number), key=number) for number in numbers])
+    handled = []
+
+    async def store(numbers: list[int]) -> None:
+        if min(numbers) < 0:
+            raise ValueError
+        handled.extend(numbers)
+
+    async with service(endpoint, namespace, store, 1, batch=100, max_tries=1, keep=None):
+        await eventually(lambda: len(handled) == 48)
+
+
+async def test_handler_whose_batches_all_fail_is_a_problem_until_one_succeeds(kv, endpoint, namespace):
+    topic = Topic(kv, "orders")
+    await commit_prepared(kv, [await topic.prepare_publish(str(number), key=number) for number in range(24)])
+    handled = []
+    problems = []
+
+    async def store(numbers: list[int]) -> None:
+        problems.extend(causes(svc, "batches_failing"))
+        if not problems:
+            raise ConnectionError
+        handled.extend(numbers)
+
+    svc = service(endpoint, namespace, store, 1, batch=24, retry_delay=0.01, max_tries=None)
+    async with svc:
+        await eventually(lambda: len(handled) == 24)
+        assert not causes(svc, "batches_failing")
+
+
+async def test_long_batch_that_has_acknowledged_its_messages_names_none(kv, endpoint, namespace):
+    await fill(kv, 2, keys=1)
+    ways_out = []
+
+    async def store(deliveries: list[Delivery]) -> None:
+        for delivery in deliveries:
+            await delivery.ack()
+        [attempt] = deliveries[0]._shard._attempts
+        attempt.became_long(10, 60)
+        ways_out.append(attempt.way_out())
+
+    async with service(endpoint, namespace, store, 1, batch=10):
+        await eventually(lambda: ways_out)
+    assert ways_out == ["restart the process"]
 
 
 async def test_drain_that_stops_a_batch_counts_one_attempt_for_each_message(kv, endpoint, namespace):

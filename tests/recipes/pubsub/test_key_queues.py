@@ -24,6 +24,8 @@ def test_each_keys_messages_leave_in_order_and_in_one_call_at_a_time(seed):
             expected[new.id[:8]].append(new)
             queues.add([new])
         queues.release_due(now)
+        if queues.returned:
+            queues.free_returned(rng.randrange(1, 4))
         if held and rng.random() < 0.2:
             queues.end_hold(held.pop(rng.choice(list(held))))
         if rng.random() < 0.5 and (head := queues.take()):

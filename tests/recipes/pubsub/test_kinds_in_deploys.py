@@ -11,14 +11,15 @@ from pydantic import BaseModel
 from recipes import Service, Topic
 from recipes.errors import UnavailableError
 from recipes.primitives.partitioner.membership import Membership
-from recipes.service.topics import _group_kinds, _subscription_record
+from recipes.service.topics import _deferred_kinds, _group_kinds, _subscription_record
 from recipes.service.topics._group_kinds import GroupKinds
+from tests.recipes.pubsub.groups import causes
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
 
 BASE = "partitions/orders@billing/"
-RETRY_WARNING = "this member has no handler for kind='refunded'"
+WAIT_WARNING = "this member has no handler for kind='refunded'"
 
 
 class Old(BaseModel):
@@ -27,6 +28,10 @@ class Old(BaseModel):
 
 class New(BaseModel):
     kind: Literal["placed", "refunded"]
+
+
+class OnlyRefunds(BaseModel):
+    kind: Literal["refunded"]
 
 
 class Group:
@@ -70,6 +75,7 @@ class Group:
 async def group(kv, endpoint, namespace, monkeypatch):
     monkeypatch.setattr(_subscription_record, "START_SECONDS", SECONDS_MAX)
     monkeypatch.setattr(_group_kinds, "CACHE_SECONDS", 600)
+    monkeypatch.setattr(_deferred_kinds, "CHECK_SECONDS", 0.02)
     async with AsyncExitStack() as stack:
         yield Group(kv, endpoint, namespace, stack)
 
@@ -97,31 +103,58 @@ async def test_new_kind_keeps_its_place_in_its_keys_order_until_the_shard_moves(
     await group.start(New, match=match)
     await eventually(has_two_members)
     await group.publish("refunded", "placed")
-    await eventually(lambda: RETRY_WARNING in caplog.text or group.handled)
+    await eventually(lambda: WAIT_WARNING in caplog.text or group.handled)
     await old.stop()
     await group.expect("refunded", "placed")
-    assert caplog.text.count(RETRY_WARNING) == 1
+    assert caplog.text.count(WAIT_WARNING) == 1
     assert "does not record its kinds" not in caplog.text
 
 
-async def test_new_kind_is_dead_lettered_after_its_last_attempt_and_an_undeclared_kind_is_ignored(group):
-    old = await group.start_owner(max_tries=2)
+async def test_new_kind_uses_no_attempt_and_delays_no_other_key(group):
+    old = await group.start_owner(max_tries=1)
     await group.start(New)
-    await group.publish("audited", "refunded", "placed")
+    await group.publish("audited", "refunded")
+    await group.topic.publish({"kind": "placed"}, key=8)
     await group.expect("placed")
     await old.stop()
-    [letter] = await group.admin.dead_letters()
-    assert "no handler for kind='refunded', but member" in letter.error
-    await group.admin.retry()
     await group.expect("refunded")
+    assert not await group.admin.dead_letters()
 
 
-async def test_removed_kind_is_ignored_once_its_last_member_has_left(group, monkeypatch, caplog):
-    monkeypatch.setattr(_group_kinds, "CACHE_SECONDS", 0)
+@pytest.mark.parametrize(
+    "limit",
+    [
+        ("recipes.service.topics._deferred_kinds.WAIT_SECONDS_MAX", 0),
+        ("recipes.pubsub.consumer_group.backlog.LEFT_MAX", 4),
+    ],
+    ids=["time", "messages"],
+)
+async def test_shard_is_handed_to_a_member_that_handles_all_its_kinds(group, limit, monkeypatch):
+    monkeypatch.setattr(*limit)
+    await group.start_owner()
+    await group.start(New)
+    await group.publish("refunded", "placed")
+    await group.expect("refunded", "placed")
+
+
+async def test_releases_that_each_lack_a_kind_keep_their_shards_and_report_a_problem(group, kv, monkeypatch):
+    monkeypatch.setattr(_deferred_kinds, "WAIT_SECONDS_MAX", 0)
+    old = await group.start_owner()
+    assignment = await kv.get(BASE + "assignment")
+    await group.start(OnlyRefunds)
+    await group.publish("refunded", "placed")
+    await eventually(lambda: causes(old, "kind_unhandled"))
+    assert await kv.get(BASE + "assignment") == assignment
+    await group.start(New)
+    await group.expect("refunded", "placed")
+    await eventually(lambda: not causes(old, "kind_unhandled"))
+
+
+async def test_removed_kind_is_ignored_once_its_last_member_has_left(group, caplog):
     await group.start_owner()
     leaving = await group.start(New)
     await group.publish("refunded", "placed")
-    await eventually(lambda: RETRY_WARNING in caplog.text or group.handled)
+    await eventually(lambda: WAIT_WARNING in caplog.text or group.handled)
     await leaving.drain()  # its lease stays alive
     await group.expect("placed")
     assert "the last member with a handler for kind='refunded' has left" in caplog.text
@@ -153,7 +186,7 @@ async def test_backlog_of_ignored_messages_needs_one_read(group, reads):
     assert len(reads) == 2  # including that of the start
 
 
-async def test_failed_read_neither_acknowledges_a_message_nor_uses_an_attempt(group, monkeypatch):
+async def test_failed_read_neither_acknowledges_a_message_nor_uses_an_attempt(group, monkeypatch, caplog):
     read = GroupKinds._read
 
     async def fail_once(self):
@@ -164,17 +197,14 @@ async def test_failed_read_neither_acknowledges_a_message_nor_uses_an_attempt(gr
     await group.start(New)
     monkeypatch.setattr(GroupKinds, "_read", fail_once)
     await group.publish("refunded", "placed")
-    await group.expect("placed")
+    await eventually(lambda: WAIT_WARNING in caplog.text or group.handled)
     await old.stop()
-    [letter] = await group.admin.dead_letters()
-    assert "no handler for kind='refunded'" in letter.error
+    await group.expect("refunded", "placed")
 
 
-async def test_invalid_record_counts_as_every_kind(group, kv):
-    old = await group.start_owner(max_tries=1)
+async def test_invalid_record_counts_as_every_kind(group, kv, caplog):
+    await group.start_owner()
     await kv.put(BASE + "metadata/other", "[]")
     await group.publish("refunded", "placed")
-    await group.expect("placed")
-    await old.stop()
-    [letter] = await group.admin.dead_letters()
-    assert "but member other has" in letter.error
+    await eventually(lambda: WAIT_WARNING in caplog.text or group.handled)
+    assert "but member other has" in caplog.text

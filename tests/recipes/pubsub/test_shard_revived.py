@@ -153,3 +153,16 @@ async def test_failed_read_is_not_repeated_without_a_backoff(owner, monkeypatch,
     await owner.start()
     await run_ready_callbacks()
     assert len(owner.network.requests("range")) == 1
+
+
+async def test_skip_dead_letters_both_copies_of_a_replayed_message(kv, owner, caplog):
+    [replayed] = await put_messages(kv, 0)
+    await put_revived(kv, replayed)
+    await owner.start()
+    await eventually(lambda: owner.shard._backlog._revived and owner.shard._backlog._buffer.revisions)
+    await owner.skip(replayed)
+    await owner.idle()
+    assert [letter.message for letter in await owner.letters()] == [replayed]
+    assert (await owner.record()).has_handled(replayed.offset)
+    assert await count_keys(kv, REVIVED) == 0
+    assert "WARNING" not in logged_levels(caplog)

@@ -15,7 +15,7 @@ from tests.campaigns.engine_model.config import Abort, Set, Stage
 from tests.campaigns.engine_model.config import Release as ConfigRelease
 from tests.campaigns.engine_model.examples import EXAMPLES
 from tests.campaigns.engine_model.permissions import Revoke
-from tests.campaigns.engine_model.pubsub.script import POISON, Downtime, Limits, Publish, Release
+from tests.campaigns.engine_model.pubsub.script import POISON, Burst, Downtime, Limits, Publish, Release
 from tests.campaigns.engine_model.script import ClockStep, Deploy, Kill, Outage, Script, shrink
 from tests.campaigns.engine_model.tasks.script import Lane, Send, TaskScript, generate
 
@@ -105,6 +105,15 @@ PUBSUB_REGRESSIONS = {
     ),
     "a message of a batch keeps killing its process": Script(
         0, Release(shards=1, batch=50), (Publish(0, count=16, is_batch=True, failing=5, crashes=POISON),)
+    ),
+    "bad messages are spread over all shards": Script(
+        0, Release(shards=8, retry_delay=1, max_tries=1, batch=500), (Burst(0, "fails", 120, 200, is_spread=True),)
+    ),
+    "a canary adds a frequent kind": Script(
+        0,
+        Release(matches_kinds=True),
+        (Deploy(0, Release(matches_kinds=True, adds_kind=True), first=1, every=25), Burst(3, "new kind", 300, 40)),
+        workers=2,
     ),
     "a deploy adds a kind": Script(
         0,

@@ -147,7 +147,7 @@ def _burst_script(seed: int) -> Script:
     if trouble == "new kind":
         release = replace(release, shards=2, matches_kinds=True, max_tries=pick([MAX_TRIES, None]))
         canary = Deploy(0, replace(release, adds_kind=True), first=1, every=2 * ISOLATION_SECONDS)
-        return Script(seed, release, (canary, Burst(3, trouble, pick([300, 300, 2200]), 40, is_spread)), workers=2)
+        return Script(seed, release, (canary, Burst(3, trouble, pick([300] * 5 + [2200]), 40, is_spread)), workers=2)
     burst = Burst(0, trouble, pick([1, 3, 20]), 40, is_spread)
     return Script(seed, replace(release, max_tries=None), (burst,), workers=pick([1, 2]), blocking=rng.random() < 0.2)
 

@@ -1,0 +1,113 @@
+"""Watches over the messages that a member has deferred, because only another member has a handler for their kind.
+
+They stay pending in their shard's record, and each delays only its own key. That ends in one of three ways:
+
+- a rebalance moves the shard, as in an ordinary rolling deploy;
+- the last member with the kind leaves, so the messages are delivered again, and ignored;
+- they have waited for long, or fill half of the record, so the owner hands the shard to a member that handles them.
+
+That member must also handle all of the owner's kinds, so a shard cannot bounce between two releases. If there is no
+such member, that is a problem.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+
+from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import for_recipe, get_logger
+from recipes._core.problems import ProblemReporter
+from recipes.client.client import Client
+from recipes.client.lease_clock import now
+from recipes.client.retry import Retry
+from recipes.errors import ClientError
+from recipes.pubsub.consumer_group._delivery import Delivery, defer_delivery
+from recipes.pubsub.consumer_group.service_subscriber import ServiceSubscriber
+from recipes.pubsub.consumer_group.shard import Shard
+from recipes.pubsub.subscriber import Message
+from recipes.service.topics._group_kinds import GroupKinds, Kinds
+
+logger = for_recipe(get_logger("recipes.service.topics.subscription"), "pubsub")
+
+CHECK_SECONDS = 0.5
+"""How often a member with deferred messages reads the kinds of the others."""
+
+WAIT_SECONDS_MAX = 60.0
+"""How long a shard's messages wait for a deploy to move it."""
+
+
+@dataclass(slots=True)
+class _Waiting:
+    """Since when a shard has had deferred messages, and one example of each of their kinds."""
+
+    since: float
+    examples: dict[str, Message] = field(default_factory=dict)
+
+
+class DeferredKinds:
+    """The deferred messages of one member. It makes no request while there are none."""
+
+    def __init__(self, client: Client, subscriber: ServiceSubscriber, own: Kinds, group: GroupKinds) -> None:
+        self._subscriber = subscriber
+        self._own = own
+        self._group = group
+        self._problem = ProblemReporter(client, logger, "kind_unhandled", group.subject)
+        self._shards: dict[Shard, _Waiting] = {}
+        self._task: asyncio.Task[None] | None = None
+
+    def add(self, delivery: Delivery, kind: str) -> None:
+        """Defer a message. ``kind`` is what the log calls its kind."""
+        shard = defer_delivery(delivery)
+        self._shards.setdefault(shard, _Waiting(now())).examples[kind] = delivery.message
+        if self._task is None or self._task.done():
+            self._task = start_detached(self._watch(), name=f"recipes-kinds {self._group.subject}")
+
+    async def close(self) -> None:
+        """Leave the messages to the next owners of their shards."""
+        self._problem.discard()
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait({self._task})
+
+    async def _watch(self) -> None:
+        retry = Retry(logger, self._group.subject)
+        while self._shards:
+            await asyncio.sleep(CHECK_SECONDS)
+            try:
+                await self._group.refresh()
+                await self._check()
+            except ClientError as error:
+                await retry.backoff(error)
+            else:
+                retry.reset()
+
+    async def _check(self) -> None:
+        stranded: set[str] = set()
+        for shard, waiting in list(self._shards.items()):
+            messages = list(waiting.examples.values())
+            if not shard.has_deferred or not all(map(self._group.member_for, messages)):
+                del self._shards[shard]
+                shard.free_deferred()
+            elif shard.is_half_full or now() - waiting.since >= WAIT_SECONDS_MAX:
+                if successors := self._group.successors(self._own, messages):
+                    await self._hand_over(shard, successors)
+                else:
+                    stranded.update(waiting.examples)
+        if stranded:
+            self._problem.report(
+                f"messages with {min(stranded)} and the later ones of their keys are waiting, because this member has "
+                "no handler for them, and no other member handles all kinds of their shard",
+                "finish the deploy, or deploy a release that has the handlers of both",
+            )
+        else:
+            self._problem.clear()
+
+    async def _hand_over(self, shard: Shard, successors: list[str]) -> None:
+        if (member := await self._subscriber.hand_over(shard, successors)) is not None:
+            logger.info(
+                "%s: handed shard %d to member %s, which handles all its kinds",
+                self._group.subject,
+                shard.partition.number,
+                member,
+            )
