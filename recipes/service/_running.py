@@ -2,6 +2,7 @@
 
 import traceback
 
+from recipes.service._certificate_monitor import CertificateMonitor
 from recipes.service._loop_watchdog import LoopWatchdog
 from recipes.service.handler_loops import HandlerLoops
 from recipes.service.problem_record import ProblemRecord
@@ -11,6 +12,7 @@ from recipes.service.topics.broadcast import BroadcastLoops
 
 __all__ = [
     "BroadcastLoops",
+    "CertificateMonitor",
     "HandlerLoops",
     "LoopWatchdog",
     "ProblemRecord",

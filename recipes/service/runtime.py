@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from recipes.config.hot_config import HotConfig
     from recipes.config.reader_record import ReaderRecord
     from recipes.service import _running as running
-    from recipes.service._running import BroadcastLoops, HandlerLoops, LoopWatchdog, ProblemRecord
+    from recipes.service._running import BroadcastLoops, CertificateMonitor, HandlerLoops, LoopWatchdog, ProblemRecord
     from recipes.service.registration import Announcer, Cause
     from recipes.service.tasks.deferral import Deferral
     from recipes.service.topics.broadcast import Broadcast
@@ -96,6 +96,7 @@ class _Run:
     supervisor: Supervisor | None = None
     problem_record: ProblemRecord | None = None
     watchdog: LoopWatchdog | None = None
+    certificate_monitor: CertificateMonitor | None = None
     leaderships: dict[str, Leadership] = field(default_factory=dict)
     reader_records: list[ReaderRecord] = field(default_factory=list)
     starting: asyncio.Lock = field(default_factory=asyncio.Lock)  # a stop waits for it
@@ -321,6 +322,7 @@ class Runtime:
         coordinator.join(self)
         async with run.starting:
             try:
+                run.certificate_monitor = running.CertificateMonitor(self.client)
                 await self._open(run)
                 self.connection.attach()
                 run.resources = EnteredResources(self.name, self.app_resources, run.hurried)
@@ -500,6 +502,8 @@ class Runtime:
                     async with AsyncExitStack() as steps:
                         if run.watchdog is not None:
                             steps.callback(run.watchdog.close)
+                        if run.certificate_monitor is not None:
+                            steps.callback(run.certificate_monitor.close)
                         if run.problem_record is not None:
                             steps.push_async_callback(run.problem_record.close)
                         if run.resources is not None:

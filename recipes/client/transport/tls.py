@@ -11,6 +11,7 @@ from typing import Any, Self
 
 from kvserver.security.handshake_errors import describe_handshake_error, is_unknown_ca
 from recipes._base.loggers import get_logger
+from recipes.client.transport._client_certificate import ClientCertificate, read_certificate
 
 logger = get_logger("recipes.client.tls")
 
@@ -76,7 +77,7 @@ def reloading_context(tls: Tls, *, verify: bool = True) -> ssl.SSLContext:
             context.verify_mode = ssl.CERT_NONE
         return context
 
-    return ReloadingContext(load, (ca, cert, key))
+    return ReloadingContext(load, (ca, cert, key), cert=cert and os.fspath(cert))
 
 
 class ReloadingContext(ssl.SSLContext):
@@ -88,20 +89,29 @@ class ReloadingContext(ssl.SSLContext):
     Args:
         load: Builds a context from the files. An exception on the first load propagates.
         paths: The files; empty entries are skipped.
+        cert: The file of a client certificate whose expiry a connection should warn about.
     """
 
     # A plain attribute: the inherited setter recurses forever if gevent patches ssl after this module is imported.
     verify_mode = ssl.CERT_REQUIRED
 
-    def __new__(cls, *_: object) -> Self:
+    def __new__(cls, *_: object, **__: object) -> Self:
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
 
-    def __init__(self, load: Callable[[], ssl.SSLContext], paths: Iterable[str | PathLike[str] | None]) -> None:
+    def __init__(
+        self,
+        load: Callable[[], ssl.SSLContext],
+        paths: Iterable[str | PathLike[str] | None],
+        *,
+        cert: str | None = None,
+    ) -> None:
         self._load = load
+        self._cert = cert
         named = [path for path in paths if path]
         self._paths = named if all(map(os.path.isfile, named)) else []  # a pipe can be read only once
         self._protocols: list[str] = []
         self._loaded = self._stamps(), load()  # one attribute, since several threads connect
+        self._certificate = read_certificate(cert) if cert else None
         self.check_hostname = self._loaded[1].check_hostname  # for libraries that inspect it
         self.verify_mode = self._loaded[1].verify_mode
 
@@ -114,6 +124,7 @@ class ReloadingContext(ssl.SSLContext):
         if stamps != loaded:
             try:
                 renewed = self._load()
+                self._certificate = read_certificate(self._cert) if self._cert else None
             except (OSError, ValueError) as error:
                 logger.warning("could not load the changed TLS files, so the previous ones stay in use: %s", error)
             else:
@@ -123,15 +134,26 @@ class ReloadingContext(ssl.SSLContext):
             self._loaded = stamps, context
         return context
 
+    def certificate(self) -> ClientCertificate | None:
+        """Return the client certificate that the next connection will present, if it is known."""
+        self._current()
+        return self._certificate
+
+    def _for_connection(self) -> ssl.SSLContext:
+        context = self._current()
+        if (certificate := self._certificate) is not None:
+            certificate.warn_if_due()
+        return context
+
     def set_alpn_protocols(self, alpn_protocols: Iterable[str]) -> None:
         self._protocols = list(alpn_protocols)
         self._loaded[1].set_alpn_protocols(self._protocols)
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
-        return self._current().wrap_socket(*args, **kwargs)
+        return self._for_connection().wrap_socket(*args, **kwargs)
 
     def wrap_bio(self, *args: Any, **kwargs: Any) -> ssl.SSLObject:
-        return self._current().wrap_bio(*args, **kwargs)
+        return self._for_connection().wrap_bio(*args, **kwargs)
 
 
 def _stamp(path: str | PathLike[str]) -> tuple[int, int, int] | None:
