@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import queue
 import sys
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from urllib.parse import urlsplit
@@ -48,6 +50,7 @@ class Adapter(HTTPAdapter):
 
     def __init__(self, client: AnyClient, *, services: Iterable[Listed] = (), pool_maxsize: int = 10) -> None:
         self._resolver = Resolver(client, services, blocking=True)
+        self._known: dict[str, Sequence[Instance]] = {}  # by service, its instances at the last call
         self._init_pools = partial(self.init_poolmanager, POOLS_MAX, pool_maxsize)
         super().__init__(POOLS_MAX, pool_maxsize)
         register_after_fork(self)
@@ -77,6 +80,7 @@ class Adapter(HTTPAdapter):
                 if upstream is not None and is_direct and is_unknown_host(error):
                     raise requests.ConnectionError(upstream.unknown_host_message(), request=request) from error
                 raise
+        self._close_departed(upstream)
         call = _RequestsCall(upstream, request, has_own_retries=self.max_retries.total != 0)
         while True:
             with call as instance:
@@ -90,6 +94,32 @@ class Adapter(HTTPAdapter):
                     _ = response.content  # read within the attempt, so that a truncated body can be retried
                 return response
 
+    def _close_departed(self, upstream: Upstream) -> None:
+        """Drop the pools of a service's former instances. urllib3 would keep their sockets until it evicts them."""
+        if upstream.error is not None:
+            return
+        service = upstream.view.service
+        instances = upstream.view.instances
+        if instances is self._known.get(service):
+            return
+        self._known[service] = instances
+        addresses = {instance.address for instance in instances}
+        pools = self.poolmanager.pools
+        for key in pools.keys():  # noqa: SIM118 - the container cannot be iterated
+            pool = pools.get(key)
+            called: Instance | None = getattr(pool, "called_instance", None)
+            if called is not None and called.service == service and called.address not in addresses:
+                _close_idle_connections(pool)
+                with suppress(KeyError):  # another thread was faster
+                    del pools[key]
+
+    def get_connection_with_tls_context(self, request: Any, verify: Any, proxies: Any = None, cert: Any = None) -> Any:
+        """Note which instance a pool belongs to."""
+        pool: Any = super().get_connection_with_tls_context(request, verify, proxies, cert)
+        if hasattr(request, "instance"):
+            pool.called_instance = request.instance
+        return pool
+
     def build_connection_pool_key_attributes(self, request: Any, verify: Any, cert: Any = None) -> Any:
         """Verify an instance's certificate against the service's name."""
         host, pool = super().build_connection_pool_key_attributes(request, verify, cert)
@@ -101,6 +131,17 @@ class Adapter(HTTPAdapter):
         """Close the connections and views. They are opened again if it is used afterwards."""
         super().close()
         self._resolver.close_blocking()
+
+
+def _close_idle_connections(pool: Any) -> None:
+    """Close the connections that wait in a pool. urllib3 closes the others when their responses are released.
+
+    ``pool.close()`` would fail a request that another thread is about to send, or that urllib3 retries.
+    """
+    with suppress(queue.Empty):
+        while (idle := pool.pool) is not None:
+            if (connection := idle.get(block=False)) is not None:
+                connection.close()
 
 
 class _RequestsCall(HttpCall):
@@ -137,6 +178,7 @@ class _RequestsCall(HttpCall):
         routed: Any = self._request.copy()
         routed.url = url._replace(scheme=target.scheme, netloc=join_host_port(target.host, target.port)).geturl()
         routed.service = url.hostname
+        routed.instance = instance
         routed.headers.setdefault("Host", url.netloc.rpartition("@")[2])
         routed.headers.pop(PROXY_CREDENTIALS_HEADER, None)  # requests adds it when it follows a redirect
         inject_context(routed.headers)

@@ -113,3 +113,31 @@ def test_requests_adapter_fails_over_a_post_on_connection_refused_without_readin
 ) -> None:
     monkeypatch.setattr("recipes.integrations.requests.raised_in", lambda *_: False)
     assert session_for(f"127.0.0.1:{refusing_port()}", backend().address).post(URL).ok
+
+
+@pytest.mark.parametrize("status", ["departed", "draining"])
+def test_requests_adapter_closes_only_the_idle_sockets_of_departed_instances(
+    cluster: sync.Client, backend: Start, status: str
+) -> None:
+    old, new = backend(), backend()
+    register(cluster, old.address)
+    with sync.Registry(cluster).discover("payments") as view, requests.Session() as session:
+        session.mount("http://", Adapter(cluster, services=[view]))
+        in_flight, finished = (session.get(URL, stream=True) for _ in range(2))
+        busy, idle = (response.raw.connection.sock for response in (in_flight, finished))
+        assert finished.text == old.address
+        cluster.put("services/payments/0", {"address": old.address, "status": "draining"})
+        if status == "departed":
+            cluster.delete("services/payments/0")
+        cluster.put("services/payments/1", {"address": new.address})
+        until(lambda: [instance.address for instance in view.available] == [new.address])
+        assert session.get(URL).text == new.address
+        assert (idle.fileno() < 0) == (status == "departed")
+        assert in_flight.text == old.address
+        del in_flight, finished
+        gc.collect()
+        assert (busy.fileno() < 0) == (status == "departed")
+        cluster.put("services/payments/2", {"address": old.address, "status": "down"})
+        until(lambda: any(instance.id == "2" for instance in view.instances))
+        session.get(URL)
+        assert len(set(new.peers)) == 1
