@@ -114,12 +114,25 @@ class AttemptTrace:
         fields: The ``extra`` of its log records: ``attempt``, and ``queue`` with ``job_id``, or ``topic`` with
             ``group`` and ``message_id``, or ``cron_job``. Without any, nothing is recorded.
         message: The source of the parent span's context.
+        metric_topic: Replaces the topic in the labels of metrics, where a handler has an unbounded number of topics.
     """
 
-    __slots__ = ("_began", "_context", "_depth", "_error", "_message", "_span", "_task", "_tokens", "fields")
+    __slots__ = (
+        "_began",
+        "_context",
+        "_depth",
+        "_error",
+        "_message",
+        "_metric_topic",
+        "_span",
+        "_task",
+        "_tokens",
+        "fields",
+    )
 
-    def __init__(self, fields: dict[str, Any], message: HasHeaders | None = None) -> None:
+    def __init__(self, fields: dict[str, Any], message: HasHeaders | None = None, *, metric_topic: str = "") -> None:
         self.fields = fields
+        self._metric_topic = metric_topic
         self._message = message
         self._depth = 0
         self._error: BaseException | str | None = None
@@ -197,6 +210,8 @@ class AttemptTrace:
         self._error = None
         if (metrics := instruments()) is not None:
             labels = self._labels()
+            if self._metric_topic:
+                labels["messaging.destination.name"] = self._metric_topic
             if self.fields["attempt"] > 1:
                 metrics.handler_retries.add(1, labels)
             duration = metrics.cron_duration if self._message is None else metrics.process_duration

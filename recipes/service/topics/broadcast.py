@@ -191,7 +191,8 @@ class Broadcast:
         """Call the handler once. A retry would hold up the messages behind it, so a failure counts as a gap."""
         fields = {"topic": message.topic, "group": "", "message_id": message.id, "attempt": 1}
         what = f"broadcast {message.id} of topic {message.topic!r}"
-        if await _Call(self._handle, message, AttemptTrace(fields, message), what).run(self._handler_monitor):
+        trace = AttemptTrace(fields, message, metric_topic=f"{self.keys.name}*" if self._is_prefix else "")
+        if await _Call(self._handle, message, trace, what).run(self._handler_monitor):
             return
         self.failures += 1
         await self._call_on_gap(Resync(after=self.position or 0, trimmed=message.offset))

@@ -561,3 +561,25 @@ async def test_message_of_an_undeclared_kind_is_counted(scrape, kv_service) -> N
         await harness.arun_until_idle()
     [(labels, count)] = scrape()["recipes_messages_ignored_total"]
     assert (labels["messaging_consumer_group_name"], count) == ("billing", 2)
+
+
+@pytest.mark.asyncio
+async def test_prefix_subscription_has_one_metric_label_but_full_topics_in_spans(spans, scrape, kv_service) -> None:
+    svc = recipes.Service("chat")
+
+    @svc.subscribe("room.", prefix=True, broadcast=True)
+    async def relay(text: str) -> None:
+        pass
+
+    @svc.subscribe("news", broadcast=True)
+    async def announce(text: str) -> None:
+        pass
+
+    harness = kv_service(svc)
+    async with svc:
+        for topic in ("room.1", "room.2", "news"):
+            await svc.publish(topic, "hello")
+        await harness.arun_until_idle()
+    samples = scrape()["messaging_process_duration_seconds_count"]
+    assert {labels["messaging_destination_name"]: count for labels, count in samples} == {"room.*": 2, "news": 1}
+    assert spans.one("process room.2").attributes["messaging.destination.name"] == "room.2"
