@@ -103,6 +103,11 @@ class Charge:
         self._budget.forget(self)
         self.resize(0)
 
+    def close(self) -> None:
+        """Release the charge permanently. A holder that keeps its charge must call this, or they form a cycle."""
+        self.release()
+        self.evict = None
+
 
 class ResponseBudget:
     """The total of all charges, and the queue of responses that wait for room.

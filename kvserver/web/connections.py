@@ -208,6 +208,7 @@ class HttpConnections:
             log.exception("the HTTP connection of %s failed", peer)
         finally:
             stream.close()
+            stream.exchange = None  # it refers to the stream, and cycles are rarely collected
             self._served.discard(served)
 
     def _sweep(self) -> None:

@@ -125,7 +125,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
 
     def _write_rest(self, charge: Charge, pieces: deque[bytes], unsent_bytes: int) -> None:
         if not pieces or self._connection.stream.closed():
-            charge.release()
+            charge.close()
             self._connection.finish()
             return
         charge.resize(unsent_bytes)
@@ -135,7 +135,7 @@ class TornadoExchange(StreamingExchange, HTTPMessageDelegate):
     def on_closed(self) -> None:
         """Handle a client disconnect."""
         if self._charge is not None:
-            self._charge.release()
+            self._charge.close()
         super().on_closed()
 
     def abort(self) -> None:

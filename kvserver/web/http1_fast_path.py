@@ -143,6 +143,7 @@ class FastPathConnection(Exchange):
         self._responded = True
         self._pause_reading()
         self._stop_writing()
+        self._charge.close()
         self.sock.close()
         if self.call is not None:
             self.call.closed()
@@ -216,6 +217,7 @@ class FastPathConnection(Exchange):
         self._open = False
         self._responded = True
         self._pause_reading()
+        self._charge.close()
         self._hand_over(self, data)
 
     # -- writing ------------------------------------------------------------------------------------------------------

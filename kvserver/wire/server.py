@@ -402,7 +402,7 @@ class _Protocol(ServerConnection, asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
-        self._socket_charge.release()
+        self._socket_charge.close()
         if self._close_timer is not None:
             self._close_timer.cancel()
         self.connection_failed(str(error) if error else "connection closed")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import os
 import socket
@@ -21,13 +22,16 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from kvserver import limits
 from kvserver.config import Config, address_of
 from kvserver.proto.rpc_pb2 import PutRequest, PutResponse, RangeResponse
+from kvserver.response_budget import Charge
 from kvserver.security import credentials
 from kvserver.security.cert_directory import CertDirectory
+from kvserver.security.tls_connection import TlsConnection
+from kvserver.web.http1 import TornadoExchange
 from kvserver.wire.client import GrpcConnection, GrpcError
 from recipes.client.transport.tls import offer_http2
 from tests.support.certificates import Pair, TestAuthority, bare_certificate
 from tests.support.processes import free_port
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, eventually
 from tests.web.support import Raw, Served, serving
 
 pytestmark = pytest.mark.slow
@@ -505,3 +509,30 @@ async def test_tls_listener_logs_no_warning_for_a_connection_that_closes_without
 def test_https_listen_url_requires_a_certificate() -> None:
     with pytest.raises(Exception, match=r"https://127.0.0.1:0 uses TLS, so it needs --cert-file"):
         Config(listen_client_urls=(HTTPS,))
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("protocol", ["keep-alive", "close", "grpc"])
+async def test_closed_connection_is_freed_without_the_cycle_collector(authority: TestAuthority, protocol: str) -> None:
+    def count() -> int:
+        return sum(type(one) in (TlsConnection, Charge, TornadoExchange) for one in gc.get_objects())
+
+    async def connect_once() -> None:
+        if protocol == "grpc":
+            await put_by_grpc(served, authority.context())
+        else:
+            client = await served.connect(authority.context())
+            client.writer.write(f"GET /health HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: {protocol}\r\n\r\n".encode())
+            assert b"200" in await client.reader.readline()
+            await client.close()
+
+    async with secure(authority) as served:
+        gc.collect()
+        gc.disable()
+        try:
+            before = count()
+            for _ in range(5):
+                await connect_once()
+            await eventually(lambda: count() <= before + 1)  # the gRPC server remembers its last connection
+        finally:
+            gc.enable()
