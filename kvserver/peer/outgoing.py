@@ -200,12 +200,16 @@ class Outgoing:
         """Switch to new peer URLs. The current connection is kept until one of them responds."""
         self._former = tuple({*self._former, self.url} - set(urls))
         self.urls = urls
+        self._restart_move()
+        self.redial_now()
+
+    def _restart_move(self) -> None:
+        """Keep dialling the peer's configured URLs if it is connected at another one."""
         if self._moving is not None:
             self._moving.cancel()
             self._moving = None
-        if self.is_up and self.url not in urls:
-            self._moving = asyncio.get_running_loop().create_task(self._move(urls))
-        self.redial_now()
+        if self.is_up and self.url not in self.urls:
+            self._moving = asyncio.get_running_loop().create_task(self._move(self.urls))
 
     def try_also(self, urls: tuple[str, ...]) -> None:
         """Also dial the URLs that the peer advertises, while its configured URLs do not respond."""
@@ -276,6 +280,7 @@ class Outgoing:
                 self.url = url
                 if url in self.urls:
                     self._former = ()
+                self._restart_move()
                 self._log_change(f"is connected at {url}", logging.INFO)
                 began = self._clock.monotonic()
                 reason = await lost

@@ -135,6 +135,27 @@ async def test_peer_connection_moves_to_a_new_url_once_it_is_reachable(caplog: p
             await eventually(lambda: not forwarding)
 
 
+async def test_peer_that_was_down_during_the_update_is_moved_to_its_new_url(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    async with cluster() as (one, two):
+        await two.network.stop()
+        await eventually(lambda: not is_up(one, two))
+        port = free_port()
+        one.network.set_peers({2: (url_of(port),)})
+        again = Member(2, url=two.url)
+        again.start(one)
+        try:
+            await connected(one, again)
+            forwarding: set[asyncio.StreamWriter] = set()
+            async with await asyncio.start_server(forwarding_to(again.url, forwarding), "127.0.0.1", port):
+                await eventually(lambda: f"is connected at {url_of(port)}" in caplog.text)
+                await eventually(lambda: one.network._outgoing[2]._urgent is not None)
+                await one.network.stop()
+                await eventually(lambda: not forwarding)
+        finally:
+            await again.network.stop()
+
+
 def forwarding_to(
     url: str, callers: set[asyncio.StreamWriter]
 ) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]:
