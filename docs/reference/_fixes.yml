@@ -224,6 +224,7 @@
     - messages:
         - the peer reports that our certificate has expired
         - "a certificate …: replace the file"
+        - "renew it with '…' or with your own CA"
         - the CA certificate has expired (…)
         - "Warning: a certificate in --… of … …"
         - "Warning: a certificate in --cert=… …"
@@ -1481,6 +1482,7 @@
         Until then the lease's locks stay held.
     - messages:
         - checksums are computed in pure Python
+        - protobuf runs in pure Python
       fix: |
         Data is safe. On Windows on ARM use an x86-64 Python; replace Alpine with a Debian image.
 
@@ -1510,8 +1512,8 @@
       fix: |
         After an I/O error ("the disk failed") the member exits, and no acknowledged write is lost. So it does after "No
         space left on device" in space that it had allocated, as on ZFS or Btrfs: free space, then restart it. If the
-        disk is broken, [replace the member](../how-to/cluster-membership.md#replace-a-member). If the reason is not the
-        disk, [report it](#internal-errors).
+        disk is broken, [replace the member](../how-to/cluster-membership.md#replace-a-member). After "access to the log
+        was denied", give its files back to the member's user. If the reason is another, [report it](#internal-errors).
     - messages:
         - could not save the snapshot at index …
         - "kvserver: snapshot failed: …"

@@ -697,6 +697,11 @@ class Wal:
         path = segment_path(self.directory, self._sequence)
         if error.errno in _NO_SPACE:
             advice = "no space left: free some disk space, then restart the node; no acknowledged write is lost"
+        elif isinstance(error, PermissionError):
+            advice = (
+                f"make {self.directory} and its files writable for the user that runs the node, then restart the "
+                "node; no acknowledged write is lost"
+            )
         else:
             advice = "no further writes will be acknowledged. Check the device, then restart the node"
         self._failure = StorageFailedError(f"{path}: cannot write the write-ahead log: {error}; {advice}")

@@ -65,6 +65,7 @@ def system_rng() -> Rng:
 def platform_notices() -> list[str]:
     """Return warnings for the operator about this platform and installation."""
     import google_crc32c
+    from google.protobuf.internal import api_implementation
 
     found = []
     if sys.platform == "win32":
@@ -73,6 +74,11 @@ def platform_notices() -> list[str]:
         found.append(
             "checksums are computed in pure Python, which slows every write and start: google-crc32c is installed "
             "without its C extension; use a Python and a system for which it has a wheel"
+        )
+    if api_implementation.Type() == "python":
+        found.append(
+            "protobuf runs in pure Python, which slows every request: use a Python and a system for which it has a "
+            "binary wheel, and unset PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION"
         )
     return found
 

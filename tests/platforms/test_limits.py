@@ -10,6 +10,7 @@ from pathlib import Path
 
 import google_crc32c
 import pytest
+from google.protobuf.internal import api_implementation
 
 from kvserver import limits
 from kvserver.config import Config
@@ -31,6 +32,12 @@ def test_startup_warns_about_slow_checksums_only_when_crc32c_is_pure_python(
 ) -> None:
     monkeypatch.setattr(google_crc32c, "implementation", implementation)
     assert any("checksums" in notice for notice in platform_notices()) == (implementation == "python")
+
+
+@pytest.mark.parametrize("implementation", ["upb", "python"])
+def test_startup_warns_only_about_pure_python_protobuf(monkeypatch: pytest.MonkeyPatch, implementation: str) -> None:
+    monkeypatch.setattr(api_implementation, "Type", lambda: implementation)
+    assert any("protobuf" in notice for notice in platform_notices()) == (implementation == "python")
 
 
 @only_on_windows

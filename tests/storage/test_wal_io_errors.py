@@ -121,3 +121,14 @@ def test_wal_never_retries_a_failed_sync() -> None:
     assert len(fs.journal) == operations
     fs.power_loss(Loss.ALL, Random(0))
     assert read(fs) == [(1, b"acknowledged")]
+
+
+@pytest.mark.parametrize("code", [errno.EACCES, errno.EPERM])
+def test_wal_permission_error_does_not_blame_the_device(code: int) -> None:
+    fs = SimFileSystem()
+    wal = create(fs)
+    fs.inject(Fault(nth=1, error=code))
+    with pytest.raises(StorageFailedError, match=f"make {DIRECTORY} and its files writable") as failure:
+        write(wal, (1, b"denied"))
+    assert "device" not in str(failure.value)
+    assert isinstance(failure.value.__cause__, PermissionError)

@@ -599,7 +599,7 @@ class Driver:
             self.fence(f"the data directory was rolled back or is an old copy: {error}")
             return
         if isinstance(error, StorageFailedError):
-            what = "the disk failed"
+            what = "access to the log was denied" if isinstance(error.__cause__, PermissionError) else "the disk failed"
             log.critical("%s, stopping the member: %s", what, error)
         else:
             what = "applying the log failed"
