@@ -8,7 +8,7 @@ INSTALL := $(BIN)/python .ci/install.py
 
 EVERYDAY := demo test test-quick test-slow lint docs pages proxies venv
 OCCASIONAL := campaign bench coverage constraints pyright proto test-release test-search test-minimum test-newest test-windows
-CAMPAIGNS := trust chaos network model mutation sim fuzz embedded robustness storage-soak calls frameworks outbox wagtail pythons guides kubernetes stateful-set compose
+CAMPAIGNS := trust chaos network model mutation sim fuzz embedded robustness storage-soak ageing calls frameworks outbox wagtail pythons guides kubernetes stateful-set compose
 BENCHMARKS = $(shell sed -n 's/^bench-\([a-z-]*\):.*/\1/p' Makefile)
 
 # Selects a campaign or benchmark. Only the command line counts: some systems export the host's name as NAME.
@@ -141,6 +141,9 @@ FUZZ_SECONDS ?= 120
 test-fuzz: $(VENV)/.dev ## the server's parsers under atheris, for 10 minutes (FUZZ_SECONDS=30 ONLY=http2 SEED=7)
 	$(INSTALL) -e '.[fuzz]'
 	$(BIN)/python -m tests.campaigns.fuzz $(ONLY) --seconds $(FUZZ_SECONDS) $(if $(SEED),--seed $(SEED))
+
+test-ageing: $(VENV)/.dev ## services and members outlive 1,000 instances and 10,000 names, and nothing may grow
+	$(BIN)/python -m tests.campaigns.ageing $(if $(SEED),--seed $(SEED))
 
 test-calls: $(VENV)/.dev ## each client library calls instances that are restarted and killed; takes 5 minutes
 	$(BIN)/python -m tests.campaigns.calls
@@ -315,4 +318,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-mutation test-storage-soak test-embedded test-calls test-frameworks test-outbox test-wagtail test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-cluster bench-coordination bench-peers bench-outbox bench-recipes bench-server-cpu bench-round-trips bench-fleet bench-embedded bench-imports bench-diagnosis bench-schedules bench-tasks bench-releases bench-reads bench-calls bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-mutation test-storage-soak test-ageing test-embedded test-calls test-frameworks test-outbox test-wagtail test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-cluster bench-coordination bench-peers bench-outbox bench-recipes bench-server-cpu bench-round-trips bench-fleet bench-embedded bench-imports bench-diagnosis bench-schedules bench-tasks bench-releases bench-reads bench-calls bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces

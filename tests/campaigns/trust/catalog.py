@@ -162,6 +162,12 @@ CAMPAIGNS = [
         Lane.BUSY,
     ),
     Campaign(
+        "ageing",
+        "[Nothing grows with instances and names that are gone](#ageing)",
+        "python -m tests.campaigns.ageing --seed 7",
+        Lane.BUSY,
+    ),
+    Campaign(
         "frameworks",
         "Under application servers, nothing runs twice",
         "python -m tests.campaigns.frameworks",

@@ -1,0 +1,1 @@
+"""Long-lived services and members, while instances and names come and go."""

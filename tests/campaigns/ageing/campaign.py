@@ -1,0 +1,217 @@
+"""Deploys generation after generation of a service beside two long-lived ones, and samples what each process holds."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+import urllib.request
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from random import Random
+from unittest import mock
+
+import psutil
+
+from recipes import Client, HotConfig, Service
+from recipes.config.keys import HISTORY
+from recipes.config.reader import HISTORY_VERSIONS
+from recipes.errors import LeaseNotFoundError
+from recipes.pubsub.time_buckets import BOOKKEEPING_SECONDS_MIN
+from tests.campaigns.ageing.workload import (
+    PATIENCE_SECONDS,
+    ROOM_SECONDS,
+    ROOMS,
+    SETTINGS_KEY,
+    TTL,
+    Round,
+    Settings,
+    count_series,
+)
+from tests.support.clusters import ClusterProcesses
+
+WORKERS_PER_GENERATION = 2
+"""So many instances of each generation also run a task and a subscription."""
+
+NAMES_PER_INSTANCE = 10
+SAMPLES = 20
+
+ROOM_LEASE_SECONDS_MAX = BOOKKEEPING_SECONDS_MIN * 1.25 + ROOM_SECONDS
+"""The documented life of an abandoned topic's keys, with room for the time slots of their leases."""
+
+Samples = dict[str, list[int]]
+"""Counts in the order of time, by what was counted."""
+
+
+@asynccontextmanager
+async def web_server() -> AsyncIterator[str]:
+    """Serve HTTP with keep-alive, respond with the own address, and yield it."""
+    connections: dict[asyncio.Task[None], asyncio.StreamWriter] = {}
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        connections[asyncio.current_task()] = writer
+        with suppress(ConnectionError, asyncio.IncompleteReadError):
+            while await reader.readuntil(b"\r\n\r\n"):
+                writer.write(f"HTTP/1.1 200 OK\r\nContent-Length: {len(address)}\r\n\r\n{address}".encode())
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        try:
+            yield address
+        finally:
+            for writer in connections.values():
+                writer.close()
+            await asyncio.gather(*connections)
+
+
+async def instance(endpoints: str, started: asyncio.Queue[str], stop: asyncio.Event, *, has_handlers: bool) -> None:
+    """Run a registered instance that reads the settings. Put its address into ``started``, and wait for ``stop``."""
+    svc = Service("web", endpoints=endpoints, ttl=TTL, workers=has_handlers)
+    svc.config(SETTINGS_KEY, Settings, default=Settings())
+    svc.topic("orders", keep_messages=WORKERS_PER_GENERATION)
+
+    @svc.task(name="resize")
+    async def resize(image: str) -> None:
+        """Only its worker's keys matter."""
+
+    @svc.subscribe("orders")
+    async def charge(order: str) -> None:
+        """Only its group member's keys matter."""
+
+    async with web_server() as address:
+        svc.register(address=address, check=None, drain=0)
+        async with svc.client, svc:  # closing the client stands for the exit of the process
+            if has_handlers:
+                await resize.enqueue(address)
+                await svc.publish("orders", address)
+            started.put_nowait(address)
+            await stop.wait()
+
+
+@contextmanager
+def resident(kind: str, endpoints: str) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-m", "tests.campaigns.ageing.resident", kind, endpoints]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def play(process: subprocess.Popen[str], current: Round) -> dict[str, int]:
+    """Let a long-lived service play a round, and return its counts."""
+    print(current.model_dump_json(), file=process.stdin, flush=True)
+    response = process.stdout.readline()
+    assert response, "a long-lived service has exited"
+    return json.loads(response)
+
+
+def process_counts(pid: int) -> dict[str, int]:
+    process = psutil.Process(pid)
+    return {"descriptors": process.num_fds(), "threads": process.num_threads()}
+
+
+def member_series(url: str) -> int:
+    with urllib.request.urlopen(f"{url}/metrics", timeout=PATIENCE_SECONDS) as response:
+        return count_series(response.read().decode())
+
+
+async def uncapped_keys(client: Client) -> list[str]:
+    """Return the store's keys, without those that are within a documented limit."""
+    keys = [pair async for pair in client.scan("")]
+    rooms = [pair for pair in keys if f"/{ROOMS}" in pair.key]
+    expiring = set()
+    for lease in {pair.lease_id for pair in rooms if pair.lease_id}:
+        try:
+            seconds = await client.lease_ttl(lease)
+        except LeaseNotFoundError:  # it has expired since the scan
+            seconds = 0
+        if seconds <= ROOM_LEASE_SECONDS_MAX:
+            expiring.add(lease)
+    capped = {pair.key for pair in rooms if pair.lease_id in expiring}
+    capped.update([pair.key for pair in keys if pair.key.startswith(SETTINGS_KEY + HISTORY)][:HISTORY_VERSIONS])
+    return [pair.key for pair in keys if pair.key not in capped]
+
+
+class Campaign:
+    """A cluster and its long-lived services.
+
+    Attributes:
+        samples: What has been counted.
+        keys: The keys that the last sample counted.
+    """
+
+    def __init__(
+        self, cluster: ClusterProcesses, residents: dict[str, subprocess.Popen[str]], generation_size: int, seed: int
+    ) -> None:
+        self._generation_size = generation_size
+        self._cluster = cluster
+        self._residents = residents
+        self._rng = Random(seed)
+        self._level = 0
+        self.samples: Samples = defaultdict(list)
+        self.keys: list[str] = []
+
+    async def run(self, rounds: int) -> None:
+        async with (
+            Client(endpoints_of(self._cluster), timeout=PATIENCE_SECONDS) as client,
+            HotConfig(client, SETTINGS_KEY, model=Settings, default=Settings()) as settings,
+        ):
+            for number in range(1, rounds + 1):
+                is_sampled = number * SAMPLES // rounds > (number - 1) * SAMPLES // rounds
+                await self._deploy(settings, is_sampled=is_sampled)
+                if is_sampled:
+                    await self._sample_cluster(client)
+
+    async def _deploy(self, settings: HotConfig[Settings], *, is_sampled: bool) -> None:
+        """Start a generation of instances, change the settings once for each, have them called, and stop them."""
+        started: asyncio.Queue[str] = asyncio.Queue()
+        stop = asyncio.Event()
+        async with asyncio.TaskGroup() as generation:
+            for number in range(self._generation_size):
+                has_handlers = number < WORKERS_PER_GENERATION
+                generation.create_task(instance(endpoints_of(self._cluster), started, stop, has_handlers=has_handlers))
+            for _ in range(self._generation_size):
+                self._level += 1
+                await settings.update(level=self._level)
+            addresses = [await started.get() for _ in range(self._generation_size)]
+            await asyncio.gather(*(self._play(kind, addresses, is_sampled=is_sampled) for kind in self._residents))
+            stop.set()
+
+    async def _play(self, kind: str, addresses: list[str], *, is_sampled: bool) -> None:
+        count = len(addresses) * NAMES_PER_INSTANCE // len(self._residents)
+        names = [self._rng.randbytes(8).hex() for _ in range(count)]
+        current = Round(addresses=addresses, names=names, level=self._level, is_sampled=is_sampled)
+        process = self._residents[kind]
+        counts = await asyncio.to_thread(play, process, current)
+        if is_sampled:
+            self._record(f"the {kind} service", counts | process_counts(process.pid))
+
+    async def _sample_cluster(self, client: Client) -> None:
+        for name, member in self._cluster.members.items():
+            series = await asyncio.to_thread(member_series, member.client_url)
+            self._record(f"member {name}", {"series": series} | process_counts(member.pid))
+        self.keys = await uncapped_keys(client)
+        self._record("the store", {"keys": len(self.keys)})
+
+    def _record(self, holder: str, counts: dict[str, int]) -> None:
+        for what, count in counts.items():
+            self.samples[f"{what} of {holder}"].append(count)
+
+
+def endpoints_of(cluster: ClusterProcesses) -> str:
+    return ",".join(member.endpoint for member in cluster.members.values())
+
+
+def run(*, generations: int, generation_size: int, members: int, seed: int) -> Campaign:
+    """Run a campaign, and return it with its samples."""
+    with ClusterProcesses(size=members, args=["--metrics=extensive"]) as cluster, ExitStack() as running:
+        running.enter_context(mock.patch.dict(os.environ, KVCTL_COMMAND_TIMEOUT=f"{PATIENCE_SECONDS}s"))
+        endpoints = endpoints_of(cluster)
+        residents = {kind: running.enter_context(resident(kind, endpoints)) for kind in ("blocking", "async")}
+        campaign = Campaign(cluster, residents, generation_size, seed)
+        asyncio.run(campaign.run(generations))
+    return campaign
