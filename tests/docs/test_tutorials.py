@@ -32,11 +32,12 @@ from docs._ext.labelled_blocks import LABELLED
 from recipes.testing import EmbeddedNode
 from tests.docs.pages import CODE, ROOT, TAKEN, pages
 from tests.support.embedded import end_servers
+from tests.support.library_warnings import NEW_STORE
 from tests.support.processes import refusing_port
 from tests.support.telemetry import reset_providers
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.only_warnings]
+pytestmark = [pytest.mark.processes, pytest.mark.only_warnings(NEW_STORE)]
 
 DOCS = ROOT / "docs"
 EXECUTED = re.compile(r"^```(python|console)\n", re.MULTILINE)

@@ -20,7 +20,7 @@ import recipes
 import recipes.sync
 from kvserver import _moved_modules
 from recipes._base import moved_modules
-from tests.released.checkout import RELEASES, ROOT, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, checkout
+from tests.released.checkout import RELEASES, ROOT, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, checkout
 
 pytestmark = pytest.mark.slow
 
@@ -136,7 +136,7 @@ def test_pickle_with_an_old_import_path_still_loads() -> None:
     assert pickle.loads(b"crecipes.instance\nStatus\n(Vup\ntR.") is recipes.Status.UP
 
 
-@pytest.mark.parametrize("commit", [V0_3, V0_5, V0_7, V0_8])
+@pytest.mark.parametrize("commit", [V0_3, V0_5, V0_7, V0_8, V0_9])
 def test_moved_modules_keep_the_logger_names_of_earlier_releases(commit: str) -> None:
     changed = []
     for name, path in modules(commit).items():

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from recipes.sync import Client
-from tests.released.checkout import LATEST, ROOT, V0_4, V0_6, V0_7, checkout
+from tests.released.checkout import LATEST, ROOT, V0_4, V0_6, V0_7, V0_8, checkout
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 from tests.support.waiting import SECONDS_MAX, until
@@ -159,7 +159,11 @@ def endpoint(request: pytest.FixtureRequest) -> Iterator[str]:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("release", "endpoint", "has_auth"),
-    [(V0_4, "etcd", False), *((release, "kvserver", True) for release in (V0_4, V0_6, V0_7, LATEST))],
+    [
+        (V0_4, "etcd", False),
+        *((release, "kvserver", True) for release in (V0_4, V0_6, V0_7, LATEST)),
+        pytest.param(V0_8, "kvserver", True, marks=pytest.mark.release),
+    ],
     indirect=["endpoint"],
 )
 def test_rolling_deploy_loses_no_work_and_repeats_no_cron_run(

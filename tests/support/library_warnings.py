@@ -21,6 +21,9 @@ from tests.support import warning_recorder
 
 MARK = "only_warnings"
 
+NEW_STORE = "creating a new, empty store"
+"""The first use of an embedded endpoint warns, because a wrong path would otherwise go unnoticed."""
+
 
 def recording_variables() -> dict[str, str]:
     """Return the variables that a process needs in order to be checked, if it does not inherit the environment."""

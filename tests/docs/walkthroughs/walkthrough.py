@@ -28,7 +28,7 @@ from docs._ext.labelled_blocks import LABELLED
 from tests.docs.pages import ROOT
 from tests.docs.walkthroughs.terminal import Terminal
 from tests.support.embedded import end_servers
-from tests.support.library_warnings import recording_variables
+from tests.support.library_warnings import NEW_STORE, recording_variables
 from tests.support.processes import free_port
 from tests.support.waiting import until
 
@@ -41,7 +41,7 @@ PORT = re.compile(r"\b800\d\b")
 WORD = re.compile(r"(\.\.\.|\w+(?:[.:@-]\w+)*)")
 ARGUMENT = re.compile(r"[^ ']+")
 MARKS = [
-    pytest.mark.only_warnings,
+    pytest.mark.only_warnings(NEW_STORE),
     pytest.mark.slow,
     pytest.mark.processes,
     pytest.mark.skipif(sys.platform != "linux", reason="needs setsid and /proc"),
