@@ -10,7 +10,7 @@ import sys
 from collections import Counter
 
 from tests.campaigns.ageing.campaign import NAMES_PER_INSTANCE, run
-from tests.campaigns.ageing.growth import keeps_growing, levels
+from tests.campaigns.ageing.growth import levels
 from tests.campaigns.summary import print_summary
 
 
@@ -30,13 +30,13 @@ def main() -> int:
     for what, samples in campaign.samples.items():
         print(f"  {what}: {levels(samples)}")
     print("The remaining keys:", dict(Counter(key.partition("/")[0] for key in campaign.keys)))
-    growing = [what for what, samples in campaign.samples.items() if keeps_growing(samples)]
+    growing = campaign.growing
     print_summary(
         f"{instances:,} instances, {instances * NAMES_PER_INSTANCE:,} lock and topic names and {instances:,} settings "
         f"changes; {len(growing)} of {len(campaign.samples)} counts kept growing"
     )
-    for what in growing:
-        print(f"growing: {what}: {campaign.samples[what]}")
+    for what, samples in growing.items():
+        print(f"growing: {what}: {samples}")
     return 1 if growing else 0
 
 

@@ -7,6 +7,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 import urllib.request
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
@@ -21,6 +22,7 @@ from recipes.config.keys import HISTORY
 from recipes.config.reader import HISTORY_VERSIONS
 from recipes.errors import LeaseNotFoundError
 from recipes.pubsub.time_buckets import BOOKKEEPING_SECONDS_MIN
+from tests.campaigns.ageing.growth import keeps_growing
 from tests.campaigns.ageing.workload import (
     PATIENCE_SECONDS,
     ROOM_SECONDS,
@@ -38,6 +40,7 @@ WORKERS_PER_GENERATION = 2
 
 NAMES_PER_INSTANCE = 10
 SAMPLES = 20
+SETTLE_SECONDS = 20
 
 ROOM_LEASE_SECONDS_MAX = BOOKKEEPING_SECONDS_MIN * 1.25 + ROOM_SECONDS
 """The documented life of an abandoned topic's keys, with room for the time slots of their leases."""
@@ -165,6 +168,22 @@ class Campaign:
                 await self._deploy(settings, is_sampled=is_sampled)
                 if is_sampled:
                     await self._sample_cluster(client)
+            await self._settle(client)
+
+    @property
+    def growing(self) -> Samples:
+        """The counts that keep growing."""
+        return {what: counts for what, counts in self.samples.items() if keeps_growing(counts)}
+
+    async def _settle(self, client: Client) -> None:
+        """Repeat the last sample while it suggests a leak. Cleanup that was in flight ends, but a leak stays."""
+        deadline = time.monotonic() + SETTLE_SECONDS
+        while self.growing and time.monotonic() < deadline:
+            for kind in self._residents:
+                await self._play(kind, [], is_sampled=True)
+            await self._sample_cluster(client)
+            for counts in self.samples.values():
+                counts[-2:] = [min(counts[-2:])]
 
     async def _deploy(self, settings: HotConfig[Settings], *, is_sampled: bool) -> None:
         """Start a generation of instances, change the settings once for each, have them called, and stop them."""

@@ -25,6 +25,6 @@ def test_only_sustained_growth_counts_as_a_leak(samples: list[int], is_leak: boo
 @pytest.mark.slow
 @pytest.mark.processes
 def test_nothing_grows_with_departed_instances_and_names() -> None:
-    samples = run(generations=4, generation_size=3, members=1, seed=7).samples
-    assert len(samples) == 12
-    assert {what: counts for what, counts in samples.items() if keeps_growing(counts)} == {}
+    campaign = run(generations=4, generation_size=3, members=1, seed=7)
+    assert len(campaign.samples) == 12
+    assert campaign.growing == {}
