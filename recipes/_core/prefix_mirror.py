@@ -404,7 +404,7 @@ class Mirror(WatchSink):
 
     def _report_stale(self) -> None:
         self._stale_timer = None
-        if self._stale is not None and not self._is_rejected and not self._client._core.watches.closed:
+        if self._stale is not None and not self._reports_rejection and not self._client._core.watches.closed:
             self._stale.report(
                 "not updating, and keeping its last state: no server confirms that it is current",
                 "check the cluster with `kvctl endpoint health` and list every member as an endpoint; "
@@ -537,10 +537,10 @@ class Mirror(WatchSink):
     @property
     def end_level(self) -> int:
         """The log level for a stopped mirror: DEBUG if the client was closed, or if a problem already says it."""
-        return logging.DEBUG if self._is_rejected or self._client._core.watches.closed else logging.ERROR
+        return logging.DEBUG if self._reports_rejection or self._client._core.watches.closed else logging.ERROR
 
     @property
-    def _is_rejected(self) -> bool:
+    def _reports_rejection(self) -> bool:
         return self._rejected is not None and self._rejected.problem.is_active
 
     @property

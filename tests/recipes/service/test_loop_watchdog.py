@@ -31,8 +31,12 @@ class Checks:
     def make(self, count: int, seconds_apart: float = BLOCKED_SECONDS / CHECKS) -> None:
         for _ in range(count):
             self._wait_for_timer()
-            self._clock.advance(seconds_apart)
+            run_blocking(self._advance(seconds_apart), lease_loop(), SECONDS_MAX)
         self._wait_for_timer()
+
+    async def _advance(self, seconds: float) -> None:
+        """Let time pass while the watchdog's loop does nothing else, so that its next timer starts afterwards."""
+        self._clock.advance(seconds)
 
     def _wait_for_timer(self) -> None:
         while True:
@@ -72,6 +76,10 @@ def stored_causes(operator: sync.Client) -> list[str]:
     return [one.problem.cause for one in decode_problems((record.key, record.value) for record in records)]
 
 
+def reports(caplog: pytest.LogCaptureFixture) -> list[logging.LogRecord]:
+    return [record for record in caplog.records if record.name == _loop_watchdog.logger.name]
+
+
 def is_reporting() -> bool:
     async def find() -> bool:
         return any(task.get_coro().__qualname__ == "LoopWatchdog._report" for task in asyncio.all_tasks())
@@ -89,7 +97,7 @@ async def test_blocked_loop_is_reported_with_its_line_and_keeps_its_leadership(
 
     async def charge() -> list[str]:
         checks.make(CHECKS + 1)
-        until(lambda: caplog.records and stored_causes(operator))
+        until(lambda: reports(caplog) and stored_causes(operator))
         return stored_causes(operator)
 
     async with svc:
@@ -97,7 +105,7 @@ async def test_blocked_loop_is_reported_with_its_line_and_keeps_its_leadership(
         (cause,) = await charge()
         assert f"blocked for more than 20 s in charge() at {__file__}:" in cause
         assert [problem.kind for problem in svc.health().problems] == ["event_loop_blocked"]
-        assert [record.levelname for record in caplog.records] == ["WARNING"]
+        assert [record.levelname for record in reports(caplog)] == ["WARNING"]
         assert cause in caplog.text
         assert "in charge\n" in caplog.text
         await eventually(lambda: not svc.health().problems)
@@ -118,7 +126,7 @@ async def test_loop_that_is_blocked_in_a_log_handler_does_not_block_the_renewals
         with caplog.handler.lock:
             checks.make(CHECKS + 1)
             until(lambda: stored_causes(operator))
-        until(lambda: any(record.levelno == logging.WARNING for record in caplog.records))
+        until(lambda: reports(caplog))
 
 
 @pytest.mark.slow
