@@ -327,7 +327,7 @@ class Runtime:
                 self.connection.attach()
                 run.resources = EnteredResources(self.name, self.app_resources, run.hurried)
                 await run.resources.enter()
-                run.supervisor = Supervisor(self.name)
+                run.supervisor = Supervisor(self.client, self.name)
                 run.problem_record = running.ProblemRecord(self.client, self.name, self.ttl, run.supervisor)
                 run.watchdog = running.LoopWatchdog(self.client, self.name, self.ttl)
                 if self.configs and not run.hurried.is_set():

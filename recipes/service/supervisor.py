@@ -9,8 +9,11 @@ from collections.abc import Awaitable, Callable
 from recipes._base.callables import perform
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
+from recipes._core.problems import ProblemReporter
+from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry
+from recipes.errors import ClientError, is_transient
 
 logger = get_logger("recipes.service.handler_loops")
 
@@ -20,11 +23,14 @@ RESTART_SECONDS_MAX = 30.0
 RECOVERY_SECONDS = 5.0
 """A restarted loop counts as failing for this long, or one that fails at each start would look healthy in between."""
 
+_REMEDY = "correct the cause, such as a missing permission or a changed password, and it restarts by itself"
+
 
 class Supervisor:
     """Runs loops, and knows which of them are failing."""
 
-    def __init__(self, service: str) -> None:
+    def __init__(self, client: Client, service: str) -> None:
+        self._client = client
         self._service = service
         self._failing_until: dict[str, float] = {}
 
@@ -39,24 +45,34 @@ class Supervisor:
         """Call ``run`` in a new task, and again whenever it ends, until ``stop`` is set.
 
         Set ``stop`` before cancelling the task, since an error during cleanup may replace the cancellation. Only a
-        ``vital`` loop counts as failing.
+        ``vital`` loop counts as failing, and has a problem while the cluster rejects its requests.
         """
         failing_until = self._failing_until if vital else {}
+        rejected = ProblemReporter(self._client, logger, "handler_rejected", f"the {description}")
 
         async def supervise() -> None:
             retry = Retry(logger, description, stop=stop, max_backoff=RESTART_SECONDS_MAX)
             while not stop.is_set():
                 began = now()
+                rejection = ""
                 try:
                     await perform(run)
-                except Exception:
+                except Exception as error:
                     logger.exception("service %s: the %s failed; restarting it", self._service, description)
+                    if vital and isinstance(error, ClientError) and not is_transient(error):
+                        rejection = f"not running, because the cluster rejects its requests ({error})"
                 if stop.is_set():
                     return
                 if now() - began > RESTART_SECONDS_MAX:
                     retry.reset()
                 failing_until[description] = math.inf
+                if rejection:
+                    rejected.report(rejection, _REMEDY)
                 await retry.backoff()
                 failing_until[description] = now() + RECOVERY_SECONDS
+                if rejection:
+                    rejected.report(rejection, _REMEDY, seconds=RECOVERY_SECONDS)
 
-        return start_detached(supervise(), name=description)
+        task = start_detached(supervise(), name=description)
+        task.add_done_callback(lambda _: rejected.discard())
+        return task

@@ -218,7 +218,7 @@ async def use_service(kv: Client, root: Client) -> None:
 async def use_worker_record(kv: Client, root: Client) -> None:
     session = PrivateSession(kv, 60)
     record = WorkerRecord(kv, "payments", session, list, [])
-    record.start(Supervisor("payments"))
+    record.start(Supervisor(kv, "payments"))
     await eventually(lambda: root.range("services.processes/payments/", prefix=True))
     await record.close()
     await session.close()

@@ -17,6 +17,7 @@ from recipes.client.transport.channel import Channel
 from recipes.errors import client_error
 from recipes.jobs.queue.keys import CANCELLED
 from recipes.operations.instance_status import set_status
+from recipes.routing.resolver import Resolver
 from recipes.testing import EmbeddedNode
 from tests.recipes.discovery.interception import fail_watches, problems, watches, watching
 from tests.support.clock import NEVER
@@ -43,6 +44,7 @@ def svc(endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Servi
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
     monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", 60)
     monkeypatch.setattr(_rejected_watch, "RETRY_SECONDS", 0.02)
+    monkeypatch.setattr("recipes.service.supervisor.RECOVERY_SECONDS", 0.1)
     monkeypatch.setattr(retry, "backoff_seconds", lambda *_, **__: 0.02)
     return Service("shop", endpoints=endpoint, namespace=namespace, ttl=600, drain=1)
 
@@ -125,6 +127,32 @@ async def test_rejected_registration_is_a_problem_until_it_is_stored(svc: Servic
             registration.update(weight=2)
             await eventually(lambda: "registration_rejected" in problems(svc.client))
         await eventually(lambda: shops.pick().weight == 2 and not svc.health().problems)
+
+
+async def test_rejected_subscription_is_a_problem_until_it_runs_again(svc: Service) -> None:
+    @svc.subscribe("news", broadcast=True)
+    async def read(headline: str) -> None: ...
+
+    async with svc:
+        await watching(svc.client)
+        with rejecting(svc.client, Code.PERMISSION_DENIED):
+            await eventually(lambda: problems(svc.client) == ["handler_rejected"])
+        await eventually(lambda: not svc.health().problems)
+
+
+async def test_start_still_raises_if_a_declared_view_is_rejected(svc: Service) -> None:
+    svc.discover("payments")
+    with rejecting(svc.client, Code.INVALID_ARGUMENT), pytest.raises(ClientError, match="rejected"):
+        await svc.start()
+    assert svc.health().problems == ()
+
+
+async def test_routed_calls_find_a_late_view_after_its_recovery(svc: Service) -> None:
+    async with svc:
+        with rejecting(svc.client, Code.PERMISSION_DENIED):
+            resolver = Resolver(svc.client, [svc.discover("payments")])
+            assert (await resolver.resolve("payments")).error is not None
+        await eventually(lambda: resolver.find("payments").error is None)
 
 
 async def test_registration_does_not_rewrite_its_record_because_its_watch_was_rejected(

@@ -357,7 +357,7 @@ async def test_write_that_is_denied_for_another_handlers_key_succeeds_on_a_new_l
                 stack.callback(election.stop)
             else:
                 record = WorkerRecord(kv, "shop", shared, list, [])
-                record.start(Supervisor("shop"))
+                record.start(Supervisor(kv, "shop"))
                 stack.push_async_callback(record.close)
             await until_count(root, "leaders/" if writer == "leader" else "services.processes/", 1)
 
