@@ -72,10 +72,11 @@ class _GivenUp:
 
 
 class ServiceHarness:
-    """Controls a service during one test. Created by the ``kv_service`` fixture.
+    """Controls a service during one test. Created by the ``kv_service`` fixture, or by a ``ServiceTestCase``.
 
     The service connects only to the test's node and does not register. Start it as usual: with ``TestClient(app)``,
-    ``async with svc`` or ``with svc``. In an async test, await the methods that begin with ``a``.
+    ``async with svc`` or ``with svc``. In an async test, await the methods that begin with ``a``. If the service's
+    event loop is paused, as in a plain test of ``tornado.testing``, the other methods run that loop themselves.
 
     The start enters the service's resources. Handlers run in its ``around`` hooks, whatever their pool.
     """
@@ -177,15 +178,24 @@ class ServiceHarness:
     def _loop_for(self, work: Coroutine[Any, Any, object], *, blocks: bool) -> asyncio.AbstractEventLoop:
         try:
             loop = self._runtime.running_loop("use the harness")
-            if blocks and loop is asyncio._get_running_loop():
+            callers_loop = asyncio._get_running_loop()
+            if blocks and loop is callers_loop:
                 raise RuntimeError("this would block the service's event loop: await arun_until_idle() or afire()")
+            if loop.is_closed() or (callers_loop is not None and not loop.is_running()):
+                raise RuntimeError(
+                    f"the event loop on which {self._service!r} was started is not running: start the service on the "
+                    "test's own loop, for example with a fixture that has the same loop_scope as the test"
+                )
         except RuntimeError:
             work.close()
             raise
         return loop
 
     def _block(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop_for(work, blocks=True)).result()
+        loop = self._loop_for(work, blocks=True)
+        if not loop.is_running():  # as between the steps of a test of tornado.testing, so only this thread can run it
+            return loop.run_until_complete(work)
+        return asyncio.run_coroutine_threadsafe(work, loop).result()
 
     async def _await(self, work: Coroutine[Any, Any, T]) -> T:
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self._loop_for(work, blocks=False)))

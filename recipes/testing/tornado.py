@@ -1,0 +1,51 @@
+"""A test case of ``tornado.testing`` that runs a service. It works with unittest and with pytest."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+from tornado.testing import AsyncHTTPTestCase
+
+from recipes.service.service import Service
+from recipes.testing.node import EmbeddedNode
+from recipes.testing.service_harness import ServiceHarness
+
+
+class ServiceTestCase(AsyncHTTPTestCase):
+    """An ``AsyncHTTPTestCase`` that starts a service on an empty in-process store for each test.
+
+    Override :meth:`get_service` and ``get_app``. The service does not register, and its tasks, subscriptions and cron
+    jobs run only when the test asks the harness to run them.
+
+    Attributes:
+        harness: The :class:`~recipes.testing.ServiceHarness`. In a ``@gen_test``, await its methods that begin with
+            ``a``.
+        node: The store, an :class:`~recipes.testing.EmbeddedNode`.
+    """
+
+    harness: ServiceHarness
+    node: EmbeddedNode
+
+    def get_service(self) -> Service:
+        """Return the service under test, which must not be running."""
+        raise NotImplementedError(f"{type(self).__name__} must define get_service(), which returns its Service")
+
+    def setUp(self) -> None:
+        """Start the store, the HTTP server and the service."""
+        self.__service = self.get_service()
+        cleanup = self.enterContext(ExitStack())
+        self.node = cleanup.enter_context(EmbeddedNode())
+        self.harness = ServiceHarness(self.__service, self.node.endpoint, False, cleanup)
+        super().setUp()
+        try:
+            self.io_loop.run_sync(self.__service.start)
+        except BaseException:
+            super().tearDown()  # unittest does not call it after a failed setUp()
+            raise
+
+    def tearDown(self) -> None:
+        """Stop the service while its event loop is still open."""
+        try:
+            self.io_loop.run_sync(self.__service.stop)
+        finally:
+            super().tearDown()
