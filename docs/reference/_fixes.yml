@@ -1167,6 +1167,21 @@
         The service was started on another thread, before the server's event loop, or under a server that handles
         signals in native code, such as [uWSGI](../how-to/use-with-gunicorn.md#uwsgi).
     - messages:
+        - "service … runs under Tornado's fork_processes()"
+      fix: |
+        Start the server with [`serve`](../how-to/use-with-tornado.md). If you keep `fork_processes`, give the parent a SIGTERM
+        handler that signals its children, and run `await svc.serve(register=True)` in each child.
+    - messages:
+        - "service …: starting a replacement process"
+      fix: |
+        A process of a [Tornado server](../how-to/use-with-tornado.md) has exited, and the message says how. Signal 9 often means
+        that the machine ran out of memory. The other processes keep serving.
+    - messages:
+        - "service …: the shutdown cancelled … unfinished HTTP requests"
+      fix: |
+        A Tornado handler was still running at the end of [the shutdown's wait](../how-to/use-with-tornado.md#stop-a-server-without-failing-a-request).
+        Raise `Service(drain=)`, or make the handler end when `svc.health().draining` is true.
+    - messages:
         - "service …: the … ignores cancellation"
       fix: |
         An async handler was still running several seconds after its drain period. Its job is redelivered. Let

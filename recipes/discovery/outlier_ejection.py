@@ -31,7 +31,8 @@ class Ejection:
         share_max: Maximum fraction of instances ejected at a time. If all fail, the cause lies elsewhere, and ejecting
             more would overload the rest.
         errors: Exception types that count as failures when raised in a ``borrow()`` block. The default also covers
-            connection errors, truncated responses and 5xx statuses from httpx, aiohttp, grpcio, requests and urllib.
+            connection errors, truncated responses and 5xx statuses from httpx, aiohttp, Tornado, grpcio, requests and
+            urllib.
         is_failure: A predicate on the exception. Overrides ``errors``.
     """
 

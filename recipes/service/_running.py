@@ -6,7 +6,13 @@ from recipes.service._certificate_monitor import CertificateMonitor
 from recipes.service._loop_watchdog import LoopWatchdog
 from recipes.service.handler_loops import HandlerLoops
 from recipes.service.problem_record import ProblemRecord
-from recipes.service.startup_report import report_late, report_shutdown_limits, report_start, report_unregistered
+from recipes.service.startup_report import (
+    report_bare_fork,
+    report_late,
+    report_shutdown_limits,
+    report_start,
+    report_unregistered,
+)
 from recipes.service.topics._subscription_record import create_groups, wait_for_kinds
 from recipes.service.topics.broadcast import BroadcastLoops
 
@@ -17,6 +23,7 @@ __all__ = [
     "LoopWatchdog",
     "ProblemRecord",
     "create_groups",
+    "report_bare_fork",
     "report_late",
     "report_shutdown_limits",
     "report_start",

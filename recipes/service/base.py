@@ -670,15 +670,16 @@ class BaseService(Generic[Enqueued]):
     def _http_client(
         self, library: str, client: hints.AnyClient, services: Iterable[hints.Listed], options: dict[str, Any]
     ) -> Any:
-        from recipes.service.http_clients import HttpClients
-
         if library == "httpx" and find_spec("httpx") is None and find_spec("httpx2") is not None:
             library = "httpx2"
+        return self._shared_http_clients(client).create(library, services, options)
+
+    def _shared_http_clients(self, client: hints.AnyClient) -> HttpClients:
+        from recipes.service.http_clients import HttpClients
+
         if self._http_clients is None:
             self._http_clients = HttpClients(self._runtime, client, self._discovery_caches)
-        created = self._http_clients.create(library, services, options)
-        self._runtime.uses.update(RecipeUse("discovery", name) for name in self._http_clients.listed_names)
-        return created
+        return self._http_clients
 
     def _limit(
         self, name: str, calls: int, per: float | timedelta, on_outage: OnOutage, timeout: float | timedelta | None

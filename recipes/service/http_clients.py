@@ -1,4 +1,4 @@
-"""The clients that ``Service.httpx()`` returns. They outlive a restart of the service.
+"""The HTTP clients of a service, such as those of ``Service.httpx()``. They outlive a restart of the service.
 
 A view that is passed to a client serves only that client. The views that are opened by name are shared.
 """
@@ -17,6 +17,7 @@ from recipes.routing.extras import requires_extra
 from recipes.routing.httpx_transports import CONNECTION_OPTIONS, transport_class
 from recipes.routing.resolver import AnyClient, Listed, Resolver
 from recipes.routing.retry_policy import Upstream
+from recipes.service.recipe_use import RecipeUse
 from recipes.service.runtime import Runtime
 
 logger = get_logger(__name__)
@@ -76,14 +77,19 @@ class HttpClients(Resolver):
         with requires_extra(library):
             module = import_module(library)
         connection = {name: options.pop(name) for name in CONNECTION_OPTIONS & options.keys()}
+        transport = transport_class(module, blocking=self._is_blocking)(self.resolver_for(services), **connection)
+        self._transports.add(transport)
+        return (module.Client if self._is_blocking else module.AsyncClient)(transport=transport, **options)
+
+    def resolver_for(self, services: Iterable[Listed]) -> Resolver:
+        """Return the resolver of a new client, which lists these services."""
         own = _ClientResolver(self._service_client, services, self, self._hosts_with_views)
         self._listed_by_name.update(own.listed_names)
         self._hosts_with_views.update(name.lower() for name in own.view_names)
+        self._runtime.uses.update(RecipeUse("discovery", name) for name in own.listed_names)
         for name in [*own.view_names, *own.listed_names]:  # so that no client sends it to DNS
             self._list_name(name)
-        transport = transport_class(module, blocking=self._is_blocking)(own, **connection)
-        self._transports.add(transport)
-        return (module.Client if self._is_blocking else module.AsyncClient)(transport=transport, **options)
+        return own
 
     @property
     def listed_names(self) -> list[str]:

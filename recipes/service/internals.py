@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, cast
 
 from recipes.jobs.queue.queue import Queue
 from recipes.pubsub._txn_writes import TopicLimits
@@ -12,6 +12,9 @@ from recipes.service.base import BaseService
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.tasks.task import Task
 from recipes.service.topics.registry import TopicRegistry
+
+if TYPE_CHECKING:
+    from recipes.routing.resolver import Listed, Resolver
 
 
 def topics_of(service: BaseService[Any]) -> TopicRegistry:
@@ -37,6 +40,11 @@ def encode_call(
 ) -> tuple[Queue, bytes, Mapping[str, Any]]:
     """Validate a task's call without sending it. Return its queue, its item, and what ``options()`` has set."""
     return task._queue(), task._arguments.encode(args, kwargs), task._options
+
+
+def http_resolver(service: BaseService[Any], services: Iterable[Listed]) -> Resolver:
+    """Return a resolver for an HTTP client. It shares the views of ``svc.httpx()``, which the service closes."""
+    return service._shared_http_clients(cast(Any, service).client).resolver_for(services)
 
 
 def recipe_uses(service: BaseService[Any]) -> list[RecipeUse]:

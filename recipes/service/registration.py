@@ -91,6 +91,11 @@ class Announcer:
         """The drain delay in seconds."""
         return 0.0 if self.skips_delay else self._drain
 
+    @property
+    def declared_address(self) -> str:
+        """The address as it was declared, with a placeholder for a host that is yet to be detected."""
+        return self._declared.address
+
     def start(self, client: Client) -> None:
         """Register in the background."""
         self._draining = None

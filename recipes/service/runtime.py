@@ -310,6 +310,7 @@ class Runtime:
             self.announcer.skips_delay = has_reloader()
             self.announcer.gunicorn_workers = gunicorn_worker_count()
             delay = self.announcer.delay
+            running.report_bare_fork(self.name)
         running.report_shutdown_limits(self.name, has_handlers=bool(selected), drain_delay=delay)
 
     async def start(self, workload: Workload | None, *, register: bool) -> None:

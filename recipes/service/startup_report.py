@@ -12,7 +12,11 @@ from recipes._base._kvctl_command import kvctl_command
 from recipes._base.loggers import get_logger
 from recipes.service.handlers.declaration_record import Declaration, Declarations
 from recipes.service.handlers.workload import Workload
-from recipes.service.process.application_server import bypasses_sigterm_handler, request_limit_option
+from recipes.service.process.application_server import (
+    bypasses_sigterm_handler,
+    is_first_child_of_bare_tornado_parent,
+    request_limit_option,
+)
 from recipes.service.shutdown import coordinator
 from recipes.service.tasks.task import Task
 from recipes.service.topics._subscription_record import with_siblings
@@ -148,4 +152,15 @@ def report_shutdown_limits(service: str, *, has_handlers: bool, drain_delay: flo
             "finished: pass workers=False, and run the handlers with 'kvctl serve MODULE:NAME'",
             service,
             option,
+        )
+
+
+def report_bare_fork(service: str) -> None:
+    """Warn, in one of its processes, if a server that registers would stay listed after SIGTERM."""
+    if is_first_child_of_bare_tornado_parent():
+        logger.warning(
+            "service %s runs under Tornado's fork_processes(), whose parent dies at SIGTERM without passing the signal "
+            "on, so its children keep running and stay registered: start the server with "
+            "recipes.integrations.tornado.serve(svc, app, processes=N) instead",
+            service,
         )

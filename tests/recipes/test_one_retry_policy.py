@@ -16,9 +16,10 @@ TRANSPORT = {
     "client/transport/channel.py",
     "client/transport/keepalive.py",
     "client/transport/watch.py",
+    "integrations/tornado/_supervisor.py",
     "routing/grpc_call.py",
 }
-"""They reconnect after failures of gRPC, below the error tree, and take only the delays from the policy."""
+"""They recover from failures of gRPC or of a process, outside the error tree, and take only the policy's delays."""
 
 OUTAGES = {"UnavailableError", "DeadlineExceededError", "OutcomeUnknownError"}
 CLIENT_ERRORS = {"ClientError", *OUTAGES}

@@ -39,6 +39,8 @@ NEW_PUBLIC_MODULES = {
     "recipes.integrations.django.outbox.migrations.0001_initial",
     "recipes.integrations.django.outbox.models",
     "recipes.integrations.sqlalchemy",
+    "recipes.integrations.tornado",
+    "recipes.testing.tornado",
 }
 """The modules since 0.7.0 that users import, or that Django finds by name."""
 

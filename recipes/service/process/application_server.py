@@ -10,8 +10,11 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
+import re
+import signal
 import sys
 import threading
+from pathlib import Path
 from types import FrameType
 from typing import Any
 
@@ -110,6 +113,22 @@ def gunicorn_worker_count() -> int:
     """Return the ``--workers`` of the gunicorn that runs the caller, or 0."""
     worker = _caller("gunicorn.workers.base", "Worker")
     return 0 if worker is None else int(worker.cfg.workers)
+
+
+def is_first_child_of_bare_tornado_parent() -> bool:
+    """Return whether this is child 0 of Tornado's ``fork_processes``, and SIGTERM would kill only its parent.
+
+    A parent that handles the signal is trusted to forward it. Only Linux shows which signals a process handles.
+    """
+    process = sys.modules.get("tornado.process")
+    if process is None or process.task_id() != 0:
+        return False
+    try:
+        status = Path(f"/proc/{os.getppid()}/status").read_text(errors="replace")
+    except OSError:
+        return True
+    handled = re.search(r"^SigCgt:\s*(\w+)$", status, re.MULTILINE)  # a bit mask, in which bit 0 is signal 1
+    return handled is None or not int(handled[1], 16) & 1 << (signal.SIGTERM - 1)
 
 
 def _caller(module: str, name: str) -> Any:

@@ -16,11 +16,13 @@ from typing import Any
 
 import aiohttp
 import requests
+from tornado.httpclient import HTTPClientError
 
 from recipes.integrations.aiohttp import Middleware
 from recipes.integrations.requests import Adapter
+from recipes.integrations.tornado import ServiceHTTPClient
 
-LIBRARIES = ["httpx", "httpx-async", "httpx2", "httpx2-async", "requests", "aiohttp"]
+LIBRARIES = ["httpx", "httpx-async", "httpx2", "httpx2-async", "requests", "aiohttp", "tornado"]
 
 
 class Backend(ThreadingHTTPServer):
@@ -115,7 +117,7 @@ class Caller:
     stream: Callable[[str], Callable[[], object]]
     download: Callable[[str], object]
     connect_error: type[Exception]
-    error: type[Exception]
+    error: type[Exception] | tuple[type[Exception], ...]
 
 
 async def _async_parts(parts: Iterator[bytes]) -> AsyncIterator[bytes]:
@@ -150,6 +152,9 @@ def calling(
             yield from _requests(Adapter(client, services=services), ca)
         elif library == "aiohttp":
             yield from _aiohttp(runner, Middleware(client, services=services), tls, connections)
+        elif library == "tornado":
+            options = {"max_clients": connections, "defaults": {"ssl_options": tls}}
+            yield from _tornado(runner, ServiceHTTPClient(client, services=services, **options))
         else:
             yield from _httpx(runner, library, client, connections, services=services, verify=tls)
 
@@ -205,6 +210,46 @@ def _aiohttp(runner: asyncio.Runner, middleware: Middleware, tls: ssl.SSLContext
     finally:
         runner.run(session.close())
         runner.run(middleware.close())
+
+
+def _tornado(runner: asyncio.Runner, http: ServiceHTTPClient) -> Iterator[Caller]:
+    async def send(
+        method: str, url: str, body: Any = None, headers: Any = None, **options: Any
+    ) -> tuple[int, str, str]:
+        async def produce(write: Any) -> None:
+            for part in body:
+                await write(part)
+
+        if _headers(body):
+            options["body_producer"] = produce
+        elif method != "GET":
+            options["body"] = body or b""
+        response = await http.fetch(url, False, method=method, headers=headers or _headers(body), **options)
+        return response.code, response.body.decode(), response.effective_url
+
+    async def stream(url: str) -> Callable[[], object]:
+        has_begun = asyncio.Event()
+        fetching = http.fetch(url, headers={"Connection": "keep-alive"}, streaming_callback=lambda _: has_begun.set())
+        await has_begun.wait()
+        return lambda: runner.run(cancel(fetching))
+
+    async def cancel(fetching: asyncio.Future[Any]) -> None:
+        fetching.cancel()
+        await asyncio.wait({fetching})
+
+    async def download(url: str) -> None:
+        await http.fetch(url, streaming_callback=len)
+
+    try:
+        yield Caller(
+            lambda *args, **options: runner.run(send(*args, **options)),
+            lambda url: runner.run(stream(url)),
+            lambda url: runner.run(download(url)),
+            OSError,
+            (HTTPClientError, OSError),
+        )
+    finally:
+        runner.run(http.close())
 
 
 def _httpx(runner: asyncio.Runner, library: str, client: Any, connections: int, **connection: Any) -> Iterator[Caller]:

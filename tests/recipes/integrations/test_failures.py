@@ -64,6 +64,9 @@ class Plan:
     def expire(self, phase: str, seconds: float = SHORT) -> None:
         """Shorten the timeout for ``connect``, ``read`` or ``pool``."""
         limits = {"connect": 60.0, "read": 60.0, "pool": 60.0, phase: seconds}
+        if self.library == "tornado":  # its timeout for connecting is also that for the queue
+            self.options["request_timeout" if phase == "read" else "connect_timeout"] = seconds
+            return
         if self.library == "aiohttp":
             timeout = aiohttp.ClientTimeout(
                 connect=limits["pool"], sock_connect=limits["connect"], sock_read=limits["read"]
@@ -208,7 +211,7 @@ def total_timeout_during_a_slow_upload(plan: Plan) -> None:
     plan.options["outer"] = [record]
 
 
-@provokes(Failure.POOL_FULL, [*HTTPX, "aiohttp"])  # requests opens another connection instead
+@provokes(Failure.POOL_FULL, [*HTTPX, "aiohttp", "tornado"])  # requests opens another connection instead
 def full_pool(plan: Plan) -> None:
     plan.fill_pool()
     plan.expire("pool")
@@ -252,6 +255,8 @@ def failing_hook(plan: Plan) -> None:
     if plan.library == "requests":
         plan.address = f"https://{plan.address}"
         plan.options["cert"] = "missing.pem"
+    elif plan.library == "tornado":
+        plan.options["streaming_callback"] = fail
     else:
         plan.options = {"inner": [fail]} if plan.library == "aiohttp" else {"extensions": {"trace": fail}}
 
@@ -307,7 +312,7 @@ def test_http_clients_retry_and_eject_instances_as_documented_for_each_kind_of_f
             assert outcome == (503, first.address)
         elif not is_retried:
             assert isinstance(outcome, BaseException)
-        elif "timeout" not in plan.options:
+        elif not any(option.endswith("timeout") for option in plan.options):
             assert outcome == (200, second.address)
 
 

@@ -29,6 +29,12 @@ def caller(library: str, cluster: sync.Client) -> Iterator[Caller]:
         yield opened
 
 
+@pytest.fixture
+def _has_proxies_and_keepalive(library: str) -> None:
+    if library == "tornado":
+        pytest.skip("Tornado's client supports no proxy, and reuses no connection")
+
+
 def test_http_calls_are_load_balanced_and_keep_their_url(caller: Caller, cluster: sync.Client, backend: Start) -> None:
     one, other = backend(), backend()
     register(cluster, one.address, other.address)
@@ -63,6 +69,7 @@ def test_http_failure_after_sending_is_retried_only_for_a_repeatable_request(
     assert [(method, body) for method, *_, body in good.received] == [("PUT", b"body"), ("GET", b""), ("GET", b"")]
 
 
+@pytest.mark.usefixtures("_has_proxies_and_keepalive")
 def test_stale_http_connection_to_the_only_instance_is_replaced(
     caller: Caller, cluster: sync.Client, backend: Start
 ) -> None:
@@ -92,6 +99,7 @@ def test_http_client_passes_other_hosts_through_and_names_a_missing_service(call
     assert "DNS" not in str(info.value)
 
 
+@pytest.mark.usefixtures("_has_proxies_and_keepalive")
 def test_http_proxy_from_the_environment_is_used_only_for_non_service_hosts(
     caller: Caller, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -222,6 +230,7 @@ def test_https_connection_is_reused_only_for_the_name_it_was_verified_for(
     assert len(server.received) == 1
 
 
+@pytest.mark.usefixtures("_has_proxies_and_keepalive")
 def test_proxy_credentials_reach_only_the_proxy(
     library: str, cluster: sync.Client, backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:

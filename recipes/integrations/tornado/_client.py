@@ -1,0 +1,159 @@
+"""Tornado's HTTP client, with the host of each URL resolved through discovery."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Iterable
+from typing import Any
+from urllib.parse import SplitResult, urlsplit
+
+from tornado.escape import to_unicode
+from tornado.httpclient import HTTPClientError, HTTPRequest, HTTPResponse
+from tornado.ioloop import IOLoop
+from tornado.simple_httpclient import HTTPTimeoutError, SimpleAsyncHTTPClient
+
+from recipes.integrations.tornado._exchange import Exchange, ExchangeClient, Phase
+from recipes.routing.failures import Failure
+from recipes.routing.http_call import FAILURE_STATUSES, IDEMPOTENT_METHODS, HttpCall, connect_failure, is_unknown_host
+from recipes.routing.resolver import AnyClient, Listed, Resolver
+from recipes.routing.retry_policy import Upstream
+from recipes.service.base import BaseService
+from recipes.service.internals import http_resolver
+
+CLIENTS_MAX = 100
+"""The default of ``max_clients``, as in ``svc.httpx()``. Tornado's own is 10, behind which a server's calls queue."""
+
+
+class ServiceHTTPClient:
+    """An HTTP client that balances and retries calls to ``http://SERVICE/``. Other URLs pass through.
+
+    It sends requests with Tornado's ``SimpleAsyncHTTPClient``. Creating it needs no event loop, so you can create it
+    at module level, before the processes are forked.
+
+    Args:
+        source: The calling ``Service``, which opens and closes the views of the instances. A program without a service
+            passes a ``Client`` instead.
+        services: The names that always count as services, or views from ``svc.discover()``. Any other host counts as a
+            service if it has no dots and has registered instances.
+        options: Arguments of ``SimpleAsyncHTTPClient``, such as ``defaults``. ``max_clients`` defaults to 100.
+
+    ::
+
+        http = ServiceHTTPClient(svc, services=["stock"], defaults={"request_timeout": 5})
+        response = await http.fetch("http://stock/articles/pen")
+    """
+
+    def __init__(
+        self, source: BaseService[Any] | AnyClient, *, services: Iterable[Listed] = (), **options: object
+    ) -> None:
+        inspect.signature(SimpleAsyncHTTPClient.initialize).bind(None, **options)  # rejects an unknown option now
+        self._options = {"max_clients": CLIENTS_MAX, **options}
+        self._per_thread = threading.local()
+        if isinstance(source, BaseService):
+            self._resolver = http_resolver(source, services)
+        else:
+            self._resolver = Resolver(source, services)
+
+    def fetch(
+        self, request: str | HTTPRequest, raise_error: bool = True, **kwargs: Any
+    ) -> asyncio.Future[HTTPResponse]:
+        """Send a request, as ``AsyncHTTPClient.fetch`` does.
+
+        The request's timeouts apply to each attempt separately. Cancelling the future closes the connection.
+
+        Args:
+            request: A URL, or an ``HTTPRequest``.
+            raise_error: Pass False to get a response with an error status instead of an exception.
+            kwargs: Arguments of ``HTTPRequest``, if ``request`` is a URL.
+
+        Raises:
+            tornado.httpclient.HTTPClientError: The response has an error status. The code is 599 if the last attempt
+                timed out or its connection was closed.
+            OSError: The last attempt failed with this error, or no instance is up.
+        """
+        if not isinstance(request, HTTPRequest):
+            request = HTTPRequest(request, **kwargs)
+        elif kwargs:
+            raise ValueError("fetch() takes keyword arguments only with a URL: pass them to HTTPRequest instead")
+        return asyncio.ensure_future(self._fetch(request, raise_error))
+
+    async def close(self) -> None:
+        """Close the views that were opened with a ``Client``. A service closes its own when it stops."""
+        await self._resolver.close()
+
+    async def _fetch(self, request: HTTPRequest, raise_error: bool) -> HTTPResponse:
+        result = await self._send(request)
+        while isinstance(result, HTTPRequest):  # Tornado counts the redirects
+            result = await self._send(result)
+        result.request = request
+        if raise_error:
+            result.rethrow()
+        return result
+
+    async def _send(self, request: HTTPRequest) -> HTTPResponse | HTTPRequest:
+        """Return the response to a request, or the request that its redirect asks for."""
+        url = urlsplit(to_unicode(request.url))
+        upstream = await self._resolver.resolve(url.hostname or "") if url.scheme in ("http", "https") else None
+        if upstream is not None and upstream.is_service:
+            return await _TornadoCall(upstream, request).send(self._client(), url)
+        try:
+            return await Exchange(request).send(self._client())
+        except OSError as error:
+            if upstream is not None and is_unknown_host(error):
+                raise ConnectionError(upstream.unknown_host_message()) from error
+            raise
+
+    def _client(self) -> ExchangeClient:
+        """Return the client for the running event loop. Each test and each forked process has a new loop."""
+        client: ExchangeClient | None = getattr(self._per_thread, "client", None)
+        if client is None or client.io_loop is not IOLoop.current():
+            client = ExchangeClient(force_instance=True, **self._options)
+            self._per_thread.client = client
+        return client
+
+
+class _TornadoCall(HttpCall):
+    """The attempts of one request."""
+
+    __slots__ = ("_exchange", "_request")
+
+    def __init__(self, upstream: Upstream, request: HTTPRequest) -> None:
+        self._request = request
+        self._exchange: Exchange | None = None
+        super().__init__(upstream, request.body_producer is None and request.method in IDEMPOTENT_METHODS)
+
+    async def send(self, client: ExchangeClient, url: SplitResult) -> HTTPResponse | HTTPRequest:
+        """Make attempts until one has a result, or no further one is allowed."""
+        while True:
+            with self as instance:
+                self._exchange = None
+                exchange = Exchange(self._request, self.target(instance, url.scheme, url.port))
+                self._exchange = exchange
+                try:
+                    result = await exchange.send(client)
+                finally:
+                    if exchange.has_streamed:  # the caller's callback would get the start of the response twice
+                        self.is_repeatable = False
+                self.failed = isinstance(result, HTTPResponse) and result.code in FAILURE_STATUSES
+                return result
+
+    def classify(self, error: Exception) -> Failure:
+        exchange = self._exchange
+        if exchange is None:  # the URL's port is invalid
+            return Failure.INVALID_REQUEST
+        if exchange.callers_failure is not None:
+            return exchange.callers_failure
+        if exchange.phase is Phase.QUEUED:  # Tornado also loads the request's certificate files in this phase
+            return Failure.POOL_FULL if isinstance(error, HTTPTimeoutError) else Failure.OTHER
+        if exchange.phase is Phase.CONNECTING:
+            return connect_failure(error)
+        if exchange.phase is Phase.UPLOADING and isinstance(error, HTTPTimeoutError):
+            return Failure.DEADLINE_SPENT  # a slow producer cannot be told from an instance that stopped reading
+        if isinstance(error, OSError | HTTPClientError):
+            return Failure.NO_RESPONSE
+        return Failure.INVALID_REQUEST if isinstance(error, ValueError | KeyError) else Failure.OTHER
+
+    def unavailable(self, message: str) -> Exception:
+        return ConnectionError(message)

@@ -1,0 +1,120 @@
+"""``serve``: checks its arguments, binds the port, and runs one worker or a supervisor of several."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import inspect
+import os
+import socket
+import threading
+from urllib.parse import urlsplit
+
+from tornado.httpserver import HTTPServer
+from tornado.httputil import HTTPServerConnectionDelegate
+from tornado.netutil import bind_sockets
+from tornado.process import cpu_count, task_id
+
+from recipes._base.arguments import whole_number
+from recipes._base.loggers import get_logger
+from recipes.discovery.own_address import ANY_IPV4, PORT_MAX, join_host_port
+from recipes.integrations.tornado._supervisor import Supervisor
+from recipes.integrations.tornado._worker import App, Worker, handling_stop_signals
+from recipes.service.service import Service
+
+logger = get_logger("recipes.integrations.tornado")
+
+
+def serve(
+    service: Service,
+    app: App,
+    *,
+    port: int | None = None,
+    address: str = "",
+    processes: int = 1,
+    **server_options: object,
+) -> None:
+    """Serve a Tornado application and run its service, until SIGTERM or Ctrl-C.
+
+    Each process starts the service and then accepts requests. The processes share one registered instance. If one of
+    several processes exits, it is replaced, with a backoff if that keeps happening.
+
+    At SIGTERM the instance is marked as draining, and the port closes after the delay of ``register(drain=)``. At
+    Ctrl-C the port closes immediately. Requests in flight then get the service's ``drain`` seconds to finish,
+    WebSockets are closed with the code 1001, the service stops, and the call returns. A second signal ends the waiting.
+
+    Call it on the main thread, outside any event loop. It replaces the handlers of both signals while it runs.
+
+    Args:
+        service: An async service that has not been started.
+        app: The application, or a function that returns it. Each process calls that function on its own event loop,
+            before the service starts.
+        port: The port to listen on, or 0 for any free one. It is also registered, unless you have called
+            ``svc.register()``. Defaults to the port of that call.
+        address: The host to listen on. Defaults to all interfaces.
+        processes: How many processes serve, or 0 for one per CPU. More than one needs ``fork``, which Windows lacks.
+        server_options: Arguments of ``HTTPServer``, such as ``xheaders`` and ``ssl_options``.
+
+    Raises:
+        OSError: The port cannot be bound.
+        RuntimeError: One of several processes failed at its first start, or during the shutdown. With one process, the
+            original exception is raised instead.
+    """
+    _check_caller(service)
+    if not isinstance(app, HTTPServerConnectionDelegate) and not callable(app):
+        raise TypeError(f"app={app!r}: pass a tornado.web.Application, or a function that returns one")
+    inspect.signature(HTTPServer.initialize).bind(None, app, **server_options)  # rejects an unknown option now
+    count = whole_number("processes", processes, least=0) or cpu_count()
+    if count > 1 and not hasattr(os, "fork"):
+        raise ValueError(f"processes={processes}: this system cannot fork; pass processes=1")
+
+    sockets = _listen(service.name, address, _port(service, port))
+    worker = Worker(service, app, sockets, server_options, is_forked=count > 1)
+    try:
+        port = sockets[0].getsockname()[1]
+        if service._runtime.announcer is None:
+            _register(service, address, port, has_tls=server_options.get("ssl_options") is not None)
+        logger.info("service %s listens on port %d; processes: %d", service.name, port, count)
+        if count > 1:
+            Supervisor(service.name, worker, count).run()
+        else:
+            with handling_stop_signals(lambda _: worker.stop()):
+                worker.run()
+    finally:
+        worker.close_sockets()
+
+
+def _check_caller(service: Service) -> None:
+    if not isinstance(service, Service):
+        raise TypeError(f"service={service!r}: pass an async service, created with `from recipes import Service`")
+    if asyncio._get_running_loop() is not None or threading.current_thread() is not threading.main_thread():
+        raise RuntimeError("serve() runs its own event loop: call it on the main thread, outside asyncio.run()")
+    if task_id() is not None:
+        raise RuntimeError("serve() forks by itself: remove fork_processes(), and pass processes= instead")
+    service._runtime.check_not_running("serve")
+
+
+def _port(service: Service, port: int | None) -> int:
+    if port is not None:
+        return whole_number("port", port, least=0, most=PORT_MAX)
+    announcer = service._runtime.announcer
+    address = "" if announcer is None else announcer.declared_address
+    registered = urlsplit(address if "//" in address else f"//{address}").port
+    if registered is None:
+        raise ValueError("serve() needs a port: pass port=8000, or call svc.register(port=8000) first")
+    return registered
+
+
+def _listen(service: str, address: str, port: int) -> list[socket.socket]:
+    try:
+        return bind_sockets(port, address)
+    except OSError as error:
+        advice = "stop the program that uses it" if error.errno == errno.EADDRINUSE else "check address="
+        where = f"port {port} of {address}" if address else f"port {port}"
+        message = f"service {service!r} cannot listen on {where}: {error.strerror}; {advice}, or choose another port"
+        raise OSError(error.errno, message) from None
+
+
+def _register(service: Service, address: str, port: int, *, has_tls: bool) -> None:
+    scheme = "https://" if has_tls else ""
+    service.register(address=scheme + join_host_port(address or ANY_IPV4, port))

@@ -1,0 +1,132 @@
+"""One process that runs a service and its HTTP server, from their start to the end of their shutdown.
+
+SIGTERM first reaches :mod:`recipes.service.shutdown`, which drains the instance and passes the signal on after the
+drain delay. Ctrl-C arrives without that delay. A second signal makes that module hurry the service, which also ends the
+wait for requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import socket
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import TypeAlias
+
+from tornado import autoreload
+from tornado.httputil import HTTPServerConnectionDelegate
+from tornado.web import Application
+
+from recipes._base.callables import run_in_background
+from recipes._base.lifecycle import concurrently, first_of
+from recipes._base.loggers import get_logger
+from recipes.client.event_loops.cross_thread import post_unless_closed
+from recipes.integrations.tornado._http_server import GracefulServer
+from recipes.service.process.stop_signals import STOP_SIGNALS
+from recipes.service.service import Service
+
+logger = get_logger("recipes.integrations.tornado")
+
+App: TypeAlias = HTTPServerConnectionDelegate | Callable[[], HTTPServerConnectionDelegate]
+
+
+class Worker:
+    """Serves an application on sockets that are already listening. Each forked process runs its own copy.
+
+    Attributes:
+        has_started: Whether it has begun to accept requests.
+    """
+
+    def __init__(
+        self,
+        service: Service,
+        app: App,
+        sockets: Sequence[socket.socket],
+        server_options: Mapping[str, object],
+        *,
+        is_forked: bool,
+    ) -> None:
+        self._service = service
+        self._runtime = service._runtime
+        self._app = app
+        self._sockets = sockets
+        self._server_options = server_options
+        self._is_forked = is_forked
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._is_stop_requested = False  # unlike the event, it can be set before the loop exists
+        self._stopping = asyncio.Event()
+        self.has_started = False
+
+    def stop(self) -> None:
+        """Close the port and shut down. Idempotent, and safe on any thread and in a signal handler."""
+        self._is_stop_requested = True
+        if self._loop is not None:
+            post_unless_closed(self._loop, self._stopping.set)
+
+    def hurry(self) -> None:
+        """Shut down without waiting for requests and handlers. Safe on any thread."""
+        self.stop()
+        if self._loop is not None:
+            post_unless_closed(self._loop, lambda: run_in_background(asyncio.create_task(self._runtime.hurry())))
+
+    def close_sockets(self) -> None:
+        """Close this process's copies of the listening sockets. The port closes with the last copy."""
+        for listener in self._sockets:
+            listener.close()
+
+    def run(self, on_started: Callable[[], None] = lambda: None) -> None:
+        """Start the service, accept requests, and return when both have been shut down."""
+        asyncio.run(self._run(on_started))
+
+    async def _run(self, on_started: Callable[[], None]) -> None:
+        self._loop = asyncio.get_running_loop()
+        app = _create_application(self._app, self._is_forked)
+        server = GracefulServer(app, is_draining=lambda: self._runtime.is_draining, **self._server_options)
+        if self._is_stop_requested:
+            return
+        try:
+            await first_of(self._service.start(), self._stopping.wait())
+            if self._is_stop_requested:
+                return
+            server.add_sockets(self._sockets)  # only now, since requests need the settings and the views
+            self.has_started = True
+            on_started()
+            await first_of(self._stopping.wait(), self._runtime.wait_until_stopped())
+            await concurrently(self._service.drain(), self._finish_requests(server))
+        finally:
+            self.close_sockets()  # the drain delay ends when the port has closed
+            await self._service.stop()
+
+    async def _finish_requests(self, server: GracefulServer) -> None:
+        seconds = self._runtime.drain_seconds
+        if cancelled := await server.shut_down(self._runtime.wait_for_stop(seconds)):
+            logger.warning(
+                "service %s: the shutdown cancelled %d unfinished HTTP requests, which get %g s or until a second "
+                "signal: raise Service(drain=), or end long polls when svc.health().draining is true",
+                self._service.name,
+                cancelled,
+                seconds,
+            )
+
+
+def _create_application(app: App, is_forked: bool) -> HTTPServerConnectionDelegate:
+    created = app if isinstance(app, HTTPServerConnectionDelegate) else app()
+    if not isinstance(created, HTTPServerConnectionDelegate):
+        raise TypeError(f"the application's function returned {created!r}: return a tornado.web.Application")
+    if isinstance(created, Application) and created.settings.get("autoreload"):
+        if is_forked:
+            raise ValueError("Tornado's autoreload needs a single process: pass processes=1, or autoreload=False")
+        autoreload.start()  # an application that was created at import has started it on a loop that never runs
+    return created
+
+
+@contextmanager
+def handling_stop_signals(handler: Callable[[int], None]) -> Iterator[None]:
+    """Handle SIGTERM and Ctrl-C during the block."""
+    previous = {number: signal.signal(number, lambda number, _: handler(number)) for number in STOP_SIGNALS}
+    try:
+        yield
+    finally:
+        for number, each in previous.items():
+            signal.signal(number, signal.SIG_DFL if each is None else each)

@@ -1,0 +1,85 @@
+"""What is special about Tornado's client. ``test_http_call.py`` and ``test_failures.py`` have the shared rules."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import tornado
+from tornado.httpclient import HTTPClientError, HTTPRequest
+
+from recipes import Service, sync
+from recipes.integrations.tornado import ServiceHTTPClient
+from recipes.service.internals import recipe_uses
+from recipes.service.recipe_use import RecipeUse
+from recipes.testing import EmbeddedNode
+from tests.recipes.integrations.backends import Backend, calling
+from tests.recipes.integrations.conftest import register
+
+Start = Callable[..., Backend]
+
+
+def test_client_of_a_service_is_created_without_a_loop_and_works_on_each_later_one(
+    cluster: sync.Client, node: EmbeddedNode, namespace: str, backend: Start
+) -> None:
+    register(cluster, backend("404").address)
+    svc = Service("shop", endpoints=node.endpoint, namespace=namespace)
+    http = ServiceHTTPClient(svc, services=["payments"])
+    assert RecipeUse("discovery", "payments") in recipe_uses(svc)
+    request = HTTPRequest("http://payments/", headers={"Accept": "text/plain"})
+
+    async def call() -> None:
+        async with svc:
+            with pytest.raises(HTTPClientError, match="HTTP 404") as raised:
+                await http.fetch(request)
+        assert raised.value.response.request is request
+
+    asyncio.run(call())
+    asyncio.run(call())
+    assert request.headers == {"Accept": "text/plain"}
+
+
+@pytest.mark.parametrize("callback", ["streaming_callback", "header_callback"])
+def test_get_is_retried_only_until_a_callback_has_seen_a_part_of_the_response(
+    cluster: sync.Client, backend: Start, callback: str
+) -> None:
+    servers = [backend("drop"), backend("truncate"), backend()]
+    register(cluster, *(server.address for server in servers))
+    parts: list[Any] = []
+    with calling("tornado", cluster) as caller, pytest.raises(HTTPClientError):
+        caller.send("GET", "http://payments/", **{callback: parts.append})
+    assert parts
+    assert [len(server.received) for server in servers] == [1, 1, 0]
+
+
+def test_post_is_not_sent_again_when_its_redirect_fails(cluster: sync.Client, backend: Start) -> None:
+    first, second = backend(), backend()
+    first.location = "http://unknown.invalid/"
+    register(cluster, first.address, second.address)
+    with calling("tornado", cluster) as caller, pytest.raises(OSError, match="not known"):
+        caller.send("POST", "http://payments/moved", b"body")
+    assert (len(first.received), len(second.received)) == (1, 0)
+
+
+@pytest.mark.skipif(tornado.version_info < (6, 6), reason="Tornado 6.5.0 itself sends credentials to any host")
+def test_redirects_are_limited_and_carry_credentials_only_to_the_same_service(
+    cluster: sync.Client, backend: Start
+) -> None:
+    payments, other = backend(), backend()
+    register(cluster, payments.address)
+    register(cluster, other.address, service="other")
+    secret = {"Authorization": "Bearer secret"}
+    with calling("tornado", cluster) as caller:
+        payments.location = "/moved"
+        assert caller.send("GET", "http://payments/moved", None, secret, max_redirects=2)[0] == 307
+        payments.location = "http://other/"
+        assert caller.send("GET", "http://payments/moved", None, secret)[1] == other.address
+    assert [headers["Authorization"] for headers in payments.headers] == ["Bearer secret"] * 4
+    assert other.headers[0]["Authorization"] is None
+
+
+def test_unknown_option_is_rejected_when_the_client_is_created() -> None:
+    with pytest.raises(TypeError, match="unexpected keyword argument 'timeout'"):
+        ServiceHTTPClient(Service("shop"), timeout=5)

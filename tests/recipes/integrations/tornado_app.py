@@ -1,0 +1,72 @@
+"""The server of ``test_tornado_serve.py``: ``python -m tests.recipes.integrations.tornado_app MODE PORT PROCESSES``.
+
+Files in the working directory control it: a request to ``/slow`` runs until ``released`` exists, and the start fails
+while ``broken`` exists. The mode is ``serve``, or ``bare`` or ``forwarding`` for Tornado's own ``fork_processes``.
+"""
+
+import asyncio
+import logging
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from tornado.process import fork_processes
+from tornado.web import Application, RequestHandler
+from tornado.websocket import WebSocketHandler
+
+from recipes import Service
+from recipes.integrations.tornado import serve
+
+logging.basicConfig(format="%(levelname)s %(name)s %(message)s")
+svc = Service("shop", ttl=60, drain=float(os.environ.get("DRAIN", 120)))
+
+
+@svc.resource
+def database() -> Iterator[None]:
+    if Path("broken").exists():
+        raise LookupError("the database is missing")
+    Path(f"started-{os.getpid()}").touch()
+    yield
+
+
+class Pid(RequestHandler):
+    def get(self) -> None:
+        self.write(str(os.getpid()))
+
+
+class Slow(RequestHandler):
+    async def get(self) -> None:
+        async with svc.lock("locks/slow"):
+            Path("began").touch()  # noqa: ASYNC240
+            while not Path("released").exists():  # noqa: ASYNC110, ASYNC240
+                await asyncio.sleep(0.02)
+        self.write("finished")
+
+
+class Stuck(RequestHandler):
+    def get(self) -> None:
+        Path("began").touch()
+        time.sleep(600)
+
+
+async def run_bare() -> None:
+    async with svc:
+        await asyncio.Event().wait()
+
+
+if __name__ == "__main__":
+    mode, port, processes = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+    if "DELAY" in os.environ:
+        svc.register(port=port, drain=float(os.environ["DELAY"]))
+    if mode == "serve":
+        app = Application([("/", Pid), ("/slow", Slow), ("/stuck", Stuck), ("/socket", WebSocketHandler)])
+        serve(svc, app, port=None if "DELAY" in os.environ else port, address="127.0.0.1", processes=processes)
+        print("returned")
+    else:
+        if mode == "forwarding":
+            signal.signal(signal.SIGTERM, lambda *_: os.killpg(0, signal.SIGINT))
+        fork_processes(processes)
+        asyncio.run(run_bare())
