@@ -1,4 +1,4 @@
-"""What the discovery transport adds to an httpx call on loopback: ``make bench-transport``.
+"""What discovery adds to a call of httpx or Tornado on loopback: ``make bench NAME=transport``.
 
 Calls with and without it alternate, so that other load on the machine hits both alike. The server is uvicorn with an
 empty handler, in another process. CPU time is that of the calling thread, where all of the transport's work happens.
@@ -14,12 +14,17 @@ import socket
 import subprocess
 import sys
 import time
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from importlib import import_module
 from itertools import product
 from statistics import median
 from typing import Any
 
+from tornado.httpclient import AsyncHTTPClient
+
 from recipes import sync
+from recipes.integrations.tornado import ServiceHTTPClient
 from recipes.testing import EmbeddedNode
 from tests.support.processes import free_port
 from tests.support.waiting import until
@@ -36,27 +41,47 @@ async def finish(result: Any) -> Any:
     return await result if inspect.isawaitable(result) else result
 
 
-async def measure(library: str, is_async: bool, kv: sync.Client, address: str, rounds: int) -> None:
-    """Print the medians of one client, and its overheads in wall time and CPU time."""
+async def measure_httpx(library: str, is_async: bool, kv: sync.Client, address: str, rounds: int) -> None:
     httpx, integration = import_module(library), import_module(f"recipes.integrations.{library}")
     client = httpx.AsyncClient if is_async else httpx.Client
     transport = (integration.AsyncTransport if is_async else integration.Transport)(kv)
-    sides = [(client(trust_env=False), f"http://{address}/x"), (client(transport=transport), "http://bench/x")]
+    plain, ours = client(trust_env=False), client(transport=transport)
+
+    async def get(http: Any, url: str) -> bytes:
+        return (await finish(http.get(url))).content
+
+    sides = [partial(get, plain, f"http://{address}/x"), partial(get, ours, "http://bench/x")]
+    await compare(f"{library:7} {'async' if is_async else 'blocking':8}", sides, rounds)
+    for http in (plain, ours):
+        await finish(http.aclose() if is_async else http.close())
+
+
+async def measure_tornado(kv: sync.Client, address: str, rounds: int) -> None:
+    plain, ours = AsyncHTTPClient(), ServiceHTTPClient(kv)
+
+    async def get(http: Any, url: str) -> bytes:
+        return (await http.fetch(url)).body
+
+    sides = [partial(get, plain, f"http://{address}/x"), partial(get, ours, "http://bench/x")]
+    await compare(f"tornado {'async':8}", sides, rounds)
+    plain.close()
+    await ours.close()
+
+
+async def compare(label: str, sides: Sequence[Callable[[], Awaitable[bytes]]], rounds: int) -> None:
+    """Print the medians of a plain call, and the overheads of one with discovery in wall time and CPU time."""
     wall: tuple[list[float], ...] = ([], [])
     cpu: tuple[list[float], ...] = ([], [])
     for number in range(rounds):
         for side in (0, 1) if number % 2 else (1, 0):
-            http, url = sides[side]
             began, used = time.perf_counter(), time.thread_time()
             for _ in range(CALLS_PER_ROUND):
-                assert (await finish(http.get(url))).content == b"ok"
+                assert await sides[side]() == b"ok"
             wall[side].append((time.perf_counter() - began) / CALLS_PER_ROUND)
             cpu[side].append((time.thread_time() - used) / CALLS_PER_ROUND)
-    for http, _ in sides:
-        await finish(http.aclose() if is_async else http.close())
     overheads = [median(ours / plain for plain, ours in zip(*times, strict=True)) - 1 for times in (wall, cpu)]
     print(
-        f"{library:6} {'async' if is_async else 'blocking':8}",
+        label,
         f"wall {median(wall[0]) * 1e6:5.0f} µs {overheads[0]:+6.1%}",
         f"CPU {median(cpu[0]) * 1e6:5.0f} µs {overheads[1]:+6.1%}",
     )
@@ -74,7 +99,8 @@ def main() -> None:
         until(lambda: is_listening(port), "uvicorn did not start")
         with EmbeddedNode() as node, sync.Client(node.endpoint) as kv, sync.Registry(kv).register("bench", address):
             for library, is_async in product(("httpx", "httpx2"), (False, True)):
-                asyncio.run(measure(library, is_async, kv, address, rounds))
+                asyncio.run(measure_httpx(library, is_async, kv, address, rounds))
+            asyncio.run(measure_tornado(kv, address, rounds))
     finally:
         server.terminate()
         server.wait()

@@ -16,9 +16,10 @@ from recipes import Service, sync
 from recipes.integrations.aiohttp import Middleware
 from recipes.integrations.grpc import AsyncChannel, Channel
 from recipes.integrations.requests import Adapter
+from recipes.integrations.tornado import ServiceHTTPClient
 
 BLOCKING = ("httpx", "httpx2", "requests", "grpc")
-ASYNC = ("httpx-async", "httpx2-async", "aiohttp", "grpc-async")
+ASYNC = ("httpx-async", "httpx2-async", "aiohttp", "tornado", "grpc-async")
 TIMEOUT = 30
 
 
@@ -94,6 +95,12 @@ class Callers:
                 async def send(method: str, call: str) -> bytes:
                     async with session.request(method, f"http://http/{call}") as response:
                         return await response.read()
+            elif self._library == "tornado":
+                client = ServiceHTTPClient(svc, services=["http"], defaults={"request_timeout": TIMEOUT})
+
+                async def send(method: str, call: str) -> bytes:
+                    body = b"" if method == "POST" else None
+                    return (await client.fetch(f"http://http/{call}", method=method, body=body)).body
             else:
                 http = getattr(svc, self._library.removesuffix("-async"))(services=["http"], timeout=TIMEOUT)
 

@@ -18,6 +18,7 @@ from tests.campaigns.frameworks import servers, web
 from tests.campaigns.frameworks.beat import beat
 from tests.campaigns.frameworks.django_commands import django
 from tests.campaigns.frameworks.harness import running_harness
+from tests.campaigns.frameworks.tornado_deploy import rolling_deploy
 from tests.campaigns.summary import print_summary
 
 SCENARIOS = {
@@ -27,6 +28,7 @@ SCENARIOS = {
     "preload": web.preload,
     "one-worker": partial(web.gunicorn, workers=1),
     "django": django,
+    "tornado-deploy": rolling_deploy,
     **{f"sigterm/{name}": partial(servers.terminate, server=each) for name, each in servers.SERVERS.items()},
     **{f"reload/{name}": partial(servers.reload, server=each) for name, each in servers.RELOADERS.items()},
     **{

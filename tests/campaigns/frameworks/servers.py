@@ -67,6 +67,8 @@ SERVERS = {
     "granian-asgi": Server(f"granian {_LISTEN} --workers=2 --interface=asgi {_ASYNC}:app", 2),
     "granian-wsgi": Server(f"granian {_LISTEN} --workers=2 --interface=wsgi {_FLASK}:app", 2, drains_first=False),
     "daphne": Server(f"daphne --bind=127.0.0.1 --port={{port}} {_DJANGO}:app", drains_first=False),
+    "tornado": Server(f"{APPS}.tornado_shop 1"),
+    "tornado-processes": Server(f"{APPS}.tornado_shop 2", 2),
     "waitress": Server(f"waitress {_LISTEN} {_FLASK}:app"),
     "flask": Server(_FLASK),
     "flask-run": Server(f"flask --app={_FLASK} run {_LISTEN}"),
