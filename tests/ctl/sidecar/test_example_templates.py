@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 from recipes.ctl.cli import main
-from recipes.sync import Client, Put
+from recipes.sync import Client, Delete, Put
 from recipes.testing import EmbeddedNode
 from tests.ctl.sidecar import traffic
 from tests.ctl.sidecar.conftest import Hosts
@@ -166,6 +166,38 @@ def test_example_proxy_config_templates_skip_unresolvable_hosts_and_keep_backend
     servers = re.findall(r" server (\w+ \S+)", render(daemons, "haproxy-patroni.cfg.j2", haproxy))
     assert servers == ["b 127.0.0.2:5432", "c 127.0.0.3:5432"] * 2
     assert "host=b.test port=80" in render(daemons, "pgbouncer.ini.j2")
+
+
+@pytest.mark.slow
+@needs("prometheus")
+def test_prometheus_scrapes_the_registered_instances_with_their_labels(site: tuple[Client, Daemons]) -> None:
+    kv, daemons = site
+    port = free_port()
+    itself = f"127.0.0.1:{port}"  # Prometheus has metrics, so it also stands in for the instances
+    metadata = {"k8s.io/zóne": 'a "b"', "metrics_port": str(port), "metrics_path": "/metrics"}
+    shop = {"address": "127.0.0.1:1", "version": "1.2", "tags": ["eu", "blue"], "metadata": metadata}
+    kv.put("services/shop/a", json.dumps(shop))
+    kv.put("services/socket/a", json.dumps({"address": "/run/app.sock"}))
+    scrape = {"job_name": "services", "scrape_interval": "1s", "file_sd_configs": [{"files": ["out.json"]}]}
+    (daemons.folder / "prometheus.yml").write_text(json.dumps({"scrape_configs": [scrape]}))
+    daemons.start("kvctl", "template", f"{TEMPLATES}/prometheus.json.j2:out.json", "--wait=10ms")
+    until(lambda: "wrote" in daemons.log(), daemons.log)
+    daemons.start(
+        "prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={itself}"
+    )
+    until(lambda: "ready to receive web requests" in daemons.log(), daemons.log)
+
+    def scraped() -> list[dict[str, str]]:
+        with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=SECONDS)) as api:
+            api.request("GET", "/api/v1/targets")
+            targets = json.load(api.getresponse())["data"]["activeTargets"]
+        return [{**target["labels"], "health": target["health"]} for target in targets]
+
+    common = {"instance": itself, "health": "up"}
+    labels = {"job": "shop", "version": "1.2", "tags": ",blue,eu,", "meta_k8s_io_z_ne": 'a "b"'}
+    until(lambda: scraped() == [labels | common], lambda: str(scraped()))
+    kv.txn(then=[Delete("services/shop/a"), Put("services/stock/a", json.dumps({"address": itself}))])
+    until(lambda: scraped() == [{"job": "stock"} | common], lambda: str(scraped()))
 
 
 @needs("nginx", "php")
