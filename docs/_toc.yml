@@ -68,6 +68,7 @@ subtrees:
           - file: how-to/fastapi-with-a-database
           - file: how-to/use-with-django
             title: Django
+          - file: how-to/use-with-tornado
           - file: how-to/use-with-gunicorn
           - file: how-to/push-to-browsers
             title: Push events to browsers

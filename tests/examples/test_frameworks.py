@@ -70,6 +70,35 @@ def test_fastapi_example_registers_runs_tasks_and_reloads_config(kv_node: Embedd
         assert not kv.range("services/greeter/", prefix=True).first
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("framework", "command"),
+    [
+        ("aiohttp", "examples.frameworks.aiohttp_service"),
+        ("litestar", "uvicorn examples.frameworks.litestar_service:app --port={port}"),
+    ],
+)
+def test_aiohttp_and_litestar_examples_register_and_keep_serving_while_they_drain(
+    kv_node: EmbeddedNode, tmp_path: Path, framework: str, command: str
+) -> None:
+    pytest.importorskip(framework)
+    port = free_port()
+    address = f"127.0.0.1:{port}"
+    env = environment(kv_node, tmp_path, PORT=str(port))
+    with (
+        Client(kv_node.endpoint) as kv,
+        kv.watch(f"services/greeter/{address}") as changes,
+        program(tmp_path, *command.format(port=port).split(), env=env) as server,
+    ):
+        assert json.loads(changes.next(SECONDS).value)["status"] == "up"
+        assert call(f"http://{address}/greet/ada") == "hello, ada"
+        server.terminate()
+        assert json.loads(changes.next(SECONDS).value)["status"] == "draining"
+        assert call(f"http://{address}/greet/ada") == "hello, ada"
+        server.wait(SECONDS)
+        assert kv.get(f"services/greeter/{address}") is None
+
+
 def test_flask_under_gunicorn_stays_up_during_a_reload_and_drains_at_sigterm(
     kv_node: EmbeddedNode, tmp_path: Path
 ) -> None:
