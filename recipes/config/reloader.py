@@ -262,6 +262,9 @@ class Reloader(Openable, Generic[Model]):
             await asyncio.sleep(self._options.resync_seconds * (0.5 + rng.random()))
             for layer in self._layers:
                 await layer.watched.resync()
+            # A rejection may have a cause outside the document, such as a file that has arrived since.
+            if any(layer.rejections for layer in self._layers):
+                self._trigger.changed()
 
     # lifecycle
 

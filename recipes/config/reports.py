@@ -148,11 +148,17 @@ class Reports:
         self._is_refusal_due = True
         self._condition.notify_all()
 
+    def retract(self) -> None:
+        """Queue the deletion of this instance's rejection, because it has accepted that same version after all."""
+        self._refused = None
+        self._is_refusal_due = True
+        self._condition.notify_all()
+
     def note_record(self) -> None:
         """Note that this process has stored its reader record. An earlier rejection is written again to say so."""
         if self._recorded_pid != os.getpid():
             self._recorded_pid = os.getpid()
-            self._is_refusal_due = self._refused is not None
+            self._is_refusal_due |= self._refused is not None
             self._condition.notify_all()
 
     def withdraw(self) -> None:
@@ -182,6 +188,9 @@ class Reports:
                 if kept is not None:
                     await self._persist(partial(self._store_last_good, *kept, unchanged))
                 await self._persist(partial(self._store_refusal, refusal, unchanged))
+            elif self._is_refusal_due:
+                self._is_refusal_due = False
+                await self._persist(self._delete_refusal)
             elif self._reached != self._confirmed:
                 self._confirmed = self._reached
                 await self._persist(partial(self._store_confirmation, self._confirmed))
@@ -232,6 +241,9 @@ class Reports:
         }
         prefix = refusals_prefix(self._key)
         await self._store_capped(prefix, self.refusal_name, orjson.dumps(record), unchanged)
+
+    async def _delete_refusal(self) -> None:
+        await self._client.delete(refusals_prefix(self._key) + self.refusal_name)
 
     async def _store_confirmation(self, version: int) -> None:
         unchanged = ModRevision(self._key + STAGED) == version

@@ -226,6 +226,8 @@ class Layer:
             self._cached = {}
 
         if not choice.rejections:
+            if any(one.candidate.version == choice.candidate.version > 0 for one in self.rejections):
+                self.reports.retract()
             self.rejections = []
             self.problems.rollout.clear()
             self.problems.document.clear()

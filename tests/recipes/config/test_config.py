@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import pydantic
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from recipes import Client, ConfigConflictError, ConfigInvalidError, HotConfig, Put
 from recipes.testing import FaultProxy, compact
 from tests.recipes.conftest import Connect
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -271,6 +273,21 @@ async def test_hot_config_resync_finds_a_change_that_the_watch_missed(kv: Client
         subscription.close()  # the watch is silently dead
         await kv.put("c", '{"pool_size": 2}')
         await config.wait_for(lambda settings: settings.pool_size == 2, timeout=SECONDS)
+
+
+async def test_full_reload_validates_a_rejected_version_again(kv: Client, tmp_path: Path) -> None:
+    model = pydantic.create_model("Tls", certificate=(pydantic.FilePath | None, None))
+    async with HotConfig(kv, "c", model=model, default=model(), resync=0.05) as config:
+        await config.store.publish({"certificate": str(tmp_path / "new.pem")})
+        await eventually(config.store.refusals)
+        (tmp_path / "new.pem").touch()
+        await config.wait_for(lambda now: now.certificate is not None, timeout=SECONDS)
+        assert (config.last_error, config.refused) == (None, 1)
+
+        async def is_retracted() -> bool:
+            return not await config.store.refusals()
+
+        await eventually(is_retracted)
 
 
 async def test_hot_config_raises_on_invalid_arguments_and_use_before_open(kv: Client) -> None:
