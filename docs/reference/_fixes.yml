@@ -922,6 +922,12 @@
       fix: |
         Probably a typo, or an empty file.
     - messages:
+        - "configuration …: … is stored, and no longer follows the fields that it was derived from"
+        - … was derived from fields that have changed, and may contain a secret
+      fix: |
+        The published object has an outdated derived value, as after `model_copy`. Call `update` with the fields that you
+        want to change. If the value is stored already, remove it with `kvctl config unset`.
+    - messages:
         - "configuration … ignores part of a base: …"
       fix: |
         If a validator is the cause, make it skip unknown
@@ -1056,6 +1062,7 @@
     - this instance uses the canary rollout … of …
     - no running instance has confirmed the canary rollout
     - … would not be read back as given
+    - … would not change, because the model prefers the stored …
     - … does not round-trip through JSON for …
     - "…: a … is read back as its base class …"
     - … has no effect, because the field is stored as …

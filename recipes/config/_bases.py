@@ -2,7 +2,8 @@
 
 From weakest to strongest, the layers are the bases in order and then the own document. A base behaves as if its fields
 stood in the own document, so groups and mappings merge by key. All other values replace, and so does a group that
-chooses another variant of a union. Tools that lack the model learn of the bases from two marks in the stored schemas.
+chooses another variant of a union, except for the fields that the weaker variant does not declare. Tools that lack the
+model learn of the bases from two marks in the stored schemas.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from typing import NamedTuple, TypeVar, cast
 from recipes.client.types import Json
 from recipes.config._field_type import FieldType
 from recipes.config.document import DocumentFormat, Path, field_at, format_of, has_field
-from recipes.config.merging import with_field
+from recipes.config.merging import with_field, with_value
 from recipes.config.schema import PRESETS_MARK, Schema, properties_at, without_values
 
 T = TypeVar("T")
@@ -109,7 +110,8 @@ def _variant_warnings(weak: Json, strong: Json, kind: FieldType, path: Path) -> 
             f"{'.'.join(path) or 'document'}: a stronger document has a field of another variant; "
             "remove that field, or choose the variant with a Literal field"
         )
-    for shared in kind.shared_fields(weak, strong):
+    inherited = kind.fields_for_other_variants(weak, strong)
+    for shared in (one for one in kind.shared_fields(weak, strong) if one[0] not in inherited):
         yield (
             f"{'.'.join((*path, *shared))}: a stronger document chooses another variant, which inherits this field "
             "only if it has no default; set the field in that document"
@@ -121,12 +123,12 @@ def _overlaid(weak: Json, strong: Json, kind: FieldType) -> tuple[Json, Json]:
     if not (isinstance(weak, dict) and isinstance(strong, dict)):
         return strong, strong
     if kind.are_different_variants(weak, strong):
+        inherited = kind.fields_for_other_variants(weak, strong)
         # 0.8.0 merged variants by key, so a stored document may be invalid without the shared fields.
-        completed = strong
         for path, is_required in kind.shared_fields(weak, strong).items():
             if is_required:
-                completed = _with_value(completed, path, field_at(weak, path))
-        return completed, strong
+                inherited = with_value(inherited, path, field_at(weak, path))
+        weak = inherited
     kind = kind.narrowed(strong).narrowed(weak)
     # If two layers spelled one field differently, the model would choose by spelling and not by strength.
     for field, synonyms in kind.synonyms(weak, strong):
@@ -144,7 +146,8 @@ def declared_only(plain: Json, schema: Schema, *, keeps_raw_input: bool = False)
     Args:
         plain: The base.
         schema: The model's schema.
-        keeps_raw_input: Whether to keep all that a validator sees before pydantic does, since it may read any name.
+        keeps_raw_input: Whether to keep all that the model may still read: whatever a validator sees before pydantic
+            does, and the fields of a union's other variants, which a stronger layer may choose.
 
     >>> declared_only({"size": 1, "other": 2}, {"properties": {"size": {}}})
     {'size': 1}
@@ -155,15 +158,18 @@ def declared_only(plain: Json, schema: Schema, *, keeps_raw_input: bool = False)
             return [visit(item, kind.item(index)) for index, item in enumerate(value)]
         if not isinstance(value, dict):
             return value
-        kind = kind.narrowed(value)
+        union, kind = kind, kind.narrowed(value)
         for field, synonyms in kind.synonyms(value):
             names = [path for path in synonyms if len(path) == 1]
             value = _renamed(value, field.path_in(value), (field.name,), names)
         # Unlike the own document, a base may use the attribute's name of an aliased field, as it could in 0.8.0.
         main_names = kind.attribute_names(value)
         value = {main_names.get(name, name): inner for name, inner in value.items()}
-        keeps_all = keeps_raw_input and kind.is_raw
-        return {name: visit(inner, kind.field(name)) for name, inner in value.items() if keeps_all or kind.reads(name)}
+        return {
+            name: visit(inner, kind.field(name))
+            for name, inner in value.items()
+            if kind.reads(name) or (keeps_raw_input and (kind.is_raw or union.declares(name)))
+        }
 
     return visit(plain, FieldType.of(schema))
 
@@ -198,7 +204,7 @@ def _renamed(group: dict[str, Json], old: Path | None, new: Path | None, synonym
     rest: Json = group
     for path in synonyms:
         rest = _without(rest, path)
-    return _with_value(rest, new, field_at(group, old))
+    return with_value(rest, new, field_at(group, old))
 
 
 def _without(group: Json, path: Path) -> Json:
@@ -207,12 +213,6 @@ def _without(group: Json, path: Path) -> Json:
         return group
     rest = with_field(group, path, None)
     return _without(rest, path[:-1]) if len(path) > 1 and not field_at(rest, path[:-1]) else rest
-
-
-def _with_value(group: Json, path: Path, value: Json) -> dict[str, Json]:
-    fields = group if isinstance(group, dict) else {}
-    name, inner = path[0], path[1:]
-    return {**fields, name: _with_value(fields.get(name), inner, value) if inner else value}
 
 
 def leaves(plain: Json, path: Path = ()) -> Iterator[tuple[Path, Json]]:

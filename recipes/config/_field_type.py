@@ -216,6 +216,16 @@ class FieldType:
         """Return whether the schema gives a name of this group a meaning, or does not describe the group."""
         return not self._groups or any(group.rules_of(name) for group in self._groups)
 
+    def attribute(self, name: str) -> Field | None:
+        """Return the field that the model's class has under this name, or else the one that has it in the schema."""
+        fields = [field for group in self._groups for field in group.fields]
+        aliased = (one for one in fields if decode_paths(as_object(one.rules).get(ALIASES_MARK))[-1:] == ((name,),))
+        return next(aliased, None) or next((one for one in fields if one.name == name), None)
+
+    def declares(self, name: str) -> bool:
+        """Return whether any variant has a field of this name."""
+        return any(group.declares(name) for group in self._groups)
+
     def is_extra(self, name: str) -> bool:
         """Return whether this group is a model that does not declare a name."""
         return bool(self._groups) and all(one.is_model and not one.declares(name) for one in self._groups)
@@ -282,7 +292,7 @@ class FieldType:
             if not any(path[0] in variant.properties for variant in kind._groups):
                 group[field.name] = field_at(plain, path)
                 group.pop(path[0], None)
-        return {name: kind.field(name).with_main_names(value) for name, value in group.items()}
+        return {name: kind.main_field(name).with_main_names(value) for name, value in group.items()}
 
     def _fields_in(self, group: dict[str, Json]) -> Iterator[tuple[Field, Path]]:
         """Yield the fields that a group sets, with the paths from which the model reads them."""
@@ -365,6 +375,19 @@ class FieldType:
     def tags_allow(self, weak: dict[str, Json], strong: dict[str, Json]) -> bool:
         """Return whether the tags of the stronger group, if it has any, allow the variant of the weaker one."""
         return bool(set(self._chosen_by(weak)) & set(self._matching_tags(strong)))
+
+    def fields_for_other_variants(self, weak: dict[str, Json], strong: dict[str, Json]) -> dict[str, Json]:
+        """Return the fields of the weaker group that its own variant does not declare, so they outlast that variant."""
+        chosen = self._chosen_by(strong)
+        rivals = self._chosen_by(weak) or [one for one in self._groups if one not in chosen]
+        # Unless tags choose the variant, the fields of a third one could change that choice.
+        heirs = self._groups if len(self._matching_tags(strong)) == 1 else chosen
+        return {
+            name: value
+            for name, value in weak.items()
+            if any(one.declares(name) for one in heirs)
+            and all(one.is_model and not one.declares(name) for one in rivals)
+        }
 
     def shared_fields(self, weak: dict[str, Json], strong: dict[str, Json]) -> dict[Path, bool]:
         """Map each field that only the weaker group sets to whether the stronger group's variant requires it.

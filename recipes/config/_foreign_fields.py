@@ -8,12 +8,15 @@ neither make that result invalid nor change a value that the own document sets.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar
 
 import pydantic
 
 from recipes.client.types import Json
 from recipes.config.document import Path
-from recipes.config.merging import with_field
+from recipes.config.merging import without_fields
+
+T = TypeVar("T")
 
 Values = dict[Path, Json]
 
@@ -21,23 +24,34 @@ _REJECTED = "the model's validator fails on it; correct the value, declare the f
 _OVERRIDES = "the model's validator lets it override the own document; make the validator prefer the declared name"
 
 
-def withheld_fields(merged: Json, foreign: Sequence[Path], own_values: Callable[[Json], Values]) -> dict[Path, str]:
+def withheld_fields(
+    merged: Json,
+    validated: T | Exception,
+    foreign: Sequence[Path],
+    validate: Callable[[Json], T | Exception],
+    own_values: Callable[[T], Values],
+) -> dict[Path, str]:
     """Map each field that must be withheld to the reason, which quotes no value.
 
     Args:
         merged: The merged layers.
+        validated: The result of validating them.
         foreign: The undeclared fields that only bases supply.
-        own_values: Validates some data, and returns the resulting values of the fields that the own document sets.
+        validate: Returns the configuration for some data, or the error.
+        own_values: Returns a configuration's values of the fields that the own document sets.
     """
 
-    def outcome(withheld: Iterable[Path]) -> Values | Exception:
+    def values_of(result: T | Exception) -> Values | Exception:
         try:
-            return own_values(without_fields(merged, withheld))
-        except Exception as error:  # A validator can raise anything. The caller validates the final data again.
+            return result if isinstance(result, Exception) else own_values(result)
+        except Exception as error:  # A serializer can raise anything.
             return error
 
+    def outcome(withheld: Iterable[Path]) -> Values | Exception:
+        return values_of(validate(without_fields(merged, withheld)))
+
+    complete = values_of(validated)
     reference = outcome(foreign)
-    complete = outcome(())
     if isinstance(reference, Exception):
         # A crash on another service's field would hide the error that the operator has to correct.
         has_crashed = not isinstance(complete, dict | pydantic.ValidationError)
@@ -60,10 +74,3 @@ def withheld_fields(merged: Json, foreign: Sequence[Path], own_values: Callable[
         if reason := objection(outcome([*reasons, *foreign[index + 1 :]])):
             reasons[path] = reason
     return reasons
-
-
-def without_fields(plain: Json, paths: Iterable[Path]) -> Json:
-    """Return a copy without some fields."""
-    for path in paths:
-        plain = with_field(plain, path, None)
-    return plain

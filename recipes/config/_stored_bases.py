@@ -16,12 +16,14 @@ from recipes.config._bases import (
     leaves,
     merge,
     sources,
+    undeclared_paths,
     variant_warnings,
 )
 from recipes.config._field_type import FieldType
 from recipes.config._related import with_layer_marks
 from recipes.config.document import Path, has_field, read_document
 from recipes.config.history import ConfigVersion
+from recipes.config.merging import without_fields
 from recipes.config.reader import BOM, ConfigReader
 from recipes.config.schema import LAYOUT_MARK, Schema, coerce_scalars
 from recipes.config.store import ConfigStore
@@ -101,7 +103,6 @@ async def merged_view(store: ConfigStore, *, show_secrets: bool = False) -> Merg
     layers = await asyncio.gather(*map(_read_layer, (*bases, store)))
     secrets = {path for layer in layers for path in layer.store._redactor.paths}
     plains: dict[int, Json] = {}
-    as_read: list[Json] = []
     for index, (reader, current, *_) in enumerate(layers):
         if current is not None:
             text = (
@@ -110,9 +111,11 @@ async def merged_view(store: ConfigStore, *, show_secrets: bool = False) -> Merg
                 else reader.show(replace(current, secrets=(*current.secrets, *secrets)))
             )
             plain = coerce_scalars(_parse(reader, text), schema)
-            plains[index] = plain if reader is store else declared_only(plain, schema)
-            as_read.append(plain if reader is store else declared_only(plain, schema, keeps_raw_input=True))
-    document = merge(list(plains.values()), schema)
+            plains[index] = plain if reader is store else declared_only(plain, schema, keeps_raw_input=True)
+    as_read = list(plains.values())
+    merged = merge(as_read, schema)
+    undeclared = undeclared_paths(merged, FieldType.of(schema))
+    document = without_fields(merged, [path for path in undeclared if not has_field(plains.get(len(bases)), path)])
     supplied = sources(plains, schema)
     versions = [0 if layer.current is None else layer.current.version for layer in layers]
     fields = []

@@ -26,12 +26,14 @@ from recipes.config._bases import (
     declared_only,
     merge,
     sources,
-    undeclared_paths,
     variant_warnings,
     without_extra_values,
 )
 from recipes.config._field_type import STANDARD_FORMATS_MARK, FieldType
-from recipes.config._foreign_fields import Values, withheld_fields, without_fields
+from recipes.config._foreign_fields import Values, withheld_fields
+from recipes.config._input_fields import input_fields
+from recipes.config._input_search import InputSearch
+from recipes.config._input_tree import Node, Source, TreeBuilder
 from recipes.config._user_code import runs_user_code
 from recipes.config.document import (
     DocumentFormat,
@@ -46,7 +48,7 @@ from recipes.config.document import (
 )
 from recipes.config.flags import with_flag_paths
 from recipes.config.generated_defaults import GeneratedDefaults
-from recipes.config.merging import with_field
+from recipes.config.merging import with_field, without_fields
 from recipes.config.model_tree import editable_copy
 from recipes.config.presets import describe_default
 from recipes.config.redaction import Redactor
@@ -88,11 +90,30 @@ class ParsedDocument(NamedTuple):
     notes: ScalarNotes
 
 
-class _Merged(NamedTuple):
-    """The data to validate, and warnings about the parts of the bases that it omits."""
+class Merged(NamedTuple):
+    """The data to validate.
+
+    Attributes:
+        plain: The data.
+        warnings: Warnings about the parts of the bases that it omits.
+        validated: What the model made of it, if the merge had to find that out.
+    """
 
     plain: Json
     warnings: Sequence[str] = ()
+    validated: Any = None
+
+
+class Presets(NamedTuple):
+    """The argument ``default=`` as input.
+
+    Attributes:
+        fields: The top-level fields that it sets.
+        irreversible: The dotted names of the values that this input does not reproduce.
+    """
+
+    fields: dict[str, Json]
+    irreversible: Sequence[str] = ()
 
 
 class Binding(Generic[Model]):
@@ -118,30 +139,56 @@ class Binding(Generic[Model]):
             ConfigInvalidError: Parsing or validation failed.
         """
         own = self.parse(raw)
-        return self.validate(self.merge(bases, own).plain, [*bases, own])
+        return self.validate(self.merge(bases, own), [*bases, own])
 
     def merge(
-        self, bases: Sequence[ParsedDocument], own: ParsedDocument | None, default: Model | None = None
-    ) -> _Merged:
-        """Return the data to validate. While there is no own document, ``default`` supplies what no base does."""
+        self, bases: Sequence[ParsedDocument], own: ParsedDocument | None, presets: Presets | None = None
+    ) -> Merged:
+        """Return the data to validate. The presets supply the top-level fields that no document has.
+
+        Raises:
+            ConfigInvalidError: A preset is needed, but cannot be expressed as input.
+        """
         plains = [one.plain for one in (*bases, own) if one is not None]
         merged = merge(plains, self.own_schema)
-        if own is None and default is not None and isinstance(merged, dict):
-            merged = self.preset_fields(default) | merged
+        if presets is not None and isinstance(merged, dict):
+            if lost := [name for name in presets.irreversible if name.partition(".")[0] not in merged]:
+                reason = f"default= cannot be combined with a base, since {describe_irreversible(lost)}"
+                raise self._invalid(f"{reason}; or store the field in a document", self.key)
+            merged = presets.fields | merged
         if not bases:
-            return _Merged(merged)
+            return Merged(merged)
 
         # Whether a field of a base is meant for another model may depend on a validator, or on the variant that another
-        # layer chooses. Such a field is still here, and is removed if the model forbids it.
-        merged = without_fields(merged, self._only_in_bases(self._forbidden_paths(merged), bases, own))
-        foreign = self._only_in_bases(self._visible_extra_paths(merged), bases, own)
-        withheld = withheld_fields(merged, foreign, partial(self._own_values, own)) if foreign else {}
+        # layer chooses. Such a field is still here, and the model decides.
+        groups = FieldType.of(self.own_schema).groups_in(merged)
+        kinds = {(*path, name): kind for path, group, kind in groups for name in group if kind.is_extra(name)}
+        foreign = self._only_in_bases(list(kinds), bases, own)
+        undeclared = [path for path, kind in kinds.items() if not kind.reads(path[-1])]
+        validated = self._outcome(merged) if foreign else None
+        if forbidden := [path for path in _forbidden_paths(validated, undeclared) if path in foreign]:
+            merged = without_fields(merged, forbidden)
+            validated = self._outcome(merged)
+        visible = [
+            path for path in foreign if path not in forbidden and (kinds[path].is_raw or kinds[path].reads(path[-1]))
+        ]
+        # Without the application's code, a field that passes validation cannot affect another one.
+        may_interfere = bool(visible) and (self.runs_user_code or isinstance(validated, Exception))
+        own_values = partial(self._own_values, own)
+        withheld = withheld_fields(merged, validated, visible, self._outcome, own_values) if may_interfere else {}
 
         warnings = [f"{'.'.join(path)}: {reason}" for path, reason in withheld.items()]
         warnings += variant_warnings(plains, self.own_schema)
         for base in bases:
             warnings = self._scrubbed(warnings, base)
-        return _Merged(without_fields(merged, withheld), warnings)
+        is_final = not withheld and not isinstance(validated, Exception)
+        return Merged(without_fields(merged, withheld), warnings, validated if is_final else None)
+
+    def _outcome(self, plain: Json) -> Model | Exception:
+        try:
+            return self._validate(plain)
+        except Exception as error:  # A validator can raise anything. validate() reports the error if it remains.
+            return error
 
     def _only_in_bases(
         self, paths: list[Path], bases: Sequence[ParsedDocument], own: ParsedDocument | None
@@ -158,37 +205,14 @@ class Binding(Generic[Model]):
             and not any(path[: len(one)] == one[: len(path)] for one in own_paths)
         ]
 
-    def _visible_extra_paths(self, plain: Json) -> list[Path]:
-        """Return the undeclared fields that the model allows, or that a validator sees before pydantic does."""
-        return [
-            (*path, name)
-            for path, group, kind in FieldType.of(self.own_schema).groups_in(plain)
-            for name in group
-            if kind.is_extra(name) and (kind.is_raw or kind.reads(name))
-        ]
-
-    def _own_values(self, own: ParsedDocument | None, plain: Json) -> Values:
-        """Validate merged data, and return what the model makes of each value that the own document sets."""
-        model = self._validate(plain)
+    def _own_values(self, own: ParsedDocument | None, model: Model) -> Values:
+        """Return what a configuration has made of each value that the own document sets."""
         if own is None:
             return {}
         dump = self._adapter.dump_python(model, by_alias=False, warnings=False)
         values = dict(walk(declared_only(dump, self.own_schema)))
         named = (path for path, _ in walk(declared_only(own.plain, self.own_schema)))
         return {path: values[path] for path in named if path in values and not isinstance(values[path], dict)}
-
-    def _forbidden_paths(self, plain: Json) -> list[Path]:
-        """Return the undeclared fields that the model rejects as extra ones."""
-        undeclared = list(undeclared_paths(plain, FieldType.of(self.own_schema)))
-        if not undeclared:
-            return []
-        try:
-            self._validate(plain)
-        except Exception as error:  # validate() reports any other error, when it meets it again
-            lines = error.errors() if isinstance(error, pydantic.ValidationError) else []
-            locations = [tuple(map(str, line["loc"])) for line in lines if line["type"] in _EXTRA_FIELD_ERRORS]
-            return [path for location in locations if (path := _located(location, undeclared))]
-        return []
 
     def parse(self, raw: Raw, base: Base | None = None) -> ParsedDocument:
         """Parse the configuration's own document, or that of a base.
@@ -222,14 +246,14 @@ class Binding(Generic[Model]):
             part = coerce_scalars(part, self.own_schema)
         return part
 
-    def validate(self, plain: Json, documents: Sequence[ParsedDocument]) -> Model:
+    def validate(self, merged: Merged, documents: Sequence[ParsedDocument]) -> Model:
         """Return the configuration for some data, which was merged from these documents.
 
         Raises:
             ConfigInvalidError: Validation failed. The error gives field paths and reasons, never values.
         """
         try:
-            return self.with_flag_paths(self._validated(plain))
+            return self.with_flag_paths(self._validated(merged.plain, merged.validated))
         except pydantic.ValidationError as error:
             reason = "; ".join(
                 f"{'.'.join(map(str, line['loc'])) or 'document'}: {line['msg']}"
@@ -310,8 +334,8 @@ class Binding(Generic[Model]):
         except Exception:  # validators can raise anything; the data is invalid without the field
             return False
 
-    def _validated(self, plain: Json) -> Model:
-        model = self._validate(plain)
+    def _validated(self, plain: Json, model: Model | None = None) -> Model:
+        model = self._validate(plain) if model is None else model
         return self.generated.restore(model, plain, self._validate) if self.traits.met_factory else model
 
     def _validate(self, plain: Json) -> Model:
@@ -322,20 +346,31 @@ class Binding(Generic[Model]):
         # A validator may change its input in place, and the data is used again.
         return self._adapter.validate_python(editable_copy(plain))
 
-    def dump(self, value: Model) -> Json:
-        """Return a configuration as plain data, with its secrets revealed."""
-        return to_plain(value, self._adapter)
+    def input_tree(self, value: object, source: Source, path: Path = ()) -> Node:
+        """Return the input that could produce a configuration, or the value of the field at a path."""
+        dump = to_plain(value) if path else to_plain(value, self._adapter)
+        return self._trees.build(value, dump, source, path)
 
-    def preset_fields(self, default: Model) -> dict[str, Json]:
-        """Return the top-level fields in which a configuration differs from its class's defaults, as plain data."""
-        plain = self.dump(default)
-        if not isinstance(plain, dict):
-            return {}
-        return {
-            name: plain[name]
-            for name in describe_default(default, self.traits.classes).get("fields", plain)
-            if name in plain
-        }
+    @cached_property
+    def _trees(self) -> TreeBuilder:
+        return TreeBuilder(input_fields(self._adapter.core_schema), secret_paths(self.own_schema), to_plain)
+
+    def presets(self, default: Model) -> Presets:
+        """Return the least input from which the model makes a configuration."""
+
+        def read(plain: Json) -> Model:
+            return self.validate(Merged(plain), ())
+
+        try:
+            tree = self.input_tree(default, Source({}, default))
+            search = InputSearch(tree, read, has_other_sources=self.traits.met_settings)
+        except ValueError as error:  # A value has a type that pydantic cannot dump.
+            raise self._invalid(f"default= cannot be combined with a base: {error}", self.key) from None
+        fields = search.document if isinstance(search.document, dict) else {}
+        try:
+            return Presets(fields, search.failures())
+        except ConfigInvalidError:  # The bases may still replace the invalid fields.
+            return Presets(fields)
 
     @cached_property
     def schema_by_name(self) -> dict[str, Json]:
@@ -385,6 +420,21 @@ class Binding(Generic[Model]):
         return secret_paths(self.schema())
 
 
+def describe_irreversible(names: Sequence[str]) -> str:
+    """Return why some values of an object cannot be turned into a document."""
+    return (
+        f"{', '.join(names)} would not be read back as given: a field needs a serializer that undoes its validators, "
+        "and no exclude="
+    )
+
+
+def _forbidden_paths(outcome: object, undeclared: Sequence[Path]) -> list[Path]:
+    """Return the undeclared fields that a validation has rejected as extra ones."""
+    lines = outcome.errors() if isinstance(outcome, pydantic.ValidationError) else []
+    locations = [tuple(map(str, line["loc"])) for line in lines if line["type"] in _EXTRA_FIELD_ERRORS]
+    return [path for location in locations if (path := _located(location, undeclared))]
+
+
 def _located(location: Path, paths: Sequence[Path]) -> Path:
     """Return the path that the location of an error means, or (). A location also names the variants of unions.
 
@@ -430,10 +480,8 @@ def to_plain(value: object, adapter: pydantic.TypeAdapter[Any] = _ANY) -> Json:
     """Return a value as plain data, with its secrets revealed."""
     if adapter is _ANY:
         value = _unwrapped(value)
-    return _revealed(
-        cast(Json, adapter.dump_python(value, mode="json", by_alias=True, warnings=False)),
-        adapter.dump_python(value, by_alias=True, warnings=False),
-    )
+    dump = partial(adapter.dump_python, value, by_alias=True, round_trip=True, warnings=False)
+    return _revealed(cast(Json, dump(mode="json")), dump())
 
 
 def raw_of(document: str, format: DocumentFormat | None) -> Raw:
@@ -466,6 +514,8 @@ def _revealed(shown: Json, real: object) -> Json:
         return real.get_secret_value()
     if isinstance(real, pydantic.SecretBytes):
         return real.get_secret_value().decode()
+    if isinstance(real, pydantic.Secret):
+        return to_plain(real.get_secret_value())
     if isinstance(shown, dict) and isinstance(real, dict):
         return {
             name: _revealed(value, inner) for (name, value), inner in zip(shown.items(), real.values(), strict=True)

@@ -47,7 +47,7 @@ def assignments(changes: Mapping[str, T], schema: Schema, stored: Json = None) -
     return dict(pair for name, value in changes.items() for pair in expand(path_of(name, stored, schema), value))
 
 
-def assign(plain: Json, changes: Mapping[Path, Json], default: Callable[[Path], Json]) -> Json:
+def assign(plain: Json, changes: Mapping[Path, Json], default: Callable[[Path], Json] = lambda path: None) -> Json:
     """Return a copy with some fields set.
 
     Args:

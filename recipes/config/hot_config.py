@@ -9,11 +9,13 @@ import asyncio
 import logging
 import socket
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Generic, Literal, overload
 
+from kvserver.system.textfile import decode_text
 from recipes._base.callables import call_inline, check_callback
 from recipes._base.lifecycle import any_thread, start_detached
 from recipes._base.loggers import get_logger
@@ -27,7 +29,7 @@ from recipes.config._reading.watched_key import newest_revision
 from recipes.config._related import related_of
 from recipes.config.binding import Binding, Model
 from recipes.config.callbacks import Callback
-from recipes.config.document import DocumentFormat, Raw, format_of
+from recipes.config.document import DocumentFormat, Raw, format_of, nest, read_document
 from recipes.config.fields import check_field
 from recipes.config.reloader import Reloader
 from recipes.config.rollout import describe_reach
@@ -255,8 +257,8 @@ class HotConfig(Reloader[Model], Generic[Model]):
     ) -> int:
         """Validate and store a configuration, record it in the history, and return its version.
 
-        Stored fields unknown to the model are preserved, because another version of the application may use them.
-        Values that this process gets from its environment or from a base are not written.
+        Unchanged fields stay as they are stored, and so do fields unknown to the model, which another version of the
+        application may use. Derived values, and those from the environment or from a base, are not written.
 
         Args:
             value: The new configuration.
@@ -267,7 +269,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
             timeout: Timeout in seconds. Defaults to the client's timeout.
 
         Raises:
-            ConfigInvalidError: The value is invalid, or a field would be dropped or would not round-trip.
+            ConfigInvalidError: The value is invalid, or a field would be dropped or would not be read back.
             ConfigConflictError: Another client stored a newer version, or this instance is using a canary rollout.
             OutcomeUnknownError: The call timed out, and the configuration may or may not have been stored.
         """
@@ -319,9 +321,12 @@ class HotConfig(Reloader[Model], Generic[Model]):
         outlives_deletion = (self._layers[-1].keeps or loader.default is None) and not self._uses_own_canary
         kept = applied.raws[-1] if applied is not None and outlives_deletion else {}
         in_use = loader.load([*bases, kept])
-        default = None if isinstance(in_use, Invalid) else in_use.model
+        if not isinstance(in_use, Invalid):
+            default = in_use.model
+        else:  # A default that cannot be merged with the bases must not be dropped silently.
+            default = loader.default if loader.presets and loader.presets.irreversible else None
 
-        editor = self._editor(bases)
+        editor = self._editor(bases, kept)
         edit = partial(editor.edit, changes=changes, default=default)
         related = related_of(loader.binding.own_schema, loader.bases, bases) if bases else None
         return FieldUpdate(partial(editor.paths, changes), edit, partial(edit, is_canary=True), related=related)
@@ -335,8 +340,12 @@ class HotConfig(Reloader[Model], Generic[Model]):
         items = await asyncio.gather(*(self._client.get(base.key) for base in self._loader.bases))
         return [{} if item is None else {b"": item.value} for item in items]
 
-    def _editor(self, bases: Sequence[Raw]) -> ModelEditor[Model]:
-        return ModelEditor(self._loader.binding, self._loader.inherited(bases) if bases else None)
+    def _editor(self, bases: Sequence[Raw], in_use: Raw) -> ModelEditor[Model]:
+        binding = self._loader.binding
+        plain: Json = None
+        if in_use:
+            plain = nest(in_use) if binding.format is None else read_document(decode_text(in_use[b""]), binding.format)
+        return ModelEditor(binding, self._loader.inherited(bases) if bases else None, plain)
 
     async def stage(
         self,
@@ -386,7 +395,16 @@ class HotConfig(Reloader[Model], Generic[Model]):
         head = await self.store._read(timeout)
         # The value usually derives from ``current``, so it has the values of the bases in use.
         bases = self._applied.raws[:-1] if self._tasks and self._applied is not None else await self._stored_bases()
-        return await call_user_code(lambda: self._editor(bases).write(value, self.store._raw_of(head), head.schema))
+        in_use = {} if self._applied is None else self._applied.raws[-1]
+        default = None if self._applied is None else self._applied.model
+
+        def write() -> str:
+            stored: Json = None
+            with suppress(ValueError):  # An unparsable document has nothing to preserve.
+                stored = self.store._stored(head)
+            return self._editor(bases, in_use).write(value, stored, head.schema, default)
+
+        return await call_user_code(write)
 
     def __repr__(self) -> str:
         return f"HotConfig({self.store.key!r}, version={self._active.version})"

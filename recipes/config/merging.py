@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from recipes.client.types import Json
 from recipes.config.document import Path
@@ -27,6 +27,20 @@ def with_field(plain: Json, path: Path, source: Json) -> Json:
     if name in given:
         return {**plain, name: given[name]}
     return {key: value for key, value in plain.items() if key != name}
+
+
+def without_fields(plain: Json, paths: Iterable[Path]) -> Json:
+    """Return a copy without some fields."""
+    for path in paths:
+        plain = with_field(plain, path, None)
+    return plain
+
+
+def with_value(group: Json, path: Path, value: Json) -> dict[str, Json]:
+    """Return a copy with one field set, and with the groups around it."""
+    fields = group if isinstance(group, dict) else {}
+    name, inner = path[0], path[1:]
+    return {**fields, name: with_value(fields.get(name), inner, value) if inner else value}
 
 
 def carry_over(new: Json, stored: Json, understood: Json, foreign: Collection[Path], path: Path = ()) -> Json:

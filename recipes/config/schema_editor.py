@@ -90,7 +90,7 @@ class SchemaEditor:
         plain: Json = stored
         for path in paths:
             if not has_field(stored, path):
-                self._reject(list(self._misspelled(assign(None, {path: None}, lambda _: None), [path], None)), stored)
+                self._reject(list(self._misspelled(assign(None, {path: None}), [path], None)), stored)
             elif isinstance(field_at(stored, path[:-1]), list):
                 raise ValueError(f"{'.'.join(path)} is an item of a list: set the list without it")
             else:

@@ -11,6 +11,7 @@ from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
 from pydantic_core import CoreSchema, core_schema
 
 from recipes.config._field_type import ACCEPTED_MARK, ALIASES_MARK, ANY_CASE_MARK, PARSED_MARK
+from recipes.config._input_fields import accepted_paths
 from recipes.config.presets import WHOLE, describe_default, entry_digests
 from recipes.config.schema import PRESETS_MARK
 from recipes.config.string_formats import FORMAT_MARK, SCHEMES_MARK
@@ -184,20 +185,13 @@ def _with_aliases(
     """Add to each aliased field of a schema the other paths that a document may use for it."""
     properties = group.get("properties", {})
     for name, rules in fields.items():
-        alias = rules.get("validation_alias")
-        if not alias:
+        if not rules.get("validation_alias"):
             continue
-        if isinstance(alias, str):
-            choices = [[alias]]
-        elif isinstance(alias[0], list):  # AliasChoices
-            choices = alias
-        else:  # AliasPath
-            choices = [alias]
-        paths = [["*" if isinstance(step, int) else step for step in path] for path in (*choices, [name])]
-        listed = next((path for path in paths if len(path) == 1 and path[0] in properties), None)
-        if listed is not None and (others := [path for path in paths if path != listed]):
-            accepted = paths[:-1] if config.get("validate_by_alias", True) else []
-            if config.get("validate_by_name") or config.get("populate_by_name"):
-                accepted.append([name])
+        known, accepted = (
+            [["*" if isinstance(step, int) else step for step in path] for path in accepted_paths(name, rules, options)]
+            for options in ({"validate_by_name": True}, config)
+        )
+        listed = next((path for path in known if len(path) == 1 and path[0] in properties), None)
+        if listed is not None and (others := [path for path in known if path != listed]):
             properties[listed[0]] = {**properties[listed[0]], ALIASES_MARK: others, ACCEPTED_MARK: accepted}
     return group

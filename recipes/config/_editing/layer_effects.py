@@ -135,7 +135,7 @@ class _Effects:
     # edits that do more than they say
 
     def _blank_sections(self) -> Iterator[str]:
-        blank = assign({}, dict.fromkeys(self._edit.blank), lambda group: None)
+        blank = assign({}, dict.fromkeys(self._edit.blank))
         paths = [path for path, value in leaves(declared_only(blank, self._schema)) if value is None]
         for path in paths:
             bases = [

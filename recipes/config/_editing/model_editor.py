@@ -1,27 +1,43 @@
 """Writes documents for a process that has the model. No I/O.
 
-A document gets no value that reaches the process by another way, from its environment or from a base. It runs the
-application's validators, so call it through ``call_user_code``.
+A writer edits the stored input. It dumps only what exists as nothing but an object, and refuses a document from which
+the model would not make that object again. It runs the application's validators, so call it through ``call_user_code``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
-from typing import Generic
+from enum import Enum
+from typing import Generic, NamedTuple
 
-from kvserver.system.textfile import decode_text
-from recipes._base.serialization import changed_fields
+from recipes._base.loggers import get_logger
+from recipes._base.serialization import changed_fields, parts_of
 from recipes.client.types import Json
 from recipes.config._bases import check_inherited_lists, merge
-from recipes.config.binding import Binding, Model, ParsedDocument, to_plain
-from recipes.config.document import Path, Raw, field_at, flatten, nest, read_document, write_document
+from recipes.config._field_type import FieldType, as_object
+from recipes.config._input_fields import ABSENT
+from recipes.config._input_search import InputSearch
+from recipes.config._input_tree import Node, Source, is_model, root_of
+from recipes.config.binding import Binding, Model, ParsedDocument, describe_irreversible, to_plain
+from recipes.config.document import Path, Raw, field_at, flatten, has_field, walk, write_document
 from recipes.config.editing import assign, assignments, misspelled
-from recipes.config.merging import carry_over, with_field
-from recipes.config.schema import field_paths, unknown_fields
+from recipes.config.merging import carry_over, with_field, without_fields
+from recipes.config.schema import unknown_fields
 from recipes.config.schema_generator import is_settings
 from recipes.config.syntax import with_key_style
 from recipes.errors import ConfigInvalidError
+
+logger = get_logger(__name__)
+
+
+class _Assignment(NamedTuple):
+    """A new value, and the path of its field: by attribute names, by the names in the schema, and in the document."""
+
+    names: Path
+    main: Path
+    path: Path
+    value: object
 
 
 class ModelEditor(Generic[Model]):
@@ -30,53 +46,142 @@ class ModelEditor(Generic[Model]):
     Args:
         binding: The binding of the application's model.
         bases: The stored bases, or None if the configuration declares none.
+        in_use: The own document that the process uses. It is the input to edit if the stored one cannot be.
     """
 
-    def __init__(self, binding: Binding[Model], bases: Sequence[ParsedDocument] | None = None) -> None:
+    def __init__(
+        self, binding: Binding[Model], bases: Sequence[ParsedDocument] | None = None, in_use: Json = None
+    ) -> None:
         self._binding = binding
         self._format = binding.format
         self._schema = binding.own_schema
         self._bases = bases or ()
         self._has_bases = bases is not None
+        self._has_other_sources = self._has_bases or binding.traits.met_settings
+        self._inherited = self._merged(None)
+        self._in_use = in_use
 
-    def write(self, value: Model, replaced: Raw | None = None, shared_schema: Mapping[str, Json] | None = None) -> str:
-        """Serialize a configuration (a tree as JSON) and verify that it round-trips.
+    # a whole configuration
+
+    def write(
+        self,
+        value: Model,
+        stored: Json = None,
+        shared_schema: Mapping[str, Json] | None = None,
+        default: Model | None = None,
+    ) -> str:
+        """Serialize a configuration (a tree as JSON). Each field whose value is unchanged keeps its stored input.
 
         Stored fields unknown to the model are preserved, because another version of the application may use them.
 
         Args:
             value: The configuration.
-            replaced: The stored configuration being replaced.
+            stored: The document being replaced, or None.
             shared_schema: The stored schema, which includes the fields used by other versions.
+            default: The configuration in use while none is stored.
 
         Raises:
-            ConfigInvalidError: The value is invalid, cannot be serialized, does not round-trip, or would drop a field
-                unknown to the model.
+            ConfigInvalidError: The value is invalid, cannot be serialized, would not be read back, or would drop a
+                field unknown to the model.
         """
-        key = self._binding.key
-        stored: Json = None
-        if replaced:
-            with suppress(ValueError):  # an unparsable document has nothing to preserve
-                stored = read_document(decode_text(replaced[b""]), self._format) if self._format else nest(replaced)
         try:
-            plain = self._without_supplied(self._binding.dump(value), stored)
-            if replaced and stored is not None:
-                plain = self._with_foreign_fields(plain, replaced, stored, shared_schema)
-            document = write_document(with_key_style(plain, stored), self._format or "json")
-            raw = self._raw(plain)
+            self._check_settings_version()
+            before = self._read_back(stored)
+            foreign = self._foreign_fields(stored, before)
+            known = None if before is None else without_fields(stored, foreign)
+            source = self._fallback_source(default) if before is None else Source(known, before)
+            plain = self._input_of(value, source, foreign)
+            plain = self._with_foreign_fields(plain, stored, known, foreign, shared_schema)
+            return write_document(with_key_style(plain, stored), self._format or "json")
         except (ValueError, TypeError) as error:
-            raise ConfigInvalidError(f"{key} cannot be written: {error}", reason=str(error)) from None
-        if changed := changed_fields(value, self._read(raw), excluded=True):
-            reason = (
-                f"{', '.join(changed)} would not be read back as given: a field needs the same name for reading and "
-                "writing (alias=), no exclude=, and validators that leave a valid value as it is"
-            )
-            if self._format in (None, "toml"):
-                reason += "; TOML and trees of keys cannot represent None"
-            if self._bases:
-                reason += "; a document cannot remove an entry of a base's mapping"
-            raise ConfigInvalidError(f"{key} cannot be written: {reason}", reason=reason)
-        return document
+            raise ConfigInvalidError(f"{self._binding.key} cannot be written: {error}", reason=str(error)) from None
+
+    def _fallback_source(self, default: Model | None) -> Source:
+        """Return the input to start from if the stored document is missing or invalid."""
+        if (before := self._read_back(self._in_use)) is not None:
+            return Source(without_fields(self._in_use, self._foreign_fields(self._in_use, before)), before)
+        return Source({}, self._read_back({}) if default is None else default)
+
+    def _input_of(self, value: Model, source: Source, foreign: Collection[Path]) -> Json:
+        """Return a document for a configuration, with as much of the stored input as possible."""
+
+        def has_foreign_field(node: Node) -> bool:
+            return any(path[: len(node.path)] == node.path for path in foreign)
+
+        # A validator may prefer a name that the schema lacks to the changed field, or may have renamed an entry.
+        declared = without_fields(source.stored, self._extra_paths(source.stored))
+        for stored in (source.stored, declared, {}):
+            search = self._search(value, source._replace(stored=stored), has_foreign_field)
+            with suppress(ValueError, ConfigInvalidError):
+                if not search.failures():
+                    break
+        self._check(search.failures())
+        if stored is source.stored:
+            self._check_derived(search, source)
+        # Constant defaults are for programs without the model. They would override a base or the environment.
+        if not self._has_bases:
+            search.add_defaults(lambda node: node.is_stored or not (self._has_other_sources or node.is_in_kept_item))
+        if not self._raw(search.document):  # A tree without keys would count as deleted.
+            search.add_defaults()
+        return search.document
+
+    def _check_derived(self, search: InputSearch, source: Source) -> None:
+        """Report values that were derived from fields that have changed since, as after ``model_copy``."""
+        suspects = [one for one in search.dumped if one.is_unchanged and one.children is None and not one.is_default]
+        if not suspects:
+            return
+        groups = {one.path for node in suspects for one in node.lineage() if one is not node}
+        needed = {one.path for one in self._search(source.before, source, lambda node: node.path in groups).dumped}
+        if not (derived := [node for node in suspects if node.path not in needed]):
+            return
+        names = ", ".join(".".join(node.path) for node in derived)
+        advice = "to let the model derive it again, change the other fields with update()"
+        may_quote_secret = self._has_other_sources or bool(self._binding.secrets())
+        if may_quote_secret and any(isinstance(node.data, str) for node in derived):
+            raise ValueError(f"{names} was derived from fields that have changed, and may contain a secret: {advice}")
+        logger.warning(
+            "configuration %s: %s is stored, and no longer follows the fields that it was derived from: %s",
+            self._binding.key,
+            names,
+            advice,
+        )
+
+    def _foreign_fields(self, stored: Json, before: Model | None) -> list[Path]:
+        """Return the stored fields that the model ignores. If the document is invalid, only the schema can tell."""
+        unknown = unknown_fields(stored, self._schema)
+        if before is None or not unknown:
+            return [path for path in self._extra_paths(stored) if path in unknown]
+        own = self._binding.parse(self._raw(stored))
+        return list(self._binding.ignored_fields(own.plain, self._binding.merge(self._bases, own).plain))
+
+    def _with_foreign_fields(
+        self, plain: Json, stored: Json, known: Json, foreign: Sequence[Path], shared_schema: Mapping[str, Json] | None
+    ) -> Json:
+        """Add the stored fields that the model does not know.
+
+        Raises:
+            ValueError: They cannot be preserved.
+        """
+        advice = "publish from the version that has it, or edit the document with `kvctl config publish`"
+        try:
+            merged, dropped = self._carried_over(plain, stored, known, foreign)
+        except ValueError as error:
+            raise ValueError(f"{error}: {advice}") from None
+        # Fields that no version knows are typos, which a publish may drop.
+        typos = unknown_fields(stored, shared_schema) if shared_schema else foreign
+        if used := [".".join(path) for path in dropped if path not in typos]:
+            raise ValueError(f"it would drop {', '.join(used)}, which another version of the program uses: {advice}")
+        return merged
+
+    def _carried_over(self, plain: Json, stored: Json, known: Json, foreign: Sequence[Path]) -> tuple[Json, list[Path]]:
+        """Add the foreign fields that the model neither forbids nor reads, and return the others too."""
+        merged = carry_over(plain, stored, known, foreign)
+        if merged == plain or (result := self._read_back(plain)) is None or self._gives(merged, result):
+            return merged, []
+        harmless = [path for path in foreign if self._gives(carry_over(plain, stored, known, [path]), result)]
+        return carry_over(plain, stored, known, harmless), [path for path in foreign if path not in harmless]
+
+    # some fields
 
     def paths(self, changes: Mapping[str, object], stored: Json = None) -> dict[Path, object]:
         """Return new values by their paths in a document, given them by dotted attribute name.
@@ -84,8 +189,7 @@ class ModelEditor(Generic[Model]):
         Raises:
             ValueError: A name is malformed or ambiguous.
         """
-        by_attribute = assignments(changes, self._binding.schema_by_name, self._merged(stored))
-        return {self._aliased(path): value for path, value in by_attribute.items()}
+        return {one.path: one.value for one in self._assignments(changes, stored)}
 
     def edit(
         self, stored: Json, changes: Mapping[str, object], default: Model | None, *, is_canary: bool = False
@@ -94,132 +198,197 @@ class ModelEditor(Generic[Model]):
 
         Args:
             stored: The stored configuration as plain data, or None if there is none.
-            changes: The new values by dotted attribute name.
+            changes: The new values by dotted attribute name. Each is input for its field, or an instance of a model.
             default: The configuration in use while none is stored.
             is_canary: Whether it is the canary version. If that is invalid already, it does not block the change.
 
         Raises:
-            ValueError: A field does not exist, or the format cannot represent its value.
+            ValueError: A field does not exist, or a value cannot be stored.
             ConfigInvalidError: The result is invalid.
         """
-        named = {path: to_plain(value) for path, value in self.paths(changes, stored).items()}
+        self._check_settings_version()
+        stored = self._in_use if stored is None else stored
         before = default if stored is None else self._read_back(stored)
-        effective = None if before is None else self._binding.dump(before)
+        wanted = self._assignments(changes, stored)
+        named = {one.path: self._binding.input_tree(one.value, Source(), one.path).render() for one in wanted}
+        check_inherited_lists(self._inherited, stored, named)
 
-        def current(path: Path) -> Json:
-            with suppress(KeyError):
-                return field_at(effective, path)
-            return None
-
-        check_inherited_lists(self._merged(None), stored, named)
-        plain = assign(stored, named, current)
-        if errors := misspelled(plain, named, self._schema):
+        plain = assign(self._with_groups(stored, before, named), named)
+        with_main_names = FieldType.of(self._schema).with_main_names(plain)
+        if errors := misspelled(with_main_names, [one.main for one in wanted], self._schema):
             raise ValueError("; ".join(errors))
-        plain = self._without_supplied(plain, stored, named)
-        replaced = [one for one in unknown_fields(stored, self._schema) if any(one[: len(p)] == p for p in named)]
-        plain = carry_over(plain, stored, effective, replaced)  # another version of the model may use these
+        plain = self._with_replaced_foreign_fields(plain, stored, before, named)
         if is_canary and before is None:
             return plain
-        after = self._binding.dump(self._read(self._raw(plain)))
-        for path, value in named.items():
-            with suppress(KeyError):  # the model excludes the field from dumps
-                if value in (None, [], {}) and self._format in (None, "toml") and field_at(after, path):
-                    raise ValueError(f"{'.'.join(path)}: this format cannot store {value}, so the default would apply")
+
+        for one in wanted:
+            plain, path = self._under_legacy_name(plain, stored, before, one)
+            plain = self._without_derived(plain, one._replace(path=path))
+        after = self._read(plain)
+        for one in wanted:
+            result = _part_at(after, one.names)
+            is_empty = result is ABSENT or not (is_model(result) or result)
+            if self._format in (None, "toml") and named[one.path] in (None, [], {}) and not is_empty:
+                name = ".".join(one.path)
+                raise ValueError(f"{name}: this format cannot store {named[one.path]}, so the default would apply")
         return plain
+
+    def _with_replaced_foreign_fields(
+        self, plain: Json, stored: Json, before: Model | None, named: Collection[Path]
+    ) -> Json:
+        """Add the unknown fields inside the named groups, since another version of the model may use them."""
+        if not any(_is_inside(path[:-1], named) for path in self._extra_paths(stored)):
+            return plain
+        foreign = [path for path in self._foreign_fields(stored, before) if _is_inside(path[:-1], named)]
+        understood = None if before is None else self._binding.input_tree(before, Source()).render()
+        return self._carried_over(plain, stored, understood, foreign)[0]
+
+    def _with_groups(self, stored: Json, before: Model | None, named: Collection[Path]) -> Json:
+        """Return a document that has the groups around the named fields, and still results in the same values."""
+        groups = {path[:end] for path in named for end in range(len(path))}
+        missing = {path for path in groups if not isinstance(_data_at(stored, path), dict | list)}
+        if before is None or not missing:
+            return stored
+        outermost = [path for path in missing if not path or path[:-1] not in missing]
+        # A group may be stored in a short form, such as a URL. To edit one field of it, it has to be written out.
+        items = [path for path in outermost if isinstance(_data_at(stored, path[:-1]), list)]
+        source = without_fields(stored or {}, [path for path in outermost if path and path not in items])
+        source = assign(source, {path: {} for path in items})
+        search = self._search(before, Source(source, before), lambda node: node.path in groups)
+        self._check(search.failures(lambda node: _is_inside(node.path, named) or not _is_inside(node.path, missing)))
+        if not self._has_other_sources:
+            search.add_defaults(lambda node: _is_inside(node.path, missing))
+        opened = search.document
+        return assign(stored, {path: field_at(opened, path) for path in outermost if has_field(opened, path)})
+
+    def _without_derived(self, plain: Json, named: _Assignment) -> Json:
+        """Return a document without the derived values of a named object. It keeps those that override a base."""
+        tree = self._binding.input_tree(named.value, Source(), named.path)
+        if not any(is_model(node.value) for node in tree.walk()):
+            return plain
+
+        def read(data: Json) -> object:
+            return _part_at(self._read(assign(plain, {named.path: data})), named.names)
+
+        search = self._searcher(tree, read, lambda node: node.declared is None)
+        # A base may add entries to a mapping, and a validator around the object may fill in its other fields.
+        self._check(search.failures(lambda node: isinstance(node.value, Mapping) or node.is_default))
+        search.add(lambda node: node.is_default or has_field(self._inherited, node.path))
+        needed = search.document
+        omitted = [path for path, _ in walk(tree.render()) if not has_field(needed, path)]
+        return without_fields(plain, (named.path + path for path in omitted))
+
+    def _under_legacy_name(
+        self, plain: Json, stored: Json, before: Model | None, named: _Assignment
+    ) -> tuple[Json, Path]:
+        """Move a new value to a stored name that the schema lacks, if a validator prefers that. Return its path too."""
+        rivals = [one for one in self._extra_paths(stored) if _is_inside(named.path[:-1], [one[:-1]])]
+        if not rivals or not (self._read_back(plain) is None or self._gives(plain, before, named.names)):
+            return plain, named.path
+        for rival in rivals:
+            field = named.path[: len(rival)]
+            wanted = self._read_back(with_field(plain, rival, None))
+            if field == rival or wanted is None or self._gives(plain, wanted, named.names):
+                continue
+            moved = assign(with_field(plain, field, stored), {rival: field_at(plain, field)})
+            if self._gives(moved, wanted):
+                return moved, (*rival, *named.path[len(rival) :])
+            if self._read_back(plain) is not None:
+                raise ValueError(
+                    f"{'.'.join(named.path)} would not change, because the model prefers the stored {'.'.join(rival)}: "
+                    "change or unset that with `kvctl config`"
+                )
+        return plain, named.path
+
+    def _assignments(self, changes: Mapping[str, object], stored: Json) -> list[_Assignment]:
+        merged = self._merged(stored)
+        values = assignments(changes, self._binding.schema_by_name, merged)
+        tags = [names for names, value in values.items() if isinstance(value, str | int | Enum)]
+        found = []
+        for names, value in values.items():
+            kind = FieldType.of(self._schema)
+            main: Path = ()
+            path: Path = ()
+            for depth, name in enumerate(names):
+                # The same change may choose another variant.
+                siblings = {one[-1]: to_plain(values[one]) for one in tags if one[:-1] == names[:depth]}
+                group = as_object(_data_at(merged, path)) | siblings
+                field = kind.narrowed(group).attribute(name) or kind.attribute(name)
+                spellings = [field.path_in(_data_at(stored, path)), *sorted(field.paths, key=len)] if field else []
+                path += next((one for one in spellings if one and "*" not in one), (name,))
+                main += (field.name if field else name,)
+                kind = kind.inner([field.rules]) if field else kind.at((name,))
+            found.append(_Assignment(names, main, path, value))
+        return found
+
+    def _extra_paths(self, stored: Json) -> list[Path]:
+        """Return the stored fields that the schema has under none of their names. A validator may still read them."""
+        groups = FieldType.of(self._schema).groups_in(stored)
+        return [(*path, name) for path, group, kind in groups for name in group if kind.is_extra(name)]
+
+    # asking the model
+
+    def _search(self, value: object, source: Source, required: Callable[[Node], bool]) -> InputSearch:
+        return self._searcher(self._binding.input_tree(value, source), self._read, required)
+
+    def _searcher(self, tree: Node, read: Callable[[Json], object], required: Callable[[Node], bool]) -> InputSearch:
+        return InputSearch(tree, read, required, has_other_sources=self._has_other_sources, inherited=self._inherited)
+
+    def _check(self, failures: Sequence[str]) -> None:
+        if failures:
+            reason = describe_irreversible(failures)
+            if self._format in (None, "toml"):
+                reason += "; TOML and trees of keys cannot represent None"
+            if self._bases:
+                reason += "; a document cannot remove an entry of a base's mapping"
+            raise ValueError(reason)
+
+    def _check_settings_version(self) -> None:
+        classes = self._binding.traits.classes
+        if any(is_settings(kind) and not getattr(kind, "__pydantic_custom_init__", True) for kind in classes):
+            raise ValueError(
+                "pydantic-settings 2.6.0 ignores the environment when it validates a document, so secrets from the "
+                "environment would be stored: upgrade it to 2.6.1 or later"
+            )
 
     def _merged(self, plain: Json) -> Json:
         own = [] if plain is None else [plain]
         return merge([*(base.plain for base in self._bases), *own], self._schema)
 
-    def _aliased(self, path: Path) -> Path:
-        """Translate a path of attribute names to the names used in documents."""
-        aliases = dict(zip(field_paths(self._binding.schema_by_name), field_paths(self._schema), strict=False))
-        pattern: Path = ()
-        names = []
-        for name in path:
-            pattern += (name if (*pattern, name) in aliases else "*",)
-            names.append(aliases[pattern][-1] if pattern in aliases else name)
-        return tuple(names)
-
     def _raw(self, plain: Json) -> Raw:
         return flatten(plain) if self._format is None else {b"": write_document(plain, self._format).encode()}
 
-    def _read(self, raw: Raw) -> Model:
-        return self._binding.read(raw, self._bases)
+    def _read(self, plain: Json) -> Model:
+        return self._binding.read(self._raw(plain), self._bases)
 
     def _read_back(self, plain: Json) -> Model | None:
-        """Return the model that plain data would load as after being stored, or None if invalid."""
-        try:
-            return self._read(self._raw(plain))
-        except ConfigInvalidError:
-            return None
+        """Return the model that a document would load as after being stored, or None if it is missing or invalid."""
+        with suppress(ValueError, ConfigInvalidError):
+            return None if plain is None else self._read(plain)
+        return None
 
-    def _without_supplied(self, plain: Json, stored: Json, named: Collection[Path] = ()) -> Json:
-        """Keep the stored value (or absence) of each field for which the process gets the same value without it.
-
-        With bases, or in a pydantic-settings model, this can be any field that is not named. Otherwise it applies to
-        secrets and to scalars from a default factory. Constant defaults are then written, so that programs without the
-        model can see them.
-        """
-        traits = self._binding.traits
-        if any(is_settings(kind) and not getattr(kind, "__pydantic_custom_init__", True) for kind in traits.classes):
-            raise ValueError(
-                "pydantic-settings 2.6.0 ignores the environment when it validates a document, so secrets from the "
-                "environment would be stored: upgrade it to 2.6.1 or later"
-            )
-        whole = self._read_back(plain)
-        if whole is None:
-            return plain
-        wanted = self._binding.dump(whole)
-        fields = field_paths(self._schema)
-        secrets = self._binding.secrets()
-        for path, value in _fields(plain, ()):
-            rules = fields.get(path, {})
-            is_computed = bool(rules) and "default" not in rules and isinstance(value, str | int | float)
-            may_be_supplied = self._has_bases or traits.met_settings or is_computed or path in secrets
-            is_named = any(path[: len(one)] == one[: len(path)] for one in named)
-            if is_named or not may_be_supplied:
-                continue
-            is_constant = "default" in rules and rules["default"] == value
-            for source in (stored,) if is_constant and not self._has_bases else (stored, None):
-                shorter = with_field(plain, path, source)
-                back = whole if shorter == plain else self._read_back(shorter)
-                if back is not None and self._binding.dump(back) == wanted and self._raw(shorter):
-                    plain = shorter
-                    break
-        return plain
-
-    def _with_foreign_fields(
-        self, plain: Json, replaced: Raw, stored: Json, shared_schema: Mapping[str, Json] | None
-    ) -> Json:
-        """Add the stored fields that the model does not know.
-
-        Raises:
-            ValueError: They cannot be preserved.
-        """
-        try:
-            understood = self._binding.dump(self._read(replaced))
-            own = self._binding.parse(replaced)
-            foreign = self._binding.ignored_fields(own.plain, self._binding.merge(self._bases, own).plain)
-        except ConfigInvalidError:
-            understood = None
-            foreign = unknown_fields(stored, self._schema)
-        advice = "publish from the version that has it, or edit the document with `kvctl config publish`"
-        try:
-            merged = carry_over(plain, stored, understood, foreign)
-        except ValueError as error:
-            raise ValueError(f"{error}: {advice}") from None
-        if merged == plain or self._read_back(merged) is not None or self._read_back(plain) is None:
-            return merged
-        # The model forbids extra fields. Fields that no version knows are typos, which a publish may drop.
-        typos = unknown_fields(stored, shared_schema) if shared_schema else foreign
-        if used := [".".join(path) for path in foreign if path not in typos]:
-            raise ValueError(f"it would drop {', '.join(used)}, which another version of the program uses: {advice}")
-        return plain
+    def _gives(self, plain: Json, reference: Model | None, names: Path = ()) -> bool:
+        """Return whether a document is valid, and results in the same configuration or field as the reference."""
+        result = self._read_back(plain)
+        if result is None or reference is None:
+            return False
+        changed, volatile = (
+            changed_fields(_part_at(one, names), _part_at(result, names), excluded=True)
+            for one in (reference, self._read(plain))
+        )
+        return set(changed) <= set(volatile)
 
 
-def _fields(plain: Json, path: Path) -> Iterator[tuple[Path, Json]]:
-    """Yield the fields of nested dictionaries, parents before children."""
-    for name, value in plain.items() if isinstance(plain, dict) else ():
-        yield (*path, name), value
-        yield from _fields(value, (*path, name))
+def _is_inside(path: Path, groups: Collection[Path]) -> bool:
+    return any(path[: len(group)] == group for group in groups)
+
+
+def _data_at(plain: Json, path: Path) -> Json:
+    return field_at(plain, path) if has_field(plain, path) else None
+
+
+def _part_at(value: object, names: Path) -> object:
+    """Return the value at a path of attribute names, or ``ABSENT``."""
+    for name in names:
+        value = (parts_of(root_of(value), excluded=True) or {}).get(name, ABSENT)
+    return value

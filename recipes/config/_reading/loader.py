@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Generic, NamedTuple
 
 from recipes.config._bases import Base, sources
 from recipes.config._user_code import is_quick
-from recipes.config.binding import Binding, Model, ParsedDocument
+from recipes.config.binding import Binding, Model, ParsedDocument, Presets
 from recipes.config.document import Raw
 from recipes.config.editing import is_about
 from recipes.config.schema import ScalarNotes
@@ -92,6 +93,11 @@ class Loader(Generic[Model]):
         binding.generated.remember(self.default)
         self._has_schemas = False  # The first load generates the model's schemas, which runs the application's hooks.
 
+    @cached_property
+    def presets(self) -> Presets | None:
+        """The default as input, which is what a base can be merged with."""
+        return None if self.default is None else self.binding.presets(self.default)
+
     def may_block(self, raws: Sequence[Raw]) -> bool:
         """Return whether :meth:`load` may run the application's code or take long."""
         if not self._has_schemas or self.bases or self.binding.runs_user_code:
@@ -118,19 +124,18 @@ class Loader(Generic[Model]):
             except ConfigInvalidError as error:
                 return Invalid(error, index, depends_on_others=False)
 
-        # 2. Merge them.
+        # 2. Merge them, and validate the result.
         own = documents.get(len(self.bases))
-        merged, omissions = binding.merge([one for one in documents.values() if one is not own], own, self.default)
-
-        # 3. Validate the result.
+        bases = [one for one in documents.values() if one is not own]
         try:
+            merged = binding.merge(bases, own, self.presets if own is None else None)
             model = binding.validate(merged, list(documents.values()))
         except ConfigInvalidError as error:
             return Invalid(error, self._at_fault(error, documents))
         notes = [binding.notes_on(documents[index], model) if raw else ScalarNotes() for index, raw in enumerate(raws)]
-        unknown = {} if own is None else binding.ignored_names(own, merged)
+        unknown = {} if own is None else binding.ignored_names(own, merged.plain)
         self._has_schemas = True
-        return LoadedConfig(model, tuple(raws), unknown, tuple(notes), tuple(omissions))
+        return LoadedConfig(model, tuple(raws), unknown, tuple(notes), tuple(merged.warnings))
 
     def check(self, layer: int, raw: Raw) -> list[str] | None:
         """Return a version's errors about ambiguous scalars, or None if it is invalid whatever other layers hold."""

@@ -26,14 +26,11 @@ class Settings(BaseModel):
 
 
 @pytest.mark.parametrize("format", ["json", "yaml", "toml", None])
-@pytest.mark.parametrize("option", [{"validation_alias": "SIZE"}, {"serialization_alias": "SIZE"}, {"exclude": True}])
-def test_config_serialization_rejects_a_model_field_that_would_not_round_trip(
-    format: Any, option: dict[str, Any]
-) -> None:
-    pool = create_model("Pool", size=(int, Field(default=4, **option)))
+def test_config_serialization_rejects_a_model_field_that_would_not_round_trip(format: Any) -> None:
+    pool = create_model("Pool", size=(int, Field(default=4, exclude=True)))
     model = create_model("App", pool=(pool, pool()))
     with pytest.raises(ConfigInvalidError, match=r"pool\.size would not be read back"):
-        ModelEditor(Binding("app", model, format)).write(model(pool={"size": 50, "SIZE": 50}))
+        ModelEditor(Binding("app", model, format)).write(model(pool={"size": 50}))
 
 
 def test_config_serialization_to_toml_rejects_a_none_value() -> None:

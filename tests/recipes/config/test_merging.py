@@ -8,9 +8,12 @@ from typing import Annotated, Any, Literal
 import pytest
 from pydantic import AliasChoices, BaseModel, BeforeValidator, Discriminator, Field, Tag, model_validator
 
+from recipes import Client, ConfigStore
+from recipes.config import binding
 from recipes.config._bases import Base, declared_only, merge, schema_with_bases, sources
 from recipes.config._field_type import FieldType, _Variant
 from recipes.config._reading.loader import Invalid, Loader
+from recipes.config._stored_bases import merged_view
 from recipes.config.binding import Binding
 from tests.recipes.config.generated_models import OWN, Generator
 
@@ -43,11 +46,11 @@ def test_split_document_loads_like_the_unsplit_one() -> None:
         (FieldType, "are_different_variants", lambda *_: False),
         (FieldType, "synonyms", lambda *_: ()),
         (_Variant, "rules_of", lambda self, name: self._declared.get(name, [] if self.is_model else [{}])),
-        (Binding, "_forbidden_paths", lambda *_: []),
+        (binding, "_forbidden_paths", lambda *_: []),
     ],
     ids=["variants merge", "aliases compete", "extra fields vanish", "foreign fields stay"],
 )
-def test_split_documents_catch_a_planted_bug(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, bug: Any) -> None:
+def test_split_documents_catch_a_planted_bug(monkeypatch: pytest.MonkeyPatch, owner: Any, name: str, bug: Any) -> None:
     monkeypatch.setattr(owner, name, bug)
     with pytest.raises(AssertionError, match="seed"):
         test_split_document_loads_like_the_unsplit_one()
@@ -272,3 +275,44 @@ def test_legacy_name_in_a_base_does_not_override_the_own_document(host: str) -> 
     assert loaded.model.host == host
     assert [one.partition(": ")[0] for one in loaded.omissions] == ["server"]
     assert load(Dashed, {"pool-size": 2}, {"pool_size": 3}).omissions == ()
+
+
+class Memory(BaseModel, extra="forbid"):
+    kind: Literal["memory"] = "memory"
+
+
+CACHE = dict[str, Annotated[Memory | S3 | Ftp, Field(discriminator="kind")]]
+
+
+@pytest.mark.parametrize(
+    ("layers", "expected"),
+    [
+        ([{}], Memory()),
+        ([{"kind": "ftp"}], Ftp(host="a")),
+        ([{"kind": "ftp", "host": "b"}], Ftp(host="b")),
+        ([{"kind": "s3", "port": 1}, {"kind": "ftp"}], Ftp(host="a")),
+    ],
+    ids=["unused", "inherited", "overridden", "third variant between"],
+)
+def test_variant_gets_the_fields_of_a_base_whose_own_variant_lacks_them(layers: list[Any], expected: Any) -> None:
+    loaded = load(CACHE, *({"cache": layer} for layer in ({"kind": "memory", "host": "a"}, *layers)))
+    assert (loaded.model, loaded.omissions) == ({"cache": expected}, ())
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("own", "expected"), [({"kind": "ftp"}, {"kind": "ftp", "host": "a"}), ({}, {"kind": "memory"})]
+)
+async def test_merged_view_has_the_fields_of_the_chosen_variant(kv: Client, own: Any, expected: Any) -> None:
+    await kv.put("c@schema", schema_with_bases(Binding("c", CACHE, "json").shared_schema(), [Base("common", "json")]))
+    await kv.put("common", {"cache": {"kind": "memory", "host": "a"}})
+    await kv.put("c", {"cache": own})
+    assert (await merged_view(ConfigStore(kv, "c"))).document == {"cache": expected}
+
+
+def test_extra_field_of_a_base_costs_no_further_validation(monkeypatch: pytest.MonkeyPatch) -> None:
+    validated = []
+    validate = Binding._validate
+    monkeypatch.setattr(Binding, "_validate", lambda self, plain: validated.append(plain) or validate(self, plain))
+    assert load(Broker, {"tls": True}, {"host": "a"}).model == Broker(host="a", tls=True)
+    assert len(validated) == 1

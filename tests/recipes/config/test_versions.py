@@ -62,7 +62,7 @@ def test_config_publish_keeps_unknown_fields_of_list_items_and_fails_if_it_would
     class Pool(BaseModel):
         servers: list[Server]
 
-    stored = {b"": b'{"servers": [{"host": "a", "weight": 2}, {"host": "b", "weight": 3}]}'}
+    stored: Any = {"servers": [{"host": "a", "weight": 2}, {"host": "b", "weight": 3}]}
 
     def published(*hosts: str) -> object:
         pool = Pool(servers=[Server(host=host) for host in hosts])
@@ -75,8 +75,9 @@ def test_config_publish_keeps_unknown_fields_of_list_items_and_fails_if_it_would
 
 
 def test_config_serialization_keeps_unknown_yaml_fields_as_written() -> None:
-    stored = {b"": b"version: 1.10\ncountry: no\nzip: 01234\nquoted: '010'\n"}
-    assert ModelEditor(Binding("app", Server, "yaml")).write(Server(), stored) == f"host: a\n{stored[b''].decode()}"
+    text = "version: 1.10\ncountry: no\nzip: 01234\nquoted: '010'\n"
+    editor = ModelEditor(Binding("app", Server, "yaml"))
+    assert editor.write(Server(), read_document(text, "yaml")) == f"host: a\n{text}"
 
 
 @pytest.mark.asyncio
@@ -188,7 +189,7 @@ def test_config_serialization_stores_an_explicit_value_that_overrides_an_environ
     binding = Binding("app", FromEnvironment, "json")
     document = ModelEditor(binding).write(FromEnvironment(token="shared"))
     assert json.loads(document) == {"token": "shared"}
-    assert "s3cret" not in ModelEditor(binding).write(FromEnvironment(pool=5), {b"": document.encode()})
+    assert "s3cret" not in ModelEditor(binding).write(FromEnvironment(pool=5), json.loads(document))
 
 
 @pytest.mark.usefixtures("_environment")
