@@ -24,6 +24,7 @@ import recipes
 from recipes import Discovery, sync
 from recipes.integrations.aiohttp import Middleware
 from recipes.integrations.requests import Adapter
+from recipes.integrations.tornado import ServiceHTTPClient
 from tests.campaigns.ageing.workload import (
     PATIENCE_SECONDS,
     ROOM_SECONDS,
@@ -88,6 +89,11 @@ async def run_async(endpoints: str) -> None:
     svc = recipes.Service("async", endpoints=endpoints, ttl=TTL)
     settings, view = declare(svc)
 
+    tornado_client = ServiceHTTPClient(svc, services=[view])
+
+    async def through_tornado() -> str:
+        return (await tornado_client.fetch(URL, request_timeout=PATIENCE_SECONDS)).body.decode()
+
     async def through_httpx() -> str:
         return (await client.get(URL, timeout=PATIENCE_SECONDS)).text
 
@@ -107,7 +113,7 @@ async def run_async(endpoints: str) -> None:
         while line := await asyncio.to_thread(sys.stdin.readline):
             current = Round.model_validate_json(line)
             await view.wait_for(lists(current.addresses), timeout=PATIENCE_SECONDS)
-            for call in (through_httpx, through_aiohttp):
+            for call in (through_httpx, through_aiohttp, through_tornado):
                 assert {await call() for _ in current.addresses} == set(current.addresses)
             await asyncio.gather(*map(use, current.names))
             await settings.wait_for(current.is_applied, timeout=PATIENCE_SECONDS)
