@@ -44,7 +44,7 @@ from recipes._core.threads import REMIND_SECONDS, OnThread, ThreadCall
 from recipes._core.tracebacks import without_frames
 from recipes.client.cancellation import past_deadline
 from recipes.client.lease_clock import now
-from recipes.client.session import LostEvent
+from recipes.client.session import LostEvent, loss_log_level
 from recipes.errors import SessionLostError
 
 logger = get_logger("recipes._parts.handling")
@@ -229,6 +229,11 @@ class Attempt(Generic[T]):
             raise error
 
     # a plain function
+
+    @property
+    def is_on_thread(self) -> bool:
+        """Whether a plain function is running, and has not been abandoned."""
+        return self._thread is not None
 
     def _call_on_thread(self) -> None:
         self._thread = ThreadCall(self._call_blocking, self._signal, self._runner.recipe)
@@ -444,7 +449,7 @@ class Attempt(Generic[T]):
             attempt = fields["attempt"]
             self._logger.error("%s: attempt %d could not be recorded", str(self), attempt, exc_info=error, extra=fields)
         elif self._signal.has_begun:
-            self._logger.warning("%s", error, extra=fields)
+            self._logger.log(loss_log_level(), "%s", error, extra=fields)
 
     def _finish(self) -> None:
         if self._is_traced:

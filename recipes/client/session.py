@@ -15,6 +15,7 @@ The lease is renewed on a separate thread, so an application keeps its session w
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import threading
 from collections.abc import Callable, Mapping
@@ -30,11 +31,12 @@ from recipes._base.lifecycle import Openable, any_thread
 from recipes._base.loggers import get_logger
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
+from recipes.client.event_loops.background import STOP_SECONDS_MAX, is_process_exiting, on_background_thread
 from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.idempotent_writes import shielded
 from recipes.client.lease_clock import LeaseClock, SessionState, now
 from recipes.client.retry import AttemptTimeout, Retry, is_transient
-from recipes.client.transport.keepalive import KeepaliveHub, LeaseKeeper, revoke_quietly
+from recipes.client.transport.keepalive import EXITING, KeepaliveHub, LeaseKeeper, revoke_quietly
 from recipes.client.types import unnamed_leases
 from recipes.errors import (
     ClientError,
@@ -71,6 +73,11 @@ def check_ttl(ttl: int | timedelta) -> int:
     if type(ttl) is int and TTL_SECONDS_MIN <= ttl <= TTL_SECONDS_MAX:  # hot: twice per lock
         return ttl
     return whole_seconds("ttl", ttl, least=TTL_SECONDS_MIN, most=TTL_SECONDS_MAX)
+
+
+def loss_log_level() -> int:
+    """Return the level for reporting a lost session, which is no fault if the process is exiting."""
+    return logging.INFO if is_process_exiting() else logging.WARNING
 
 
 def _surely() -> bool:
@@ -275,6 +282,8 @@ class Session(Openable):
 
     async def _grant(self, timeout: float) -> None:
         """Grant the lease with a client-chosen ID, so that a retry can adopt or revoke an earlier attempt's lease."""
+        if is_process_exiting() and on_background_thread():
+            await asyncio.sleep(STOP_SECONDS_MAX)  # until the loop ends, so that no recipe starts again after its loss
         deadline = now() + timeout
         retry = Retry(logger, "lease grant", seconds=timeout)
         first_sent_at = 0.0
@@ -352,7 +361,8 @@ class Session(Openable):
         if state is SessionState.LOST:
             unnamed_leases.discard(self._lease_id)
             self.lost.set()
-            if self._clock is not None and self._clock.reason != CLOSED and (metrics := instruments()) is not None:
+            is_fault = self._clock is not None and self._clock.reason not in (CLOSED, EXITING)
+            if is_fault and (metrics := instruments()) is not None:
                 metrics.lost_sessions.add(1)
         for listener in list(self._listeners):
             call_listener(f"session {self._lease_id:x}: the listener", listener, state, recipe="client")

@@ -42,6 +42,10 @@ class Claim:
         self.token = token
         self.deleted = False
 
+    @property
+    def _full_key(self) -> bytes:
+        return self._client.namespace + self.key
+
     def guard(self) -> Compare:
         """Return the condition that the claim still exists."""
         return fence(self._client, self.key, self.token)

@@ -11,9 +11,14 @@ async with Lock(kv, "report"):   # a LossScope ties this task to the lock
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from typing import Literal, Protocol, TypeAlias
 
+from recipes._core.owner import caller, is_running
+from recipes.client.event_loops._rights import add_right, rights
+from recipes.client.event_loops.background import is_background_loop
+from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import LostEvent, Session
@@ -44,6 +49,9 @@ class WatchedKey(Protocol):
         ...
 
     @property
+    def _full_key(self) -> bytes: ...
+
+    @property
     def deleted(self) -> bool:
         """Whether the key is known to have been deleted."""
         ...
@@ -66,6 +74,21 @@ class LossDetector:
         self.lost = LostEvent(self.is_lost)
         add_unchecked_listener(session, self._session_changed)
         key.on_deleted(self.lost.set)
+        self._loop = running_loop()
+        self._caller = caller.get()
+        self._reference = add_right(self)
+
+    def pass_to_caller(self) -> None:
+        """Record that the current caller holds the resource, which a background task has acquired."""
+        self._caller = caller.get()
+
+    def key_in_use(self) -> bytes | None:
+        """See :class:`recipes.client.event_loops._rights.Right`."""
+        if is_background_loop(self._loop):
+            is_in_use = self._caller is not threading.main_thread() and is_running(self._caller)
+        else:  # The main thread runs the exit hooks, so a loop that is still running has another thread.
+            is_in_use = self._loop is not None and self._loop.is_running()
+        return self._key._full_key if is_in_use else None
 
     def is_lost(self) -> bool:
         """Return whether the key is gone or the session has ended."""
@@ -78,7 +101,8 @@ class LossDetector:
         return f"another client deleted its key {to_text(self._key.key)!r}"
 
     def close(self) -> None:
-        """Stop listening to the session."""
+        """Stop listening to the session, because the resource is being released."""
+        rights.discard(self._reference)
         self._session.remove_listener(self._session_changed)
 
     def _session_changed(self, state: SessionState) -> None:

@@ -22,6 +22,7 @@ from typing import ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
 
 from recipes._base.loggers import get_logger
+from recipes.client.event_loops._rights import keys_in_use
 from recipes.client.event_loops.concurrency import (
     forward_exit,
     is_gevent_patched,
@@ -42,6 +43,9 @@ logger = get_logger("recipes.client.background")
 
 STOP_SECONDS_MAX = 2.0
 """How long process exit waits for cleanup."""
+
+STUCK_STOP_SECONDS = 0.2
+"""How long it waits for the background loop if a holder has not stopped. That loop may be waiting for its thread."""
 
 
 class ExitHook(Protocol):
@@ -139,12 +143,12 @@ class _LoopThread:
             keep((self.started, asyncio.all_tasks(self.started[0])))
         self.started = None
 
-    def stop(self) -> None:
-        """Stop the loop and wait briefly for its thread."""
+    def stop(self, seconds: float = STOP_SECONDS_MAX) -> None:
+        """Stop the loop, and wait at most so long for its thread."""
         if self.started is not None and not self.started[0].is_closed():
             loop, thread = self.started
             loop.call_soon_threadsafe(loop.stop)
-            thread.join(STOP_SECONDS_MAX)
+            thread.join(seconds)
 
 
 _leases = _LoopThread("recipes-leases")
@@ -204,6 +208,11 @@ def on_background_thread() -> bool:
     """Return whether the caller runs on the background loop's thread."""
     started = _background.started
     return started is not None and started[0] is asyncio._get_running_loop() and not is_fork_unnoticed()
+
+
+def is_background_loop(loop: asyncio.AbstractEventLoop | None) -> bool:
+    """Return whether a loop is the background loop."""
+    return _background.started is not None and _background.started[0] is loop
 
 
 def on_library_thread() -> bool:
@@ -322,5 +331,6 @@ def _stop() -> None:
         run_blocking(_end_all(), _leases.started[0], STOP_SECONDS_MAX)
     except TimeoutError:
         logger.warning("the cluster did not respond at process exit; held keys will expire with their leases")
-    _background.stop()  # first: its cleanup may still wait for the lease loop
+    # This loop goes first, because its cleanup may still wait for the lease loop.
+    _background.stop(STUCK_STOP_SECONDS if keys_in_use() else STOP_SECONDS_MAX)
     _leases.stop()

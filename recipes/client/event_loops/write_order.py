@@ -3,17 +3,23 @@
 An interrupted call returns while its write may still be in flight. The thread's next write could overtake that one: on
 the other connection (:mod:`recipes.client.transport.direct_connection`), or in a server that handles requests
 concurrently. So a blocking caller's write is never reset once it is sent, and the thread's later writes wait for its
-response or its deadline. Reads and other threads do not wait.
+response or its deadline. So do its revocations, which would release its locks. Reads and other threads do not wait.
+
+A broken connection does not end that wait, because a proxy may still forward the request.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
+from kvserver.errors import Code
+from kvserver.wire.errors import GrpcError
+from recipes._base.error_classification import is_definite_failure
+from recipes.client.event_loops.forking import after_fork_in_child
 from recipes.client.lease_clock import now
 from recipes.errors import DeadlineExceededError
 
@@ -21,6 +27,9 @@ if TYPE_CHECKING:  # importing a recipe must not load HTTP/2
     from kvserver.wire.client import UnaryFuture
 
 _KEY_VALUE_SERVICE = b"/etcdserverpb.KV/"
+
+_INCONCLUSIVE_CODES = (Code.UNAVAILABLE, Code.CANCELLED, Code.INTERNAL)
+"""What a broken connection or a reset stream becomes, and what a proxy reports if its own connection has broken."""
 
 
 @dataclass(slots=True, eq=False)
@@ -40,6 +49,17 @@ class BlockingCall:
 
 blocking_call: ContextVar[BlockingCall | None] = ContextVar("recipes_blocking_call", default=None)
 """The call for which a task on the background loop runs."""
+
+
+_busy_orders: set[WriteOrder] = set()
+"""Those that have a write in flight."""
+
+after_fork_in_child(_busy_orders.clear)
+
+
+def has_interrupted_writes() -> bool:
+    """Return whether any client of this process has an interrupted write in flight. Safe on any thread."""
+    return any(call.is_interrupted for order in _busy_orders.copy() for call in order._in_flight.copy().values())
 
 
 class WriteOrder:
@@ -63,14 +83,17 @@ class WriteOrder:
 
     def _track(self, write: asyncio.Future[Any], call: BlockingCall) -> None:
         self._in_flight[write] = call
+        _busy_orders.add(self)
         write.add_done_callback(self._ended)
 
     def _ended(self, write: asyncio.Future[Any]) -> None:
         if (successor := _outcome_of(write)) is not write:
             self._track(successor, self._in_flight[write])
-        elif not write.cancelled():
-            write.exception()  # an interrupted caller never retrieves it
+        elif not write.cancelled() and _is_unanswered(write.exception()):  # an interrupted caller never retrieves it
+            self._track(_deadline_of(cast("UnaryFuture", write)), self._in_flight[write])
         del self._in_flight[write]
+        if not self._in_flight:
+            _busy_orders.discard(self)
 
     def is_clear(self) -> bool:
         """Return whether the calling thread may send a write itself."""
@@ -85,15 +108,23 @@ class WriteOrder:
         call = blocking_call.get()
         if call is None or not path.startswith(_KEY_VALUE_SERVICE):
             return timeout
-        if not (earlier := self._interrupted(call.thread, call)):
+        if not self._interrupted(call.thread, call):
             return timeout
         deadline = now() + timeout
-        _, pending = await asyncio.wait(earlier, timeout=timeout)
-        if pending:
+        try:
+            async with asyncio.timeout(timeout):
+                await self.wait_for_interrupted()
+        except TimeoutError:
             raise DeadlineExceededError(
                 f"the write was not sent in {timeout:g} s: an interrupted write of this thread is still in flight"
-            )
+            ) from None
         return deadline - now()
+
+    async def wait_for_interrupted(self) -> None:
+        """Wait until each interrupted write of the current task's thread has had its response or its deadline."""
+        call = blocking_call.get()
+        while call is not None and (earlier := self._interrupted(call.thread, call)):
+            await asyncio.wait(earlier)  # One that ends without a response is replaced by its deadline.
 
     def _interrupted(self, thread: int, besides: BlockingCall | None) -> list[asyncio.Future[Any]]:
         return [
@@ -101,6 +132,20 @@ class WriteOrder:
             for write, call in self._in_flight.copy().items()
             if call.is_interrupted and call.thread == thread and call is not besides
         ]
+
+
+def _is_unanswered(error: BaseException | None) -> bool:
+    """Return whether a write has failed before its deadline, and may nevertheless still be applied."""
+    if not isinstance(error, GrpcError) or error.code not in _INCONCLUSIVE_CODES:
+        return False
+    return error.sent and not is_definite_failure(error.code, error.message)
+
+
+def _deadline_of(write: UnaryFuture) -> asyncio.Future[None]:
+    loop = write.get_loop()
+    passed: asyncio.Future[None] = loop.create_future()
+    loop.call_at(write.deadline or 0, passed.set_result, None, context=Context())
+    return passed
 
 
 def _outcome_of(write: asyncio.Future[Any]) -> asyncio.Future[Any]:

@@ -371,6 +371,10 @@ class Channel:
         if (outcome := self._direct.recover(write, timeout)) is not None:
             self._write_order.add_interrupted(outcome)
 
+    async def wait_for_interrupted_writes(self) -> None:
+        """Wait until the calling thread's interrupted writes can no longer be overtaken."""
+        await self._write_order.wait_for_interrupted()
+
     def _note_read(self, call: UnaryFuture, path: bytes, message: bytes) -> None:
         call.request = (path, message)
         call.runs_to_end = path == _TXN  # early etcd 3.5 releases crash when a read-only txn is cancelled (etcd #14110)

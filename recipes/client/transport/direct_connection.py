@@ -25,12 +25,12 @@ from kvserver.system.tcp import configure_tcp
 from kvserver.wire.client import GrpcConnection, UnaryFuture
 from kvserver.wire.hpack_decoder import Field
 from recipes._base.callables import comes_from_signal
-from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.background import post
 from recipes.client.event_loops.concurrency import uses_gevent
 from recipes.client.event_loops.loop_bypass import WAIT_SECONDS
 from recipes.client.lease_clock import now
+from recipes.client.transport._interrupted_write import RECEIVE_BYTES, ResponseWait, WriteRecord
 
 logger = get_logger("recipes.client.direct")
 
@@ -49,8 +49,6 @@ REDIAL_CALLS = 1000
 REQUEST_BYTES_MAX = 8192
 """Larger requests use the loop. Smaller ones always fit into the buffer of an idle socket."""
 
-_RECEIVE_BYTES = 65536  # more than a TLS record, so no data stays in the TLS layer, where polling would miss it
-
 
 class _Transport:
     """The part of an asyncio transport that a connection uses, over a non-blocking socket."""
@@ -58,11 +56,17 @@ class _Transport:
     def __init__(self, sock: socket.socket, lost: Callable[[Exception | None], None]) -> None:
         self.socket = sock
         self.reader: asyncio.AbstractEventLoop | None = None
+        self.record = WriteRecord()  # of the current call
+        self._is_tls = isinstance(sock, ssl.SSLSocket)
         self._lost = weakref.WeakMethod(lost)  # no cycle, so that dropping the connection closes the socket
 
     def write(self, data: bytes) -> None:
+        # SSLSocket.send is written in Python, so an interrupt could arrive between the record and the system call.
+        tls = self.socket._sslobj if self._is_tls else None  # type: ignore[attr-defined]
+        send = self.socket.send if tls is None else tls.write
         try:
-            if self.socket.send(data) < len(data):
+            self.record.is_sent = True
+            if send(data) < len(data):
                 self.close(ConnectionError("the server does not read"))
         except OSError as error:
             self.close(_from_socket(error))
@@ -108,7 +112,6 @@ class _DirectConnection(GrpcConnection):
         )
         self._greeted_future = None
         self.is_aborted = False
-        self.awaited: UnaryFuture | None = None  # None while an interrupt could leave the protocol state inconsistent
         sock = socket.socket(address.family) if address.dial is None else address.dial()
         weakref.finalize(self, sock.close).atexit = False
         if address.dial is None:
@@ -141,15 +144,20 @@ class _DirectConnection(GrpcConnection):
         return seconds > 0 and bool(self._poller.poll(seconds * 1000))
 
     def _read(self) -> None:
+        data = bytearray(RECEIVE_BYTES)
+        self.wire.record.received.append(data)  # first, because an interrupt would discard the result of the read
         try:
-            data = self.wire.socket.recv(_RECEIVE_BYTES)
+            size = self.wire.socket.recv_into(data)
         except (BlockingIOError, ssl.SSLWantReadError):
-            return
+            size = None
         except OSError as error:
             self.wire.close(_from_socket(error))
             return
-        if data:
-            self.data_received(data)
+        del data[size or 0 :]
+        if size is None:
+            return
+        if size:
+            self.data_received(bytes(data))
         else:
             self.wire.close()
 
@@ -157,35 +165,19 @@ class _DirectConnection(GrpcConnection):
         """Process what arrived since the last call, such as a GOAWAY, and return whether a call can start."""
         while not self.closing and self._poller.poll(0):
             self._read()
-        return not self.closed
+        return not self.closed and not self._buffer  # a call's record must begin with a whole frame
 
     def send_and_wait(self, call: UnaryFuture) -> None:
         """Send the call that was just started, and read until it has ended or the loop has to take over."""
         self._flush()
-        self.awaited = call
         until = now() + WAIT_SECONDS
         while not call.done() and self._wait(until):
-            self.awaited = None
             self._read()
-            self.awaited = call
 
     def shut_down(self) -> None:
         """Shut the socket down, below TLS. Unlike closing, this is safe while another thread polls it."""
         with suppress(OSError):  # it has already ended
             socket.socket.shutdown(self.wire.socket, socket.SHUT_RDWR)
-
-    async def drain(self, timeout: float) -> None:
-        """Stop sending, wait until the server has read everything and closed its side, and close the socket.
-
-        This needs no protocol state, so it works wherever the caller was interrupted.
-        """
-        with self.wire.socket as sock, socket.socket(fileno=sock.detach()) as plain:
-            plain.setblocking(False)
-            with suppress(OSError):  # a reset or the timeout ends the wait too
-                plain.shutdown(socket.SHUT_WR)
-                async with asyncio.timeout(timeout):
-                    while await self._loop.sock_recv(plain, _RECEIVE_BYTES):
-                        pass
 
     def adopt(self) -> None:
         """Let the loop finish the call in flight, and then close the connection."""
@@ -219,7 +211,7 @@ class DirectCalls:
         self._idle: list[_DirectConnection] = []  # popping the connection is what makes a thread its user
         self._adopted: set[GrpcConnection] = set()
         self._lent: weakref.WeakSet[_DirectConnection] = weakref.WeakSet()  # those that a thread may be using
-        self._draining: set[asyncio.Task[None]] = set()
+        self._waits: dict[ResponseWait, _DirectConnection] = {}  # a connection that is dropped closes its socket
         self._calls = 0
         self._counted_since = 0.0
         self._used = False
@@ -271,8 +263,8 @@ class DirectCalls:
                 self._discard(direct)
                 return None
             self._used = True
+            direct.wire.record = WriteRecord()
             if write is not None:
-                direct.awaited = None
                 write.connection = direct
             call = direct.unary(path, message, timeout_seconds=timeout, metadata=metadata)
             direct.send_and_wait(call)
@@ -345,18 +337,18 @@ class DirectCalls:
                 self._idle.pop().wire.socket.close()
 
     def recover(self, write: DirectWrite, timeout: float) -> asyncio.Future[Any] | None:
-        """Take over an interrupted write. Return a future that is done once no later write can overtake it."""
+        """Take over an interrupted write. Return a future that is done at its response, or else after ``timeout``."""
         direct = write.connection
-        if direct is None or direct not in self._lent or direct.wire.socket.fileno() < 0:
-            return None  # it was not sent, has ended, or has already moved to the loop
-        if (call := direct.awaited) is not None and not call.done():
-            self.adopt(call)
-            return call
+        if direct is None or direct not in self._lent:
+            return None  # it was not begun, has ended, or has already moved to the loop
         self._take_back(direct)
-        task = start_detached(direct.drain(timeout), name="recipes-draining an interrupted write")
-        self._draining.add(task)
-        task.add_done_callback(self._draining.discard)
-        return task
+        if not direct.wire.record.is_sent:
+            direct.wire.socket.close()
+            return None
+        wait = ResponseWait(direct.wire.socket, direct.last_call, direct.wire.record, timeout)
+        self._waits[wait] = direct
+        wait.ended.add_done_callback(lambda _: self._waits.pop(wait))
+        return wait.ended
 
     def _take_back(self, direct: _DirectConnection) -> None:
         self._lent.discard(direct)
@@ -384,12 +376,12 @@ class DirectCalls:
             lent.shut_down()
         for direct in list(self._adopted):
             direct.abort()
-        for task in self._draining:
-            task.cancel()
+        for wait in self._waits:
+            wait.close()
 
     def abandon(self) -> None:
         """Close the inherited sockets in a forked child, which does not affect the parent's."""
-        for direct in (self._current, *self._adopted):
+        for direct in (self._current, *self._adopted, *self._waits.values()):
             if isinstance(direct, _DirectConnection):
                 direct.wire.socket.close()
 

@@ -32,6 +32,7 @@ from recipes.client.event_loops.background import close_at_exit, lease_loop
 from recipes.client.event_loops.cross_thread import run_on_loop
 from recipes.client.lease_clock import LeaseClock, SessionState, now
 from recipes.client.retry import Retry, StreamBackoff
+from recipes.client.transport import _handover
 from recipes.client.transport._repeat_log import RepeatLog
 from recipes.client.transport.settings import PING_SECONDS, PING_TIMEOUT_SECONDS
 from recipes.errors import ClientError, LeaseNotFoundError
@@ -72,6 +73,9 @@ STALL_SECONDS_MAX = PING_SECONDS + PING_TIMEOUT_SECONDS
 
 CATCH_UP_SECONDS = 2.0
 """How long after a stall the client's other connections may still deliver what it has held up."""
+
+EXITING = "the process is exiting"
+"""Why a lease ended, if it was still open at the end of the program."""
 
 _REJECTIONS = frozenset({Code.PERMISSION_DENIED, Code.UNAUTHENTICATED, Code.INVALID_ARGUMENT})
 
@@ -147,6 +151,7 @@ class KeepaliveHub:
         self._failed_over_at = 0.0
         self._stalled_until = -inf
         self._rejected_at = -inf  # when a server last answered renewals with an error
+        self._exit_deadline: float | None = None  # until when an exiting process waits for holders to stop
 
     # from any thread
 
@@ -207,6 +212,9 @@ class KeepaliveHub:
     # on the hub's loop
 
     def _add(self, keeper: LeaseKeeper) -> None:
+        if self._exit_deadline is not None:
+            self._end_at_exit(keeper)
+            return
         self._end_stall()  # a server has granted the lease
         self._keepers[keeper.lease_id] = keeper
         keeper.due_at = keeper.clock.acknowledged_at + self._interval(keeper)
@@ -382,8 +390,14 @@ class KeepaliveHub:
         if present - sent_at > LATE_SECONDS:
             keeper.due_at = min(present + keeper.clock.ttl / 3 * PROXY_STEP, sent_at + keeper.clock.ttl / 2)
 
-    def _begin_revoke(self, lease_id: int, within_seconds: float) -> None:
-        self._start_task(revoke_quietly(self._channel, lease_id, within_seconds), self._revoking)
+    def _begin_revoke(self, lease_id: int, within_seconds: float, wake: Callable[[], None] = lambda: None) -> None:
+        async def revoke() -> bool:
+            until = self._exit_deadline
+            if until is not None and not await _handover.wait_until_unused(self._channel, lease_id, until, wake):
+                return False
+            return await revoke_quietly(self._channel, lease_id, within_seconds)
+
+        self._start_task(revoke(), self._revoking)
 
     def _begin_txn(self, request: rpc_pb2.TxnRequest) -> None:
         async def send() -> bool:
@@ -403,10 +417,16 @@ class KeepaliveHub:
 
     async def end(self) -> None:
         """Revoke all remaining leases at process exit, so that other clients need not wait for their TTLs."""
+        self._exit_deadline = now() + _handover.WAIT_SECONDS
         for keeper in list(self._keepers.values()):
-            self._remove(keeper)
-            self._begin_revoke(keeper.lease_id, keeper.clock.ttl)
+            self._end_at_exit(keeper)
         await self._close()
+
+    def _end_at_exit(self, keeper: LeaseKeeper) -> None:
+        self._remove(keeper)
+        keeper.is_resumable = False
+        keeper.clock.lose(EXITING)  # First, so that every check of ``lost`` fails before another process can take over.
+        self._begin_revoke(keeper.lease_id, keeper.clock.ttl, lambda: keeper.notify(SessionState.LOST))
 
     async def _close(self) -> None:
         for keeper in list(self._keepers.values()):
@@ -434,6 +454,7 @@ def background_hub(channel: Channel) -> KeepaliveHub:
 
 async def revoke_quietly(channel: Channel, lease_id: int, within_seconds: float) -> bool:
     """Revoke a lease, retrying through outages. Return whether it is known to be gone."""
+    await channel.wait_for_interrupted_writes()  # The lease may hold the lock under which they were made.
     request = rpc_pb2.LeaseRevokeRequest(ID=lease_id).SerializeToString()
     retry = Retry(logger, f"revocation of lease {lease_id:x}", seconds=within_seconds)
     while (remaining := retry.remaining) > 0:

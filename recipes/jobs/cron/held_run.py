@@ -43,6 +43,7 @@ class HeldRun(Held):
     async def settle(self, failure: BaseException | None) -> None:
         """Record the outcome and release the claim. A run that was stopped by a shutdown is retried immediately."""
         self._dismiss()
+        self.lost.set()  # an abandoned function may still be running
         has_failed = failure is not None if self.report is None else self.report.failed
         if not has_failed:
             ending = self._runs.record_end(self.run, self.report)

@@ -359,10 +359,8 @@ class Job(Held, Payload, Returnable):
         self._dismiss()
 
     async def _finish(self, settling: Coroutine[Any, Any, T]) -> T:
-        try:
-            return await opening(self._client, shielded(settling))
-        finally:
-            self.lost.set()
+        self.lost.set()  # the next consumer may start before the response arrives
+        return await opening(self._client, shielded(settling))
 
     async def _settle(self, tries: Tries, delay: float | None) -> None:
         self._begin_settling(_RETURNED)

@@ -87,6 +87,9 @@ class Partition(Held):
         self._claim = contender
         self._body: LossScope | None = None
 
+    def _pass_to_caller(self) -> None:
+        self._detector.pass_to_caller()
+
     async def release(self) -> bool:
         """Release the partition to its next owner. Idempotent.
 
@@ -239,7 +242,9 @@ class Partitioner(Openable):
             if self._task is None:
                 raise RuntimeError("the partitioner is not open: enter it as a context manager, or call open() first")
             await self._condition.wait()
-        return self._new.popleft()
+        partition = self._new.popleft()
+        partition._pass_to_caller()
+        return partition
 
     async def _offer_again(self, partition: Partition) -> None:
         self._new.appendleft(partition)

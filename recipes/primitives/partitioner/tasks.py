@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 
 from recipes._base.callables import from_application, function_name, perform_in_task
 from recipes._base.loggers import get_logger
-from recipes.client.session import LostEvent
+from recipes.client.session import LostEvent, loss_log_level
 from recipes.errors import SessionLostError
 
 logger = get_logger("recipes.partitioner.tasks")
@@ -100,4 +100,4 @@ async def _work_on(partition: P, work: Callable[[P], Awaitable[None]], drain: fl
             else:
                 await partition.revoked.wait()
     except SessionLostError as error:
-        logger.warning("%s", error)
+        logger.log(loss_log_level(), "%s", error)

@@ -9,10 +9,11 @@ from contextlib import suppress
 
 import pytest
 
-from recipes import Client, Leadership, Queue, Service
+from recipes import Client, Job, Leadership, Queue, Service
 from recipes.client.cancellation import closing
 from recipes.client.event_loops import background_cleanup
 from recipes.service import handler_loops
+from tests.support.interceptor import intercept
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -70,6 +71,36 @@ async def test_service_stop_abandons_a_stuck_thread_and_another_instance_takes_o
         unstuck.set()
         await first.stop()
         await second.stop()
+
+
+@pytest.mark.parametrize("kind", ["task", "leader"])
+async def test_abandoned_thread_is_told_before_its_right_is_released(make, kv: Client, monkeypatch, kind):
+    svc, holds, unstuck = make(drain=0), [], threading.Event()
+    told = []
+
+    def work(job: Job):
+        holds.append(job)
+        unstuck.wait()
+
+    def lead(leadership: Leadership):
+        work(leadership)
+
+    async def record(request):
+        if holds[0].key.encode() in request.message:
+            told.append(holds[0].lost.is_set())
+        return await request.send()
+
+    if kind == "task":
+        await svc.task(work).enqueue()
+    else:
+        svc.leader("stuck")(lead)
+    try:
+        async with svc:
+            await eventually(lambda: holds)
+            intercept(monkeypatch, None, record)
+    finally:
+        unstuck.set()
+    assert told[-1]
 
 
 async def test_service_stop_abandons_a_handler_that_ignores_cancellation(make, monkeypatch, caplog):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import sys
 import threading
 import time
 import weakref
@@ -17,11 +18,12 @@ import pytest
 
 from recipes import DeadlineExceededError, OutcomeUnknownError, Put, Tls
 from recipes._core import blocking_call
+from recipes.client.cancellation import past_deadline
 from recipes.client.event_loops import background
 from recipes.client.idempotent_writes import commit_once
 from recipes.client.transport import direct_connection
 from recipes.config.reader import HISTORY_VERSIONS
-from recipes.sync import Client, ConfigStore, Lock, Queue, Service, Topic, bridge
+from recipes.sync import Client, ConfigStore, Lock, Queue, Service, Session, Topic, bridge
 from recipes.testing import EmbeddedNode, FaultProxy, drop_connection
 from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
 from tests.recipes.leases import revoke_all
@@ -281,6 +283,74 @@ def test_blocking_write_waits_for_the_same_threads_interrupted_write(
         unrelated.result(SECONDS)
     behind.put("ordered", "last")
     assert [item.text for item in client.range("ordered")] == ["last"]
+
+
+def interrupt_after(name: str, write: Callable[[], object]) -> None:
+    """Interrupt a write as a signal does that arrives during its first call of a built-in function."""
+
+    def profile(frame: object, event: str, function: Any) -> None:
+        if event == "c_return" and function.__qualname__ == name:
+            raise Interrupt
+
+    with pytest.raises(Interrupt):
+        sys.setprofile(profile)  # The exception removes it.
+        write()
+
+
+@pytest.mark.parametrize("ending", ["response", "disconnect"])
+def test_only_a_response_or_the_deadline_ends_a_write_that_was_interrupted_while_sending(
+    behind: Client, client: Client, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch, ending: str
+) -> None:
+    monkeypatch.setattr(direct_connection, "BUSY_CALLS", 1000)
+    monkeypatch.setattr(direct_connection, "WAIT_SECONDS", 0.1)
+    session = Session(behind, ttl=600).open()
+    client.put("leased", "", lease=session.lease_id)
+    bridge.call(proxy.hold_answers)
+    interrupt_after("socket.send", lambda: behind.put("ordered", "first", timeout=600))
+    (wait,) = behind._inner._channel._direct._waits
+    until(lambda: client.get("ordered"))
+    if ending == "disconnect":
+        bridge.call(lambda: (proxy.drop(), proxy.restore()))
+    with pytest.raises(DeadlineExceededError, match="not sent"):
+        behind.put("ordered", "unsent", timeout=0.2)
+    with past_deadline():
+        session.close()
+    assert client.get("leased")
+    bridge.call(proxy.restore if ending == "response" else wait._deadline._run)
+    behind.put("ordered", "last")
+    until(lambda: not client.get("leased"))
+
+
+def test_interrupted_write_on_the_loop_outlasts_its_connection_until_its_deadline(
+    behind: Client, client: Client, proxy: FaultProxy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt_once_applied() -> None:
+        until(lambda: client.get("ordered"))
+        signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR1)
+
+    monkeypatch.setattr(direct_connection, "REQUEST_BYTES_MAX", 0)
+    bridge.call(proxy.hold_answers)
+    handler = signal.signal(signal.SIGUSR1, Mock(side_effect=Interrupt))
+    try:
+        with ThreadPoolExecutor(1) as other, pytest.raises(Interrupt):
+            other.submit(interrupt_once_applied)
+            behind.put("ordered", "first")
+    finally:
+        signal.signal(signal.SIGUSR1, handler)
+    bridge.call(lambda: (proxy.drop(), proxy.restore()))
+    with pytest.raises(DeadlineExceededError, match="not sent"):
+        behind.put("ordered", "unsent", timeout=0.3)
+
+
+def test_response_ends_a_write_over_tls_that_was_interrupted_while_sending_or_receiving(tmp_path: Path) -> None:
+    files = Certificates(tmp_path)
+    tls = Tls(ca=files.ca, cert=files.client_cert, key=files.client_key, server_name=SERVER_NAME)
+    with SecureEtcd(files, []) as server, Client(server.client_url, tls=tls, timeout=SECONDS) as kv:
+        for name in ("_SSLSocket.write", "_SSLSocket.read"):
+            without_loop(lambda: kv.put("ordered", "before"))
+            interrupt_after(name, lambda: kv.put("ordered", "interrupted", timeout=600))
+            kv.put("ordered", "last")
+            assert [item.text for item in kv.range("ordered")] == ["last"]
 
 
 @ignores_unstarted_coroutines

@@ -1,0 +1,155 @@
+"""A process that exits tells each holder first, and hands over only the rights under which no thread works."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from textwrap import dedent
+
+import pytest
+
+from recipes.sync import Client, Queue, Topic
+from tests.recipes.leases import revoke_all
+from tests.support.platforms import needs_signals
+from tests.support.waiting import SECONDS_MAX
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes]
+
+PRELUDE = """
+import asyncio, atexit, contextlib, logging, sys, threading
+
+def last_hook():  # It runs after the library's own, and keeps the daemon threads alive until the test ends it.
+    print("lost" if all(held.lost.is_set() for held in holds) else "not told", flush=True)
+    sys.stdin.readline()
+
+atexit.register(last_hook)
+
+import recipes.client.session
+from recipes.client.transport import _handover, keepalive
+from recipes.client.event_loops import _rights, background
+from recipes.sync import *
+from tests.support.waiting import until
+
+logging.basicConfig()
+endpoint, namespace, ending = sys.argv[1:]
+kv = Client(endpoint, namespace=namespace, timeout=60)
+holds = []
+if ending == "stops":  # so that a slow machine does not make it look stuck
+    _handover.WAIT_SECONDS = 60
+background.STOP_SECONDS_MAX = recipes.client.session.STOP_SECONDS_MAX = keepalive.CLOSE_SECONDS_MAX = 60
+
+def work(held):
+    holds.append(held)
+    until(held.lost.is_set) if ending == "stops" else threading.Event().wait()
+
+def start(function, *args):
+    count = len(holds)
+    threading.Thread(target=function, args=args, daemon=True).start()
+    until(lambda: len(holds) > count)
+
+def within(block):
+    with block() as held:
+        work(held)
+"""
+
+HOLDERS = """
+svc = Service("shop", endpoints=endpoint, namespace=namespace, ttl=600)
+start(within, lambda: svc.lock("held/service"))
+start(within, lambda: MultiLock(kv, ["held/a", "held/b"], ttl=600))
+start(within, lambda: Semaphore(kv, "held/permit", 2, ttl=600))
+start(Election(kv, "held/leader", ttl=600).run, work)
+start(within, Queue(kv, "claimed").consumer(ttl=600).claim)
+start(lambda: Queue(kv, "handled").run(work, ttl=600))
+start(Partitioner(kv, "shards", 1, ttl=600).open().run, work)
+start(Topic(kv, "news").consume("readers", shards=1, ttl=600).run, lambda message: work(holds[0]))
+
+async def hold():
+    async with recipes.Client(endpoint, namespace=namespace) as client:
+        with contextlib.suppress(recipes.SessionLostError):
+            async with recipes.Lock(client, "held/async", ttl=600) as held:
+                work(held)
+
+start(asyncio.run, hold())
+"""
+
+
+@contextmanager
+def exiting(endpoint: str, client: Client, body: str, ending: str) -> Iterator[None]:
+    """Run a program up to its last exit hook. Its holders must know of their loss by then."""
+    command = [sys.executable, "-c", PRELUDE + dedent(body), endpoint, client.namespace.decode(), ending]
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(command, text=True, **pipes) as process:
+        try:
+            told = process.stdout.readline()
+            if told == "lost\n":
+                yield
+            _, log = process.communicate("\n", timeout=SECONDS_MAX)
+        finally:
+            process.kill()
+            revoke_all(endpoint)
+    assert (told, process.returncode) == ("lost\n", 0), log
+    assert not log if ending == "stops" else "Traceback" not in log
+
+
+def leased_keys(client: Client) -> list[str]:
+    return [item.key for item in client.range("", prefix=True) if item.lease_id]
+
+
+@pytest.mark.parametrize("ending", ["stops", "stays"])
+def test_exit_hands_over_each_kind_of_right_only_if_its_thread_stops(client: Client, endpoint: str, ending: str):
+    for name in ("claimed", "handled"):
+        Queue(client, name).put("job")
+    Topic(client, "news").publish("first")
+    rights = ["held/a", "held/async", "held/b", "held/leader", "held/permit", "held/service"]
+    rights += ["partitions/news@readers/", "partitions/shards/", "queues/claimed/claims/", "queues/handled/claims/"]
+    with exiting(endpoint, client, HOLDERS, ending):
+        keys = leased_keys(client)
+        assert len(keys) == (len(rights) if ending == "stays" else 0), keys
+        assert all(map(str.startswith, keys, rights)), keys
+
+
+def test_exit_hands_over_the_unused_rights_of_a_shared_lease(client: Client, endpoint: str):
+    Topic(client, "news").publish("first")
+    program = """
+        session = Session(kv, ttl=600).open()
+        start(within, lambda: Lock(kv, "stuck", session=session))
+        holds.append(Lock(kv, "main thread", session=session).acquire())
+        ended = threading.Thread(target=lambda: holds.append(Lock(kv, "ended thread", session=session).acquire()))
+        ended.start()
+        ended.join()
+        holds.append(Lock(kv, "own lease", ttl=600).acquire())
+
+        def idle_after_one(delivery):
+            holds.append(holds[0])
+
+        start(lambda: Topic(kv, "news").consume("readers", shards=2, ttl=600).run(idle_after_one))
+        until(lambda: len(_rights.keys_in_use()) == 1)
+    """
+    with exiting(endpoint, client, program, "stays"):
+        assert [key.partition("/")[0] for key in leased_keys(client)] == ["stuck"]
+
+
+@needs_signals
+def test_exit_keeps_a_lock_while_a_write_that_was_interrupted_under_it_is_in_flight(client: Client, endpoint: str):
+    program = """
+        import signal
+        from recipes.sync import bridge
+        from recipes.testing import FaultProxy
+
+        proxy = bridge.Within(FaultProxy(endpoint)).__enter__()
+        behind = Client(proxy.endpoint, namespace=namespace, timeout=600)
+
+        def interrupt():
+            until(lambda: kv.get("status"))
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+        signal.signal(signal.SIGUSR1, signal.default_int_handler)
+        with contextlib.suppress(KeyboardInterrupt), Lock(behind, "lock", ttl=600):
+            bridge.call(proxy.hold_answers)
+            threading.Thread(target=interrupt).start()
+            behind.put("status", "first")
+    """
+    with exiting(endpoint, client, program, "stays"):
+        assert [key.partition("/")[0] for key in leased_keys(client)] == ["lock"]
