@@ -525,16 +525,18 @@
         The timeout expired, or `--try` failed. `kvctl locks` shows the holder.
     - messages:
         - "…: the caller is waiting for …, held by the call"
+        - "…: the caller is waiting for …, which it has acquired itself"
       fix: |
         A lock is reentrant only within one task. Under a middleware or a dependency that holds it, remove the lock from
         the endpoint or the streamed body. In place of `asyncio.gather` or `create_task`, await a locked function
-        directly. The warning is harmless if the holder does not wait for the task.
+        directly. The warning is harmless if the holder does not wait for the task, or if another thread releases the lock.
     - messages:
         - a cancellation is releasing lock
       fix: |
         The next holder may run beside a thread of the cancelled one. Use one of the
         [safe forms](locks.md#cancellation-and-threads). The warning is harmless if the locked code uses no thread.
-        If the function is already shielded, its event loop has shut down before it finished.
+        If the function is already shielded, its event loop has shut down before it finished, and none of its calls
+        was running in an executor.
     - messages:
         - … failed after its caller was cancelled
       fix: |

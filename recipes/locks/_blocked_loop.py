@@ -40,9 +40,12 @@ def record_contender(contender: Contender) -> None:
         _tasks[contender] = ref(task)
 
 
-def record_future(held: Held, future: asyncio.Future[Any]) -> None:
-    """Record that a lock is held until a future is done, which needs the future's loop just as a task does."""
-    _tasks[cast(Contender, held._contender)] = ref(future)
+def record_future(held: Held, future: object) -> None:
+    """Record that a lock is held until a future is done. That of asyncio needs its loop, just as a task does."""
+    contender = cast(Contender, held._contender)
+    contender.is_in_block = False
+    if isinstance(future, asyncio.Future):
+        _tasks[contender] = ref(future)
 
 
 def task_of(contender: Contender) -> ref[asyncio.Future[Any]] | None:

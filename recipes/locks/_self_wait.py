@@ -4,18 +4,26 @@ Every lock and semaphore records its keys under their owner, which is a task or 
 while is compared with the waiter's own keys, and with those under which its task or thread was started. That needs no
 request.
 
-This is a warning and not an error, because such a wait can end. Another thread may release the lock, the holder may be
-a dropped generator, and a holder need not wait for a task that it has started.
+This is a warning and not an error, because such a wait can end:
+
+- A lock that was taken with ``acquire()`` may have been passed to another thread, which releases it. For the permits
+  of a dispatcher that is the normal case, so those are ignored.
+- A holder need not wait for a task that it has started. If nothing awaits that task, it is probably a follow-up, so it
+  is reported only after a much longer wait.
+
+Only a ``with`` block of the waiter itself is a certain cause. The other warnings say that the library cannot tell, and
+appear once for each declaration.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextvars import ContextVar
-from typing import NamedTuple
-from weakref import WeakKeyDictionary, WeakSet, ref
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, ref
 
 from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.owner import blocking_caller, context_mark, is_running
@@ -24,6 +32,12 @@ from recipes.locks._blocked_loop import task_of
 from recipes.locks.contender import Contender
 
 logger = for_recipe(get_logger("recipes.service.nested_locks"), "locks")  # Applications know it by this name.
+
+WARNINGS_MAX = 256
+"""Bounds the warnings of a program whose lock names begin with a value."""
+
+declared_as: ContextVar[str | None] = ContextVar("recipes_lock_declaration", default=None)
+"""Identifies the locked function or the template for which a service is acquiring a lock."""
 
 
 class _Hold(NamedTuple):
@@ -62,8 +76,17 @@ _holders: WeakKeyDictionary[object, _Holder] = WeakKeyDictionary()
 _enclosing: ContextVar[tuple[tuple[_Holder, int], ...]] = ContextVar("recipes_enclosing_holders", default=())
 """The holders that have started the current code, each with the number of its acquisitions until then."""
 
-_reported: WeakSet[Contender] = WeakSet()
-"""The holds that a warning has named. A holder may start thousands of tasks that all wait for it."""
+_warned: set[str] = set()
+"""The declarations whose wait was reported as a possible deadlock."""
+
+
+def first_word(name: str) -> str:
+    """Return what stands for the declaration of a lock without a template: an f-string gives each call another name.
+
+    >>> first_word("orders/7"), first_word("user17")
+    ('orders', 'user')
+    """
+    return re.split(r"[\W\d_]", name)[0]
 
 
 def record_hold(owner: object, context: object, what: str, places: Sequence[Contender]) -> None:
@@ -93,10 +116,16 @@ def _enclose(holder: _Holder) -> None:
     _enclosing.set((*others, (holder, holder.acquisitions)))
 
 
-def warn_if_waiting_for_itself(what: str, caller: object, waiter: Contender) -> None:
-    """Warn if ``waiter`` cannot get its turn before its caller releases a lock. Call this in the waiter's context."""
+def warn_if_waiting_for_itself(what: str, caller: object, waiter: Contender, *, is_overdue: bool = False) -> None:
+    """Warn if ``waiter`` cannot get its turn before its caller releases a lock. Call this in the waiter's context.
+
+    Args:
+        is_overdue: Whether the wait is too long even for a follow-up task.
+    """
     own = dict(_own_holds(caller, waiter))
-    if blockers := waiter.blockers_among(own):
+    if blockers := waiter.blockers_among([place for place in own if place.is_in_block]):
+        if is_overdue:  # It has been reported already.
+            return
         logger.warning(
             "%s: the caller is waiting for itself, because it already holds %s; take the lock in only one of the two "
             "places, or take the same name with svc.lock or @svc.locked in both, since those are reentrant",
@@ -104,17 +133,43 @@ def warn_if_waiting_for_itself(what: str, caller: object, waiter: Contender) -> 
             own[blockers[0]],
         )
         return
-    enclosing = own | dict(_enclosing_holds())
-    blockers = waiter.blockers_among(enclosing)
-    if blockers and blockers[0] not in _reported:
-        _reported.add(blockers[0])
+    own = {place: held for place, held in own.items() if place.is_in_block or not place.is_permit}
+    if blockers := waiter.blockers_among(own):
+        if _is_first_warning(waiter):
+            logger.warning(
+                "%s: the caller is waiting for %s, which it has acquired itself; the library cannot tell whether other "
+                "code will release that; if not, take the lock in only one of the two places",
+                what,
+                own[blockers[0]],
+            )
+        return
+    enclosing = own | {place: held for place, held in _enclosing_holds() if place.is_in_block or not place.is_permit}
+    if not (blockers := waiter.blockers_among(enclosing)):
+        return
+    if not is_overdue and isinstance(caller, asyncio.Task) and not _is_awaited(caller):
+        return
+    if _is_first_warning(waiter):
         logger.warning(
-            "%s: the caller is waiting for %s, held by the call that started its task or thread; if that call waits "
-            "for it, as a middleware does for an endpoint or a request for its streamed body, they deadlock; take the "
-            "lock in only one of the two places",
+            "%s: the caller is waiting for %s, held by the call that started its task or thread; the library cannot "
+            "tell whether that call waits for it, as a middleware does for an endpoint or a request for its streamed "
+            "body; if so, they deadlock; take the lock in only one of the two places",
             what,
             enclosing[blockers[0]],
         )
+
+
+def _is_awaited(task: asyncio.Task[Any]) -> bool:
+    """Return whether a task, a ``gather`` or a task group waits for a task. A set that only keeps it alive does not."""
+    owners = [getattr(callback, "__self__", None) for callback, _ in task._callbacks or ()]
+    return any(not isinstance(owner, Collection) for owner in owners)
+
+
+def _is_first_warning(waiter: Contender) -> bool:
+    declaration = declared_as.get() or first_word(waiter.name)
+    if declaration in _warned or len(_warned) >= WARNINGS_MAX:
+        return False
+    _warned.add(declaration)
+    return True
 
 
 def _own_holds(caller: object, waiter: Contender) -> Iterator[tuple[Contender, str]]:

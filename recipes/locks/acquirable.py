@@ -370,6 +370,8 @@ class Acquirable(Generic[H]):
         holding = self._holdings[-1]
         if holding.held is not held:  # reentrant acquire
             holding = next(holding for holding in self._holdings if holding.held is held)
+        for place in holding.acquisition.places:
+            place.is_in_block = True
         self._bodies.append((holding, LossScope(held) if self._on_lost == "cancel" else None))
         return held
 

@@ -28,6 +28,9 @@ logger = get_logger("recipes._parts.acquisition")
 LONG_WAIT_SECONDS = 1.0
 """How long a contender waits in its queue before ``on_long_wait`` is called."""
 
+OVERDUE_SECONDS = 60.0
+"""How much later it is called a second time, with ``is_overdue=True``."""
+
 Contenders: TypeAlias = Callable[[Session], Sequence[Contender]]
 """Returns the contenders for a session, in acquisition order."""
 
@@ -40,7 +43,7 @@ class Acquisition:
         ttl: The TTL of a created session.
         waits: Whether to wait in the queue.
         check_wait: Raises if a contender that has joined its queue must not wait there.
-        on_long_wait: Called once for a contender that is still waiting after :data:`LONG_WAIT_SECONDS`.
+        on_long_wait: Called for a contender that is still waiting after :data:`LONG_WAIT_SECONDS`.
 
     Attributes:
         session: The session that owns the keys.
@@ -71,7 +74,7 @@ class Acquisition:
         *,
         waits: bool,
         check_wait: Callable[[Contender], Awaitable[None]] | None = None,
-        on_long_wait: Callable[[Contender], None] | None = None,
+        on_long_wait: Callable[..., None] | None = None,
     ) -> None:
         self._on_long_wait = on_long_wait
         self._timer: asyncio.TimerHandle | None = None
@@ -145,7 +148,13 @@ class Acquisition:
         if self._check_wait is not None:
             await self._check_wait(place)
         if self._on_long_wait is not None:
-            self._timer = asyncio.get_running_loop().call_later(LONG_WAIT_SECONDS, self._on_long_wait, place)
+            self._timer = asyncio.get_running_loop().call_later(LONG_WAIT_SECONDS, self._waited_long, place)
+
+    def _waited_long(self, place: Contender) -> None:
+        assert self._on_long_wait is not None
+        again = partial(self._on_long_wait, place, is_overdue=True)
+        self._timer = asyncio.get_running_loop().call_later(OVERDUE_SECONDS, again)
+        self._on_long_wait(place)
 
     def _check_spare(self, is_spare: bool) -> None:
         """Give up a spare lease whose renewal is overdue, as after an outage, unless a wait has already begun on it."""

@@ -87,6 +87,7 @@ class Contender(LeasedKey):
     Attributes:
         owns_session: Whether the session is closed after a failure, which makes it safe to cancel a write.
         is_released: Whether its holder has begun to release it.
+        is_in_block: Whether a ``with`` block holds it. Otherwise its holder may have passed it to other code.
     """
 
     def __init__(
@@ -118,6 +119,7 @@ class Contender(LeasedKey):
         self._saw_nothing = False  # whether a timer or a compaction caused the wake-up, not an event
         self.owns_session = False
         self.is_released = False
+        self.is_in_block = False
 
     async def acquire(
         self, seconds: float | None = None, before_waiting: Callable[[], Awaitable[None]] | None = None
@@ -469,6 +471,16 @@ class Contender(LeasedKey):
     def _session_changed(self, state: SessionState) -> None:
         if state is SessionState.LOST:
             self._woken(None)
+
+    @property
+    def name(self) -> str:
+        """The contended name."""
+        return self._fields["lock"]
+
+    @property
+    def is_permit(self) -> bool:
+        """Whether several contenders of its kind can hold together."""
+        return self._turn.places > 1
 
     @property
     def is_held(self) -> bool:

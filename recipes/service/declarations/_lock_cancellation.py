@@ -1,29 +1,33 @@
 """What happens when the async holder of a service's lock is cancelled.
 
 A cancelled task may leave a thread behind, as ``sync_to_async`` and ``asyncio.to_thread`` do. The library cannot see
-that thread. So either the function is shielded and finishes under its lock, or the release is reported.
+every such thread. So either the function is shielded and finishes under its lock, or the release is reported.
+
+``asyncio.run`` ends by cancelling every task, including that of a shielded function. Its lock then stays until the
+calls that it has passed to an executor have returned.
 """
 
 from __future__ import annotations
 
 import asyncio
-import re
 import sys
 from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any
 
 from recipes._base.loggers import get_logger
+from recipes.locks._self_wait import WARNINGS_MAX, first_word
 from recipes.locks.fencing import Held
+from recipes.service.declarations._executor_calls import running_calls
 from recipes.service.handlers.handler_scope import HandlerScope, is_handler_of
-from recipes.service.handlers.nested_locks import with_callers_locks
+from recipes.service.handlers.nested_locks import runs_under, with_callers_locks
 
 logger = get_logger("recipes.locks.cancellation")
 
 _DEFERRED_IN = "_recipes_deferred_in"
 """An attribute of a cancellation that has waited for a shielded function: the ``id`` of the task that it cancels."""
-
-WARNINGS_MAX = 256
-"""Bounds the warnings of a program whose lock names begin with a value."""
 
 _warned: set[str] = set()
 """The declarations whose release by a cancellation was reported."""
@@ -47,27 +51,44 @@ async def run_shielded(function: Callable[[], Awaitable[object]], held: Held, se
             return None
 
     task = asyncio.create_task(with_callers_locks(run()), name=label)
-    cancellation: asyncio.CancelledError | None = None
-    is_lost = False
-    while not task.done():
-        try:
-            with nullcontext() if cancellation is None else _anyio_shield():
-                await asyncio.wait({task})
-        except asyncio.CancelledError as error:
-            cancellation = error
-            if not is_lost and held.lost.is_set():
-                is_lost = True
-                task.cancel()
+    cancellation = await _outlast(task, held, None)
+    calls = _calls_under(held) if task.cancelled() and not held.lost.is_set() else []
+    if calls:
+        threads = asyncio.gather(*map(asyncio.wrap_future, calls), return_exceptions=True)
+        threads.add_done_callback(asyncio.Future.exception)  # After a loss, it ends with an error that nothing reads.
+        cancellation = await _outlast(threads, held, cancellation)
     if system_exit is not None:
         raise system_exit
     if cancellation is None:
         return task.result()
-    if task.cancelled():  # The function has not finished, so it may have left a thread behind.
+    if task.cancelled() and not calls:  # It may have left a thread behind that no executor manages.
         raise cancellation
-    if (failure := task.exception()) is not None:
+    if not task.cancelled() and (failure := task.exception()) is not None:
         logger.error("%s failed after its caller was cancelled", label, exc_info=failure)
     setattr(cancellation, _DEFERRED_IN, id(asyncio.current_task()))
     raise cancellation
+
+
+async def _outlast(
+    work: asyncio.Future[Any], held: Held, cancellation: asyncio.CancelledError | None
+) -> asyncio.CancelledError | None:
+    """Wait for ``work``, and return the caller's latest cancellation. Only the loss of ``held`` cancels ``work``."""
+    is_lost = False
+    while not work.done():
+        try:
+            with nullcontext() if cancellation is None else _anyio_shield():
+                await asyncio.wait({work})
+        except asyncio.CancelledError as error:
+            cancellation = error
+            if not is_lost and held.lost.is_set():
+                is_lost = True
+                work.cancel()
+    return cancellation
+
+
+def _calls_under(held: object) -> list[Future[Any]]:
+    """Return the calls that executors may be running for the holder of a lock."""
+    return running_calls(partial(runs_under, held))
 
 
 def _anyio_shield() -> AbstractContextManager[object]:
@@ -76,20 +97,24 @@ def _anyio_shield() -> AbstractContextManager[object]:
     return nullcontext() if anyio is None else anyio.CancelScope(shield=True)
 
 
-def warn_of_release(cancellation: BaseException | None, declaration: str | None, name: str) -> None:
+def warn_of_release(
+    cancellation: BaseException | None, held: Held, name: str, declaration: str | None, *, shields: bool, is_stop: bool
+) -> None:
     """Warn, once per declaration, that the cancellation of the current task is about to release a lock."""
     task = asyncio.current_task()
     is_from_outside = task is not None and task.cancelling() > 0
     has_work_ended = getattr(cancellation, _DEFERRED_IN, None) == id(task)
     if not is_from_outside or has_work_ended:
         return
-    if declaration is None:  # An f-string gives each call another name, so the first word stands for all of them.
-        declaration = re.split(r"[\W\d_]", name)[0]
+    declaration = declaration or first_word(name)
     if declaration in _warned or len(_warned) >= WARNINGS_MAX:
+        return
+    if is_stop and not _calls_under(held):  # A normal stop cancels every leader.
         return
     _warned.add(declaration)
     logger.warning(
-        "a cancellation is releasing lock %r, so any work that its holder has passed to a thread continues without "
-        "the lock; take the lock in the plain function that runs on that thread, or use @svc.locked(..., shield=True)",
+        "a cancellation is releasing lock %r; the library cannot tell whether its holder has passed work to a thread, "
+        "which would continue without the lock; if so, take the lock in the plain function that runs on that thread%s",
         name,
+        "" if shields else ", or use @svc.locked(..., shield=True)",
     )

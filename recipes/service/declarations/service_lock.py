@@ -23,6 +23,7 @@ from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.errors import ClientError, SessionLostError
 from recipes.locks._blocked_loop import record_future
+from recipes.locks._self_wait import declared_as
 from recipes.locks.acquirable import Acquirable
 from recipes.locks.declared_semaphore import DeclaredSemaphore
 from recipes.locks.fencing import Held
@@ -124,12 +125,15 @@ class LockEntry:
         held = self.outer_held
         if held is None:
             enter = self._lock.__aenter__
+            declared_as.set(self._spec.declaration)
             try:
                 held = await (unless_stopped(enter) if self.call.is_blocking else enter())
             except ClientError as error:
                 if error.code == Code.PERMISSION_DENIED and self._spec.template is not None:
                     advise_for_template(error, self._spec.template, self._spec.runtime.client.namespace)
                 raise
+            finally:
+                declared_as.set(None)
             self.held = held
         self._entered.append(self)
         self.call.sharers.append(self)
@@ -156,7 +160,7 @@ class LockEntry:
         self.outer_held = block.call.held
         self.call.sharers = block.call.sharers
         self._entered.append(self)
-        if isinstance(future, asyncio.Future) and first.held is not None:
+        if first.held is not None:
             record_future(first.held, future)
 
         async def release() -> None:
@@ -280,7 +284,9 @@ class ServiceLock(BaseServiceLock):
     ) -> None:
         entry = self._callers_entry()
         if kind is asyncio.CancelledError and entry.is_last_holder:
-            warn_of_release(error, self._spec.declaration, self._spec.name)
+            spec = self._spec
+            is_stop = spec.runtime.is_draining
+            warn_of_release(error, entry.call.held, spec.name, spec.declaration, shields=spec.shields, is_stop=is_stop)
         await entry.__aexit__(kind, error, traceback)
 
     def _entry_for_thread(self) -> LockEntry:

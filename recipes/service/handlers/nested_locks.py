@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Coroutine
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
@@ -128,6 +128,11 @@ def _holding(caller: object) -> list[LockedCall]:
     awaited = [call for call in pooled if not cast(PooledCaller, call.owner).is_abandoned]
     calls = dict.fromkeys((*_enclosing.get(), *awaited))
     return [call for call in calls if call.held is not None and call.pid == os.getpid()]
+
+
+def runs_under(held: object, context: Context) -> bool:
+    """Return whether a context was copied from code that holds this lock."""
+    return any(sharer.call.held is held for call in context.get(_enclosing, ()) for sharer in call.sharers)
 
 
 def with_callers_locks(work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:

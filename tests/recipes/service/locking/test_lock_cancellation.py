@@ -6,16 +6,20 @@ import asyncio
 import json
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from contextvars import copy_context
 from pathlib import Path
 
 import anyio
 import pytest
+from asgiref.sync import sync_to_async
 
 from recipes import Client, HeldLock, Lock, Service, SessionLostError, sync
 from recipes.service.declarations import _lock_cancellation
 from recipes.service.handlers.handler_scope import is_handler_of
-from tests.support.waiting import eventually
+from tests.support.waiting import SECONDS_MAX, eventually
 
 
 @pytest.fixture
@@ -143,6 +147,69 @@ def test_loop_shutdown_that_cancels_a_shielded_function_warns(make, logged):
     work = Work()
     asyncio.run(work.cancel(make().locked("x", shield=True)(work.run)()))
     assert [record.args[0] for record in logged()] == ["x"]
+    assert "shield=True" not in logged()[0].getMessage()
+
+
+@pytest.mark.parametrize("bridge", ["to_thread", "run_in_executor", "sync_to_async", "gather"])
+def test_lock_of_a_shielded_function_outlasts_its_thread_when_the_loop_shuts_down(make, store, logged, bridge):
+    has_begun, is_cancelled, is_over = threading.Event(), threading.Event(), threading.Event()
+    holders = []
+
+    def write():
+        has_begun.set()
+        is_cancelled.wait(SECONDS_MAX)
+        holders.extend(sync.Lock(store, "x").holder() for _ in range(5))
+
+    @make().locked("x", shield=True)
+    async def settle():
+        try:
+            await {
+                "to_thread": lambda: asyncio.to_thread(write),
+                "run_in_executor": lambda: asyncio.get_running_loop().run_in_executor(pool, write),
+                "sync_to_async": lambda: sync_to_async(write)(),
+                "gather": lambda: asyncio.gather(asyncio.to_thread(write)),
+            }[bridge]()
+        finally:
+            is_cancelled.set()
+
+    async def main():
+        unrelated = asyncio.get_running_loop().run_in_executor(pool, copy_context().run, is_over.wait, SECONDS_MAX)
+        call = asyncio.create_task(settle())
+        await eventually(has_begun.is_set)
+        return call, unrelated
+
+    with ThreadPoolExecutor() as pool:
+        other = pool.submit(is_over.wait, SECONDS_MAX)
+        asyncio.run(main())
+        assert not other.done()
+        is_over.set()
+    assert len(holders) == 5
+    assert all(holders)
+    assert sync.Lock(store, "x").holder() is None
+    assert not logged()
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("has_thread", [False, True])
+async def test_leader_that_holds_a_lock_at_a_normal_stop_warns_only_if_it_has_a_thread(make, logged, has_thread):
+    svc = make()
+    has_begun, is_over = threading.Event(), threading.Event()
+
+    def work():
+        has_begun.set()
+        if has_thread:
+            is_over.wait(SECONDS_MAX)
+
+    @svc.leader("planner")
+    async def plan():
+        async with svc.lock("x"):
+            await asyncio.to_thread(work) if has_thread else work()
+            await asyncio.Future()
+
+    async with svc:
+        await eventually(has_begun.is_set)
+    is_over.set()
+    assert len(logged()) == has_thread
 
 
 @pytest.mark.asyncio

@@ -13,10 +13,11 @@ import pytest
 
 import recipes
 from recipes import Client, Lock, MultiLock, RWLock, Semaphore, SessionLostError, sync
-from recipes.locks import acquirable, acquisition
+from recipes.locks import _self_wait, acquirable, acquisition
 from tests.support.waiting import eventually
 
 ITSELF = "is waiting for itself"
+ACQUIRED = "which it has acquired itself; the library cannot tell"
 STARTER = "held by the call that started its task"
 
 BARE = ["Lock", "MultiLock"]
@@ -69,8 +70,10 @@ def long_wait(monkeypatch, caplog):
         raise SessionLostError("the test has ended the wait")
 
     @contextmanager
-    def expect(text: str | None):
+    def expect(text: str | None, *, is_repeat: bool = False):
         caplog.clear()
+        if not is_repeat:
+            monkeypatch.setattr(_self_wait, "_warned", set())
         with monkeypatch.context() as patch:
             patch.setattr(acquisition, "LONG_WAIT_SECONDS", 0)
             patch.setattr(acquirable, "warn_if_waiting_for_itself", check_and_end)
@@ -141,9 +144,8 @@ async def test_wait_between_a_task_and_its_thread_warns(make, store, long_wait):
 
     async with svc:
         async with MultiLock(svc.client, ["x"]):
-            for warning in (STARTER, None):  # Each hold is reported once.
-                with long_wait(warning):
-                    await asyncio.to_thread(enter_blocking, svc.lock("x"))
+            with long_wait(STARTER):
+                await asyncio.to_thread(enter_blocking, svc.lock("x"))
         with long_wait(STARTER):
             await asyncio.to_thread(call_the_loop)
         async with concurrency.contextmanager_in_threadpool(sync.Lock(store, "x")):
@@ -206,6 +208,57 @@ def test_earlier_call_on_the_same_pooled_thread_does_not_warn(store, long_wait):
     with long_wait(None):
         contextvars.Context().run(enter_blocking, sync.Lock(store, "x"))
     lock.release()
+
+
+def test_dispatcher_that_passes_its_permits_on_does_not_warn(store, long_wait):
+    permits = [sync.Semaphore(store, "x", 2) for _ in range(3)]
+    for permit in permits[:2]:
+        permit.acquire()
+    with long_wait(None):
+        permits[2].acquire()
+    for permit in permits[:2]:
+        permit.release()
+
+
+def test_wait_for_a_lock_that_the_caller_may_have_passed_on_warns_once(store, long_wait):
+    for name, warning in (("orders/1", ACQUIRED), ("orders/2", None)):
+        lock = sync.Lock(store, name)
+        lock.acquire()
+        with long_wait(warning, is_repeat=warning is None):
+            sync.Lock(store, name).acquire()
+        lock.release()
+
+
+@pytest.mark.asyncio
+async def test_wait_for_the_holder_that_started_the_task_warns_once_for_each_declaration(make, long_wait):
+    svc = make()
+    cases = [("locks/a/{n}", 1, STARTER), ("locks/a/{n}", 2, None), ("locks/b/{n}", 1, STARTER)]
+    for index, (template, number, warning) in enumerate(cases):
+        async with svc.lock(template, n=number):
+            with long_wait(warning, is_repeat=index > 0):
+                await asyncio.gather(enter(svc.lock(template, n=number)))
+
+
+@pytest.mark.asyncio
+async def test_follow_up_task_warns_only_once_it_is_overdue(make, monkeypatch, caplog):
+    checks = []
+    check = acquirable.warn_if_waiting_for_itself
+
+    def record(*args, **options):
+        check(*args, **options)
+        checks.append(STARTER in caplog.text)
+
+    monkeypatch.setattr(acquirable, "warn_if_waiting_for_itself", record)
+    monkeypatch.setattr(_self_wait, "_warned", set())
+    monkeypatch.setattr(acquisition, "LONG_WAIT_SECONDS", 0)
+    monkeypatch.setattr(acquisition, "OVERDUE_SECONDS", 0)
+    svc = make()
+    async with svc.lock("x"):
+        follow_up = asyncio.create_task(enter(svc.lock("x")))
+        follow_up.add_done_callback({follow_up}.discard)
+        await eventually(lambda: len(checks) == 2)
+    await follow_up
+    assert checks == [False, True]
 
 
 @pytest.mark.asyncio

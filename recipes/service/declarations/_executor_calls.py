@@ -1,0 +1,49 @@
+"""Finds the calls that thread pools are running for an event loop, such as those of ``asyncio.to_thread``.
+
+Cancelling a task does not stop such a call, and asyncio then keeps no reference to it. The executors have no list of
+their running calls either, so the garbage collector is asked. That takes milliseconds, and happens only at a shutdown.
+Threads that ``concurrent.futures`` does not manage are not found.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from concurrent.futures.thread import _WorkItem
+from contextvars import Context
+from functools import partial
+from types import BuiltinMethodType
+from typing import Any
+
+
+def running_calls(is_wanted: Callable[[Context], bool]) -> list[Future[Any]]:
+    """Return the running loop's calls on threads whose context is wanted, or that were given no context."""
+    loop = asyncio.get_running_loop()
+    calls = []
+    for item in gc.get_referrers(_WorkItem):
+        future = getattr(item, "future", None) if type(item) is _WorkItem else None
+        if future is not None and future.running() and _reports_to(future, loop):
+            contexts = list(_contexts_in(tuple(vars(item).values())))
+            if not contexts or any(map(is_wanted, contexts)):
+                calls.append(future)
+    return calls
+
+
+def _reports_to(future: Future[Any], loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether ``asyncio.wrap_future`` has chained a future to this loop."""
+    callbacks = future._done_callbacks  # type: ignore[attr-defined]
+    chained = [callback for callback in callbacks if getattr(callback, "__module__", None) == "asyncio.futures"]
+    return any(cell.cell_contents is loop for callback in chained for cell in callback.__closure__ or ())
+
+
+def _contexts_in(value: object) -> Iterator[Context]:
+    """Yield the context of each ``context.run`` in a function and its arguments."""
+    if type(value) is BuiltinMethodType and isinstance(value.__self__, Context):
+        yield value.__self__
+    elif type(value) is partial:
+        yield from _contexts_in((value.func, *value.args))
+    elif type(value) is tuple:
+        for item in value:
+            yield from _contexts_in(item)
