@@ -3,7 +3,8 @@
 Async and blocking workers use three members through a proxy that drops responses and delivers requests late, while
 workers are killed and paused, leaders are killed, members are frozen, and history is compacted. Service processes are
 also terminated and lose their sessions. Other workers have their calls interrupted at random instants, under threads
-and under gevent.
+and under gevent, behind a proxy that hangs up on a half-closed connection. In each round, a process exits while its
+daemon threads hold locks.
 
 Every second round also freezes a member until its clients have given up on it. The member then resumes, and executes
 the requests that it holds. Besides the workers' requests, those include a ``put(if_absent=True)``, a call of a

@@ -23,8 +23,8 @@ from pathlib import Path
 from random import Random
 
 from recipes import Client, CompactedError, Get, LeaseNotFoundError, OutcomeUnknownError, Queue
-from tests.campaigns.chaos import frozen_member, limits, schedules, service_keys, task_calls
-from tests.campaigns.chaos.history import FROZEN, SERVICE_FAULTS, WORK, DeadLetter, History, Write
+from tests.campaigns.chaos import exiting, frozen_member, limits, schedules, service_keys, task_calls
+from tests.campaigns.chaos.history import EXITED, FROZEN, SERVICE_FAULTS, WORK, DeadLetter, History, Write
 from tests.campaigns.chaos.names import (
     EVENTS,
     FILES,
@@ -286,6 +286,7 @@ class Campaign:
             "worker paused": partial(self._pause_worker, self._others, self._rng),
             "leader killed": self._kill_leader,
             "compaction": self._compact,
+            EXITED: self._exit_under_a_lock,
         }
         if self._history.rounds % 2:
             faults[FROZEN] = self._freeze_member
@@ -389,6 +390,11 @@ class Campaign:
         await self._wait(self._rng.uniform(0.2, 1.5))
         leaders[0].start(wait=False)
         await asyncio.to_thread(leaders[0].wait_ready, PATIENCE_SECONDS)
+
+    async def _exit_under_a_lock(self) -> None:
+        name = f"exiting-{next(self._starts)}"
+        async with asyncio.timeout(PATIENCE_SECONDS):
+            self._history.findings += await exiting.check(self._kv, self._slow_proxy.endpoints, self._directory / name)
 
     async def _freeze_member(self) -> None:
         await frozen_member.freeze(self._rng.choice(self._members), self._cluster.endpoints, self._history)

@@ -38,7 +38,8 @@ WORK = (
 """Each of these, an activity or an activity in one style, has to make progress in every round of faults."""
 
 SERVICE_FAULTS = ("service killed", "service paused", "service terminated", "session revoked")
-FAULTS = ("worker killed", "worker paused", "leader killed", "compaction", DROPPED, LATE, *SERVICE_FAULTS)
+EXITED = "exit under a lock"
+FAULTS = ("worker killed", "worker paused", "leader killed", "compaction", EXITED, DROPPED, LATE, *SERVICE_FAULTS)
 
 FROZEN = "member frozen"
 HELD_WRITE = "write executed after a freeze"

@@ -14,6 +14,8 @@ import itertools
 import logging
 import os
 import signal
+import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -26,6 +28,9 @@ from tests.campaigns.chaos.names import GEVENT, INTERRUPTED, OVERFILLED
 from tests.campaigns.chaos.proxy import SLOW, SLOW_SECONDS
 from tests.campaigns.chaos.time_limits import Alarm, AsyncException, GeventTimeout, Interrupt, TimeLimit
 from tests.campaigns.chaos.worker import ACQUIRE_SECONDS, TTL, Worker
+
+SENDING = "send"
+"""The activity of a write that is interrupted at the end of the system call that sends it."""
 
 PERMITS = 3
 CONTENDERS = 6
@@ -197,9 +202,19 @@ class InterruptedWorker(Worker):
             limit.arm(self._instant(SLOW_SECONDS))
             earlier()
 
+        def write_until_sent() -> None:
+            sys.setprofile(_interrupt_after_send)  # The exception removes it.
+            try:
+                earlier()
+            finally:
+                sys.setprofile(None)
+
+        # A random instant rarely falls into the system call, which greenlets never make themselves.
+        is_aimed = self.style != GEVENT and self.rng.random() < 0.3
+        activity, action = (SENDING, write_until_sent) if is_aimed else ("write", write)
         began = time.monotonic()
         try:
-            if not self._interruptible("write", limit, write):
+            if not self._interruptible(activity, limit, action):
                 return
             # The later write is to another key, so that it is not delayed as well. Revisions show the order.
             later = kv.put(f"{self._name}/later", next(self._values)).revision
@@ -217,6 +232,12 @@ class InterruptedWorker(Worker):
         present = kv.range(key)
         if [item.mod_revision for item in then] != [item.mod_revision for item in present]:
             self.note("findings", f"order: {earlier.func.__name__} was applied after revision {later} ({self.style})")
+
+
+def _interrupt_after_send(frame: object, event: str, function: Any) -> None:
+    """A profile function that acts like a signal that arrives while a request is being sent."""
+    if event == "c_return" and function.__qualname__ == "socket.send" and function.__self__.family == socket.AF_INET:
+        raise Interrupt
 
 
 def _until_beat() -> float:

@@ -39,6 +39,9 @@ class Proxy:
 
     A request that contains :data:`SLOW` holds up its connection briefly, like a retransmitted packet.
 
+    Like nginx, the proxy does not forward a half-close: it hangs up on a client that stops sending, and still delivers
+    what that client has sent.
+
     Attributes:
         endpoints: Where workers connect.
         armed: The faults that wait for a matching request, by pattern.
@@ -82,23 +85,35 @@ class Proxy:
             with suppress(OSError):  # a worker or a member was killed
                 responses, server = await asyncio.open_connection(host, int(port))
                 responding = asyncio.create_task(_forward(responses, client))
+                packets: asyncio.Queue[bytes] = asyncio.Queue()
+                delivering = asyncio.create_task(self._deliver(packets, server))
                 try:
                     while data := await requests.read(CHUNK_BYTES):
                         if (pattern := next((one for one in self.armed if one in data), None)) is not None:
                             responding.cancel()
+                            packets.put_nowait(b"")
+                            await delivering
                             await self._inject(self.armed.pop(pattern), data, client, server)
                             return
-                        if SLOW.encode() in data:
-                            await asyncio.sleep(SLOW_SECONDS)
-                        server.write(data)
-                    # An interrupted client half-closes, and takes the other side's close to mean that it has read all.
-                    server.write_eof()
-                    await responding
+                        packets.put_nowait(data)
+                    responding.cancel()
+                    client.transport.abort()
+                    packets.put_nowait(b"")
+                    await delivering
+                    await asyncio.sleep(LINGER_SECONDS)
                 finally:
+                    delivering.cancel()
                     responding.cancel()
                     server.close()
         finally:
             client.transport.abort()
+
+    async def _deliver(self, packets: asyncio.Queue[bytes], server: asyncio.StreamWriter) -> None:
+        """Send a client's packets in order, up to an empty one."""
+        while data := await packets.get():
+            if SLOW.encode() in data:
+                await asyncio.sleep(SLOW_SECONDS)
+            server.write(data)
 
     async def _inject(
         self, fault: Fault, request: bytes, client: asyncio.StreamWriter, server: asyncio.StreamWriter

@@ -9,7 +9,7 @@ import pytest
 
 from recipes import Client, OutcomeUnknownError
 from recipes.testing import EmbeddedNode
-from tests.campaigns.chaos.proxy import DROPPED, LATE, Fault, Proxy
+from tests.campaigns.chaos.proxy import DROPPED, LATE, SLOW, Fault, Proxy
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.slow
@@ -32,10 +32,13 @@ async def test_chaos_proxy_delivers_a_matching_request_without_its_response(kind
 
 
 @pytest.mark.asyncio
-async def test_half_closed_connection_stays_open_until_the_server_closes_it() -> None:
+async def test_proxy_hangs_up_on_a_half_closed_connection_and_still_delivers_its_request() -> None:
+    delivered = asyncio.get_running_loop().create_future()
+
     async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer):
-            writer.write(await reader.read())
+            delivered.set_result(await reader.readexactly(len(SLOW)))
+            writer.write(delivered.result())
 
     async with (
         await asyncio.start_server(echo, "127.0.0.1", 0) as server,
@@ -43,6 +46,7 @@ async def test_half_closed_connection_stays_open_until_the_server_closes_it() ->
     ):
         reader, writer = await asyncio.open_connection(*proxy.endpoints.split(":"))
         with closing(writer):
-            writer.write(b"request")
+            writer.write(SLOW.encode())
             writer.write_eof()
-            assert await reader.read() == b"request"
+            assert await reader.read() == b""
+            assert await delivered == SLOW.encode()
