@@ -17,13 +17,13 @@ class PendingOffsets:
     Attributes:
         inherited_through: The last revision that the earlier owners recorded as delivered.
         unsettled: The number of tracked messages that are neither settled nor postponed.
-        settled: The offset of each settled message. The caller clears it.
+        settled: The settled messages. The caller clears it.
     """
 
     def __init__(self, progress: ShardProgress) -> None:
         self.inherited_through = progress.reached
         self.unsettled = 0
-        self.settled: list[int] = []
+        self.settled: list[Message] = []
         self._through = progress.reached
         self._left = dict.fromkeys(progress.left, 0)
         """Unsettled message counts by revision, oldest first. 0 for revisions in the record that are not read yet."""
@@ -77,7 +77,7 @@ class PendingOffsets:
         """Record that a tracked message is handled or dead-lettered."""
         offset = message.offset
         self.unsettled -= 1
-        self.settled.append(offset)
+        self.settled.append(message)
         if offset in self._done:
             self._done[offset].add(message.id)
         left = self._left[offset] - 1
@@ -88,7 +88,7 @@ class PendingOffsets:
 
     def postpone(self, message: Message) -> None:
         """Undo a :meth:`settle` that is not stored yet. Call :meth:`resume` before settling the message again."""
-        self.settled.remove(message.offset)
+        self.settled.remove(message)
         self._done.get(message.offset, set()).discard(message.id)
         if message.offset in self._left:
             self._left[message.offset] += 1

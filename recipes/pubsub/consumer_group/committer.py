@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter
 from collections.abc import Awaitable, Sequence
 from dataclasses import replace
 
@@ -25,8 +24,8 @@ from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry, is_outage
 from recipes.client.server_clock import servers_now
 from recipes.client.txn import Delete, Get, ModRevision, Put
-from recipes.client.types import TxnResult
-from recipes.errors import ClientError
+from recipes.client.types import KeyValue, TxnResult
+from recipes.errors import ClientError, CompactedError
 from recipes.primitives.partitioner.partitioner import Partition
 from recipes.pubsub.consumer_group.backlog import Backlog, PendingLetter
 from recipes.pubsub.consumer_group.dead_letters import LETTER_BYTES_MAX, REASON_CHARACTERS_MAX, DeadLetters
@@ -149,30 +148,43 @@ class Committer:
         self._finish_ends()
         backlog.stored()
         _resolve(waiters, None)
-        late = Counter(offset for offset in backlog.settled[:settled] if offset <= floor) if floor else None
+        covered = backlog.settled[:settled]
         del backlog.settled[:settled]
-        if late:
-            await shielded(self._count_handled_late(late))
+        if floor is not None:
+            gone = self._keys.gone(floor, ())
+            if late := [message for message in covered if message.offset <= gone]:
+                await shielded(self._count_handled_late(late, floor.mod_revision))
 
-    async def _count_handled_late(self, late: dict[int, int]) -> None:
-        """Correct the lost count, given the settled messages below the floor by offset. Some may still be stored."""
-        first, end = self._keys.span(self._partition.number, self._backlog.shards)
+    async def _count_handled_late(self, late: list[Message], charged_at: int) -> None:
+        """Correct the lost count, given the settled messages below the floor and the revision that last raised it.
+
+        Those that were still stored then were not counted, even if they have expired since. That happens when the
+        messages of one txn have different lifetimes.
+        """
         try:
-            stored = await self._client.range(
-                first,
-                range_end=end,
-                revision=self.revision,
-                min_mod_revision=min(late),
-                max_mod_revision=max(late),
-                keys_only=True,
-            )
+            try:
+                stored = await self._stored_at(charged_at, late)
+            except CompactedError:
+                stored = await self._stored_at(self.revision, late)
         except ClientError as error:
             logger.debug("%s: assuming that all messages below the floor are deleted: %s", self._key, error)
-        else:
-            for item in stored:
-                late.pop(item.mod_revision, None)
-        if late:
-            await count_handled_late(self._client, self._keys, self._group, sum(late.values()))
+            stored = set()
+        if count := sum((message.id, message.offset) not in stored for message in late):
+            await count_handled_late(self._client, self._keys, self._group, count)
+
+    async def _stored_at(self, revision: int, messages: list[Message]) -> set[tuple[str, int]]:
+        """Return the ids and offsets of the shard's messages at a revision, within the offsets of ``messages``."""
+        first, end = self._keys.span(self._partition.number, self._backlog.shards)
+        offsets = [message.offset for message in messages]
+        found = await self._client.range(
+            first,
+            range_end=end,
+            revision=revision,
+            min_mod_revision=min(offsets),
+            max_mod_revision=max(offsets),
+            keys_only=True,
+        )
+        return {(self._keys.message_id(item.key), item.mod_revision) for item in found}
 
     def _finish_ends(self) -> None:
         """Record that the writes which :meth:`_add_ends` selected are committed."""
@@ -195,7 +207,7 @@ class Committer:
         self._pending.clear()
         self._ended.clear()
 
-    async def _commit_as_space_allows(self, owner: int) -> tuple[int, int]:
+    async def _commit_as_space_allows(self, owner: int) -> tuple[KeyValue | None, int]:
         """Write as much as the store accepts. Return the topic's floor, and how many of ``settled`` are committed."""
         is_shortened = False
         has_details = True
@@ -248,7 +260,7 @@ class Committer:
         self._letters.clear()
         self._pending.clear()
 
-    async def _replace(self, record: bytes) -> int:
+    async def _replace(self, record: bytes) -> KeyValue | None:
         """Write the record and return the topic's floor at that revision."""
         keys = self._keys
         retry = Retry(logger, self._key, on=is_outage, extra=self._fields)
@@ -278,7 +290,7 @@ class Committer:
                 else:
                     await retry.after(error)
                 continue
-            floor = keys.gone(result.range(0).first, ())
+            floor = result.range(0).first
             if result.succeeded:
                 self.revision = result.revision
                 return floor

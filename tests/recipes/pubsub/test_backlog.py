@@ -409,7 +409,7 @@ def test_postponed_letters_stay_pending_in_order_and_resume_oldest_first() -> No
         backlog.failed(one, "an error", due=0, final=True)
     letters = list(backlog.dead)
     dead_letter_all(backlog)
-    assert backlog.settled == [1, 2, 3]
+    assert [one.offset for one in backlog.settled] == [1, 2, 3]
     for letter in letters:
         backlog.postpone(letter)
     record = commit(backlog)
@@ -567,7 +567,7 @@ def test_revived_message_and_the_topics_own_copy_are_settled_separately() -> Non
     assert take(backlog) is original
     backlog.revive([revived], are_all=True)
     backlog.done(original)
-    assert (list(backlog.ended), backlog.settled) == ([], [2])
+    assert (list(backlog.ended), backlog.settled) == ([], [message(2)])
     assert take(backlog) is revived
     backlog.done(revived)
-    assert (list(backlog.ended), backlog.settled) == ([revived], [2])
+    assert (list(backlog.ended), backlog.settled) == ([revived], [message(2)])

@@ -491,6 +491,16 @@ async def test_message_that_is_deleted_after_its_commit_was_never_counted_as_los
     assert await kv.get(LOST) is None
 
 
+async def test_messages_of_one_txn_that_expire_at_different_times_are_each_corrected_only_if_counted(kv, shard):
+    counted, uncounted, _ = together = await put_messages(kv, 1, 2, 3)
+    await kv.delete(KEYS.messages + counted.id)
+    await kv.put(KEYS.floor, str(counted.offset))
+    await kv.delete(KEYS.messages + uncounted.id)
+    shard.handle(together)
+    await shard.committer.commit()
+    assert await shard.lost_count() == -1
+
+
 # due times
 
 
