@@ -29,6 +29,7 @@ from pydantic import BaseModel
 
 import recipes
 from recipes import AcquireTimeoutError, Client, Job, Lock, Queue, SessionLostError, Topic, Work, sync
+from recipes._base import instruments
 from recipes._core.problems import ProblemReporter
 from recipes._core.trace_headers import additions
 from recipes.testing import EmbeddedNode, FaultProxy, expire_session
@@ -583,3 +584,16 @@ async def test_prefix_subscription_has_one_metric_label_but_full_topics_in_spans
     samples = scrape()["messaging_process_duration_seconds_count"]
     assert {labels["messaging_destination_name"]: count for labels, count in samples} == {"room.*": 2, "news": 1}
     assert spans.one("process room.2").attributes["messaging.destination.name"] == "room.2"
+
+
+def test_missing_provider_is_looked_up_once_and_a_later_one_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+    reset_providers(monkeypatch)
+    assert not instruments.has_provider()
+    with monkeypatch.context() as patch:
+        patch.setattr(trace, "get_tracer_provider", pytest.fail)
+        patch.setattr(metrics, "get_meter_provider", pytest.fail)
+        assert not instruments.has_provider()
+    metrics.set_meter_provider(MeterProvider(shutdown_on_exit=False))
+    assert (instruments.tracer(), bool(instruments.instruments())) == (None, True)
+    trace.set_tracer_provider(TracerProvider(shutdown_on_exit=False))
+    assert instruments.tracer() is not None
