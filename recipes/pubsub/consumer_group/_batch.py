@@ -4,7 +4,7 @@ Its outcome is applied to each message when the call ends:
 
 - after a success, all are acknowledged, except those that the handler has returned and the later ones of their keys;
 - after a failure, all are requeued for batches of half the size. Only a message that fails alone uses an attempt;
-- after the failure of a probe (:mod:`recipes.pubsub.consumer_group._batch_pacing`), both go last, and nothing is split;
+- after the failure of a probe, both go last, and nothing is split;
 - after a drain has stopped the call, each has used an attempt, as a single message would have.
 """
 

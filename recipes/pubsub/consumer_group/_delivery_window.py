@@ -14,6 +14,9 @@ commits, and shrinks for slow ones, because after a crash all these messages are
 one batch.
 """
 
+SERIES_PER_WINDOW = 8
+"""A series takes this fraction of the window, so only a quick handler gets long ones."""
+
 
 class DeliveryWindow:
     """The window of a member whose batches have up to ``batch`` messages.
@@ -40,6 +43,16 @@ class DeliveryWindow:
     def is_half_used(self) -> bool:
         """Whether a commit should begin now, so that the handler need not wait for it."""
         return self.admitted - self._admitted_stored >= self.size // 2
+
+    @property
+    def suits_series(self) -> bool:
+        """Whether it has room, and has grown because the handler is quick."""
+        return self.size > self.size_min and self.room > 0
+
+    @property
+    def series_size(self) -> int:
+        """How many messages the next series may admit."""
+        return min(self.size // SERIES_PER_WINDOW, self.room)
 
     def next_size(self) -> int:
         """Return the size to commit."""

@@ -25,6 +25,7 @@ from tests.campaigns.engine_model.campaign import play, prepare, shrunk
 from tests.campaigns.engine_model.config import HotReload
 from tests.campaigns.engine_model.discovery import Discovery
 from tests.campaigns.engine_model.locks import Locks
+from tests.campaigns.engine_model.pubsub.forced_series import ForcedSeries
 from tests.campaigns.engine_model.pubsub.simulation import PubSub
 from tests.campaigns.engine_model.simulation import Result, Simulation
 from tests.campaigns.engine_model.tasks.simulation import Tasks
@@ -33,6 +34,7 @@ from tests.campaigns.summary import print_summary
 SCENARIOS: dict[str, type[Simulation]] = {
     "tasks": Tasks,
     "pubsub": PubSub,
+    "series": ForcedSeries,
     "config": HotReload,
     "discovery": Discovery,
     "locks": Locks,

@@ -236,7 +236,7 @@ def test_bulk_admission_counts_each_message_of_a_revision() -> None:
 
 
 @pytest.mark.parametrize("obstacle", [None, "slow", "in flight", "skip", "failed", "split", "revived"])
-def test_only_a_quick_and_idle_shard_without_failures_may_prefetch(obstacle: str | None) -> None:
+def test_only_a_quick_and_idle_shard_without_failures_may_lend(obstacle: str | None) -> None:
     backlog = take_over() if obstacle == "slow" else with_window_of_32()
     backlog.read([message(17)])
     found = take(backlog)
@@ -250,11 +250,12 @@ def test_only_a_quick_and_idle_shard_without_failures_may_prefetch(obstacle: str
         backlog.skip({message(99).id: 99})
     elif obstacle == "revived":
         backlog.revive([message(3)], are_all=True)
-    assert backlog.may_prefetch is (obstacle is None)
+    backlog.read(messages(2, first=18))
+    assert backlog.may_lend is (obstacle is None)
 
 
 @pytest.mark.parametrize("setback", ["failed", "split"])
-def test_shard_may_prefetch_again_once_the_troubled_message_is_settled(setback: str) -> None:
+def test_shard_may_lend_again_once_the_troubled_message_is_settled(setback: str) -> None:
     backlog = with_window_of_32()
     backlog.read([message(17)])
     if setback == "failed":
@@ -263,7 +264,35 @@ def test_shard_may_prefetch_again_once_the_troubled_message_is_settled(setback: 
     else:
         backlog.requeue(take(backlog), batch_max=1)
     backlog.done(take(backlog))
-    assert backlog.may_prefetch
+    backlog.read(messages(2, first=18))
+    assert backlog.may_lend
+
+
+def test_cut_series_has_its_earlier_messages_settled_and_its_later_ones_queued_by_key() -> None:
+    backlog = with_window_of_32()
+    stored = [message(offset, key) for offset, key in enumerate([0, 1, 1, 2, 3], start=17)]
+    backlog.read(stored)
+    assert backlog.lend() == stored[:4]
+    assert commit(backlog).left == (17, 18, 19, 20)
+    backlog.take_back(1)
+    assert (commit(backlog).left, [*backlog.in_flight.values()]) == ((18, 19, 20), [stored[1]])
+    assert take_all(backlog) == stored[3:]
+
+
+def test_rest_of_a_cut_series_is_lent_again_and_can_be_skipped() -> None:
+    backlog = with_window_of_32()
+    stored = messages(4, first=17)
+    backlog.read(stored)
+    backlog.lend()
+    backlog.take_back(0)
+    assert not backlog.may_lend
+    backlog.done(stored[0])
+    assert backlog.may_lend
+    assert backlog.lend() == stored[1:]
+    backlog.take_back(0)
+    backlog.skip({stored[2].id: stored[2].offset})
+    assert dead_letter_all(backlog) == [stored[2]]
+    assert take_all(backlog) == [stored[3]]
 
 
 # retries
