@@ -172,7 +172,9 @@ async def test_revoking_one_subscriptions_permission_leaves_other_subscriptions_
             others = await wait_for_keys(root, "refunds", KEYS_OF_SOLE_MEMBER)
             async with subscribed(host, "orders"):
                 await wait_for_keys(root, "orders", KEYS_OF_SOLE_MEMBER)
+                first = await host.shared_session.live()
                 await root.auth.revoke_permission("app", denied, prefix=True)
+            await eventually(first.lost.is_set)  # on a busy machine, the member finishes leaving in the background
             lease = await host.shared_session.live()
 
             async def has_moved() -> bool:
