@@ -269,7 +269,7 @@ bench-flood: $(VENV)/.dev ## lease renewals on three members under a flood of la
 bench-dns: $(VENV)/.dev ## kvctl dns beside CoreDNS; needs dnsperf and coredns
 	$(BIN)/python -m tests.bench.names
 
-bench-transport: $(VENV)/.dev ## what discovery adds to an httpx call
+bench-transport: $(VENV)/.dev ## what discovery adds to a call of httpx or Tornado
 	$(BIN)/python -m tests.bench.transport
 
 bench-reads: $(VENV)/.dev ## blocking reads of settings and instances beside the async ones, also with a busy thread
