@@ -24,7 +24,7 @@ from recipes.jobs.queue.keys import CLAIMS, DEAD, DELAYED, READY, id_in, is_park
 from recipes.jobs.queue.status import QueueCounts, read_counts
 from recipes.jobs.queue.store import QueueStore, time_ms_in
 from recipes.jobs.work.keys import results_prefix
-from recipes.pubsub.consumer_group.expired_messages import uncounted_losses
+from recipes.pubsub.consumer_group._losses.expired_messages import uncounted_losses
 from recipes.pubsub.keys import DEAD_LETTERS, TopicKeys
 
 logger = get_logger(__name__)

@@ -16,7 +16,7 @@ from recipes.inventory.key_classifier import RecipeKind
 from recipes.jobs.cron.active_runs import ENDED, FAILED, GIVEN_UP
 from recipes.jobs.cron.schedule import is_manual
 from recipes.jobs.schedules.record import LATE_SECONDS_MAX
-from recipes.pubsub.consumer_group.lost_messages import lost_count
+from recipes.pubsub.consumer_group._losses.lost_messages import lost_count
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import DEFAULT_POLICY, RetentionPolicy

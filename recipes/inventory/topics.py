@@ -18,9 +18,9 @@ from recipes.inventory.names import names_below
 from recipes.jobs.queue.pause import Pause
 from recipes.primitives.keys import ASSIGNMENT, COUNT, MEMBERS
 from recipes.primitives.partitioner.rebalancing import Assignment
-from recipes.pubsub.consumer_group.expired_messages import uncounted_losses
+from recipes.pubsub.consumer_group._losses.expired_messages import uncounted_losses
+from recipes.pubsub.consumer_group._losses.lost_messages import lost_count
 from recipes.pubsub.consumer_group.layout import start_offset
-from recipes.pubsub.consumer_group.lost_messages import lost_count
 from recipes.pubsub.consumer_group.offsets import Failure, ShardProgress
 from recipes.pubsub.keys import BEGIN, CONSUMER_GROUPS, DEAD_LETTERS, FLOORS, SHARDS, TOPICS, TopicKeys
 from recipes.pubsub.retention_policy import DEFAULT_POLICY, RetentionPolicy

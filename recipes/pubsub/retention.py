@@ -24,7 +24,7 @@ from recipes.client.event_loops.loop_bypass import to_loop
 from recipes.client.lease_clock import now
 from recipes.client.txn import Put, Txn, Version
 from recipes.errors import ClientError
-from recipes.pubsub.consumer_group.expired_messages import fold
+from recipes.pubsub.consumer_group._losses.expired_messages import fold
 from recipes.pubsub.deduplication import note_revision
 from recipes.pubsub.handled_messages import HandledLimit
 from recipes.pubsub.keys import TopicKeys

@@ -18,8 +18,8 @@ from recipes.client.client import Client
 from recipes.client.txn import Delete, ModRevision, Put, Txn, Version
 from recipes.client.types import KeyValue
 from recipes.errors import NO_SPACE_TEXT, ClientError
-from recipes.pubsub.consumer_group.expired_messages import fold
-from recipes.pubsub.consumer_group.lost_messages import commit_and_charge, count_lost, unhandled_by_group
+from recipes.pubsub.consumer_group._losses.expired_messages import fold
+from recipes.pubsub.consumer_group._losses.lost_messages import commit_and_charge, count_lost, unhandled_by_group
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_state import RetentionState, read_state
 

@@ -32,7 +32,9 @@ from recipes import (
 from recipes._core.redelivery import is_store_full
 from recipes.jobs.queue.cancel import cancel_job
 from recipes.jobs.queue.status import read_status
-from recipes.pubsub.consumer_group import _delivery, backlog, offsets
+from recipes.pubsub.consumer_group import offsets
+from recipes.pubsub.consumer_group._backlog import backlog
+from recipes.pubsub.consumer_group._delivery import delivery
 from tests.recipes.pubsub import groups
 from tests.released.checkout import V0_4, checkout, server
 from tests.support.processes import NodeProcess
@@ -172,7 +174,7 @@ async def test_job_failure_on_a_full_store_is_recorded_with_its_error_but_withou
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("recipes.jobs.queue.job.format_traceback", lambda _: "x" * QUOTA_BYTES)
-    monkeypatch.setattr(_delivery, "format_traceback", lambda _: "x" * QUOTA_BYTES)
+    monkeypatch.setattr(delivery, "format_traceback", lambda _: "x" * QUOTA_BYTES)
     queue, topic = Queue(kv, "mail", max_tries=1), Topic(kv, "orders")
     job_id = await queue.put("bad")
     await topic.publish("bad")

@@ -16,7 +16,7 @@ from recipes.inventory._alerts.group_causes import group_cause, oldest_age, rete
 from recipes.inventory.access import if_permitted
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.topics import read_groups, read_policy, read_topic, topic_names
-from recipes.pubsub.consumer_group._steering import outdated_members, pause_group, resume_group, skip_message
+from recipes.pubsub.consumer_group._admin.steering import outdated_members, pause_group, resume_group, skip_message
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter, DeadLetters
 from recipes.pubsub.keys import CONSUMER_GROUPS, TOPICS, TopicKeys
 from recipes.pubsub.subscriber import to_message

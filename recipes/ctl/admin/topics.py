@@ -21,11 +21,17 @@ from recipes.inventory._alerts.group_causes import describe_call, oldest_age, re
 from recipes.inventory.access import if_permitted
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.topics import Group, read_groups, read_policy, topics
-from recipes.pubsub.consumer_group._steering import Skipped, outdated_members, pause_group, resume_group, skip_message
+from recipes.pubsub.consumer_group._admin.seek import Position, SeekResult, preview_seek
+from recipes.pubsub.consumer_group._admin.seek import seek as seek_group
+from recipes.pubsub.consumer_group._admin.steering import (
+    Skipped,
+    outdated_members,
+    pause_group,
+    resume_group,
+    skip_message,
+)
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.layout import existing_layout
-from recipes.pubsub.consumer_group.seek import Position, SeekResult, preview_seek
-from recipes.pubsub.consumer_group.seek import seek as seek_group
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import Topic
 

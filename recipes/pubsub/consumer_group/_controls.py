@@ -1,7 +1,7 @@
 """What an operator has asked of a group, as its members see it: a pause, and messages to skip.
 
-:mod:`recipes.pubsub.consumer_group._steering` writes the requests. A shard's owner deletes a request to skip in the txn
-that writes the message's dead letter.
+:mod:`recipes.pubsub.consumer_group._admin.steering` writes the requests. A shard's owner deletes a request to skip in
+the txn that writes the message's dead letter.
 """
 
 from __future__ import annotations

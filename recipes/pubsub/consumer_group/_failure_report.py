@@ -10,7 +10,7 @@ from recipes._base._kvctl_command import kvctl_command
 from recipes._base.loggers import get_logger
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
-from recipes.pubsub.consumer_group.backlog import Backlog
+from recipes.pubsub.consumer_group._backlog.backlog import Backlog
 
 logger = get_logger("recipes.groupsubscriber")
 

@@ -19,8 +19,8 @@ from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.errors import ClientError
 from recipes.primitives.keys import MEMBERS
+from recipes.pubsub.consumer_group._losses.lost_messages import unhandled_among
 from recipes.pubsub.consumer_group.layout import progress_by_shard, start_offset
-from recipes.pubsub.consumer_group.lost_messages import unhandled_among
 from recipes.pubsub.keys import BEGIN, TopicKeys
 
 logger = get_logger("recipes.groupsubscriber")

@@ -27,9 +27,9 @@ from recipes.client.txn import Delete, Get, ModRevision, Put
 from recipes.client.types import KeyValue, TxnResult
 from recipes.errors import ClientError, CompactedError
 from recipes.primitives.partitioner.partitioner import Partition
-from recipes.pubsub.consumer_group.backlog import Backlog, PendingLetter
+from recipes.pubsub.consumer_group._backlog.backlog import Backlog, PendingLetter
+from recipes.pubsub.consumer_group._losses.lost_messages import count_handled_late
 from recipes.pubsub.consumer_group.dead_letters import LETTER_BYTES_MAX, REASON_CHARACTERS_MAX, DeadLetters
-from recipes.pubsub.consumer_group.lost_messages import count_handled_late
 from recipes.pubsub.consumer_group.offsets import LongCall, ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import Message

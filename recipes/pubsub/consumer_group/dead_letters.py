@@ -26,7 +26,7 @@ from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.txn import Compare, Delete, ModRevision, Put
 from recipes.client.types import KeyValue, TxnResult
 from recipes.errors import ClientError
-from recipes.pubsub.consumer_group.backlog import PendingLetter
+from recipes.pubsub.consumer_group._backlog.backlog import PendingLetter
 from recipes.pubsub.keys import Span, TopicKeys
 from recipes.pubsub.subscriber import Message, publication_order
 

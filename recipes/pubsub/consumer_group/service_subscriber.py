@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from recipes._core.host import Host
 from recipes.client.client import Client
-from recipes.pubsub.consumer_group._ready_shards import NextAttempt
+from recipes.pubsub.consumer_group._delivery.ready_shards import NextAttempt
 from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber

@@ -11,8 +11,8 @@ from recipes._base.arguments import in_seconds, whole_number
 from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.attempt import Handler
 from recipes.jobs.queue.retry_filter import RetryFilter
-from recipes.pubsub.consumer_group._batch import Batch
-from recipes.pubsub.consumer_group._ready_shards import NextAttempt, in_batches, one_by_one
+from recipes.pubsub.consumer_group._delivery.batch import Batch
+from recipes.pubsub.consumer_group._delivery.ready_shards import NextAttempt, in_batches, one_by_one
 from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
 from recipes.pubsub.consumer_group.service_subscriber import ServiceSubscriber
 from recipes.pubsub.keys import TopicKeys

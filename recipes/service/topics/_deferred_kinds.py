@@ -22,7 +22,7 @@ from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.client.retry import Retry
 from recipes.errors import ClientError
-from recipes.pubsub.consumer_group._delivery import Delivery, defer_delivery
+from recipes.pubsub.consumer_group._delivery.delivery import Delivery, defer_delivery
 from recipes.pubsub.consumer_group.service_subscriber import ServiceSubscriber
 from recipes.pubsub.consumer_group.shard import Shard
 from recipes.pubsub.subscriber import Message

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from recipes._core.attempt import Handler
-from recipes.pubsub.consumer_group._delivery import Delivery
+from recipes.pubsub.consumer_group._delivery.delivery import Delivery
 from recipes.pubsub.subscriber import Message
 from recipes.service.handlers.handler_signature import InvalidPayloadError
 from recipes.service.topics._group_kinds import Kinds

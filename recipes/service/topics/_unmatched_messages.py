@@ -15,7 +15,7 @@ from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.attempt import Handler
 from recipes.client.retry import Retry
 from recipes.errors import ClientError
-from recipes.pubsub.consumer_group._delivery import Delivery
+from recipes.pubsub.consumer_group._delivery.delivery import Delivery
 from recipes.service.topics._deferred_kinds import DeferredKinds
 from recipes.service.topics._group_kinds import GroupKinds, Kinds
 

@@ -43,8 +43,8 @@ AREAS = {
     ),
     "groups": Area(
         (
-            *_in("recipes/pubsub/consumer_group", "backlog committer offsets shard _batch* _delivery* _read_buffer"),
-            *_in("recipes/pubsub/consumer_group", "_attempt_counts _crash_suspects _key_queues _pending_offsets"),
+            *_in("recipes/pubsub/consumer_group", "_backlog/* committer offsets shard"),
+            *_in("recipes/pubsub/consumer_group/_delivery", "delivery batch batch_pacing series"),
         ),
         ("tests/recipes/pubsub/",),
     ),

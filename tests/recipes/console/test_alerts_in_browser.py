@@ -27,7 +27,7 @@ from recipes.inventory.space import SpaceReport
 from recipes.jobs.cron.active_runs import FAILED
 from recipes.jobs.cron.missed_runs import MISSED
 from recipes.jobs.work.keys import results_prefix
-from recipes.pubsub.consumer_group._steering import pause_group
+from recipes.pubsub.consumer_group._admin.steering import pause_group
 from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode
 from tests.recipes.console.test_browser import _shared_browser, browser  # noqa: F401

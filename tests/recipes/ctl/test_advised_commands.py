@@ -32,7 +32,7 @@ from recipes.inventory.backlog import Retained
 from recipes.inventory.group_state import STALLED, GroupState
 from recipes.inventory.permissions import permissions
 from recipes.pubsub.consumer_group._failure_report import FailureReport
-from recipes.pubsub.consumer_group.loss_report import LossReport
+from recipes.pubsub.consumer_group._losses.loss_report import LossReport
 from recipes.pubsub.consumer_group.offsets import LongCall
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.tasks.unserved_tasks import report_stranded

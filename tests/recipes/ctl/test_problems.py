@@ -18,7 +18,8 @@ from recipes.inventory import group_state, queue_state
 from recipes.inventory._alerts import cluster_alerts, monitor
 from recipes.inventory.live_catalog import LiveCatalog
 from recipes.inventory.problems import read_problems
-from recipes.pubsub.consumer_group import backlog, loss_report
+from recipes.pubsub.consumer_group._backlog import backlog
+from recipes.pubsub.consumer_group._losses import loss_report
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_commands import kvctl

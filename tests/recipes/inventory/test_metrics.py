@@ -18,7 +18,7 @@ from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.live_catalog import LiveCatalog
 from recipes.inventory.metrics import RecipeCollector
 from recipes.inventory.topics import read_groups
-from recipes.pubsub.consumer_group._steering import pause_group
+from recipes.pubsub.consumer_group._admin.steering import pause_group
 from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess

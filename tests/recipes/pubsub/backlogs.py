@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from functools import cache
 
 from recipes._core.crash_isolation import Suspicion
-from recipes.pubsub.consumer_group._batch_room import BatchRoom
-from recipes.pubsub.consumer_group.backlog import Backlog
+from recipes.pubsub.consumer_group._backlog.backlog import Backlog
+from recipes.pubsub.consumer_group._backlog.batch_room import BatchRoom
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.subscriber import Message
 

@@ -3,7 +3,7 @@
 import random
 from collections import Counter
 
-from recipes.pubsub.consumer_group._attempt_counts import AttemptCounts
+from recipes.pubsub.consumer_group._backlog.attempt_counts import AttemptCounts
 from recipes.pubsub.consumer_group.offsets import Failure, ShardProgress
 from tests.recipes.pubsub.backlogs import messages
 

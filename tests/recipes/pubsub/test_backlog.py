@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from recipes.pubsub.consumer_group.backlog import Backlog, PendingLetter
+from recipes.pubsub.consumer_group._backlog.backlog import Backlog, PendingLetter
 from recipes.pubsub.consumer_group.offsets import Failure, ShardProgress
 from tests.recipes.pubsub.backlogs import (
     MIB,

@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 
-from recipes.pubsub.consumer_group._batch_room import BatchRoom
+from recipes.pubsub.consumer_group._backlog.batch_room import BatchRoom
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from tests.recipes.pubsub.backlogs import MIB, admit_all, message, messages, take, take_batch, take_over
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from recipes._core.crash_isolation import Suspicion
-from recipes.pubsub.consumer_group._batch_room import BatchRoom
-from recipes.pubsub.consumer_group.backlog import Backlog, PendingLetter
+from recipes.pubsub.consumer_group._backlog.backlog import Backlog, PendingLetter
+from recipes.pubsub.consumer_group._backlog.batch_room import BatchRoom
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.subscriber import Message
 from tests.recipes.pubsub.backlogs import (

@@ -9,8 +9,9 @@ from contextlib import suppress
 import pytest
 
 from recipes import Client, DeadLetter, Delivery, Message, Service, Topic, sync
-from recipes.pubsub.consumer_group import _batch_pacing, _batch_room
-from recipes.pubsub.consumer_group._ready_shards import ReadyShards
+from recipes.pubsub.consumer_group._backlog import batch_room
+from recipes.pubsub.consumer_group._delivery import batch_pacing
+from recipes.pubsub.consumer_group._delivery.ready_shards import ReadyShards
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.testing import expire_session
 from tests.recipes.pubsub.groups import KEYS, causes, commit_prepared, service
@@ -191,7 +192,7 @@ async def test_batch_that_times_out_is_split_and_retry_on_applies_to_the_message
 
 
 async def test_batch_that_times_out_also_shrinks_the_batches_of_other_messages(kv, endpoint, namespace, monkeypatch):
-    monkeypatch.setattr(_batch_pacing.BatchPacing, "_grow", lambda *_: None)
+    monkeypatch.setattr(batch_pacing.BatchPacing, "_grow", lambda *_: None)
     await fill(kv, 24, keys=1)
     batches = []
 
@@ -230,8 +231,8 @@ async def test_splitting_backs_off_while_every_call_fails_and_then_resumes(kv, e
 
 
 async def test_run_of_bad_messages_causes_no_backoff_while_others_can_succeed(kv, endpoint, namespace, monkeypatch):
-    monkeypatch.setattr(_batch_pacing, "BACKOFF_SECONDS_MIN", 3600)
-    monkeypatch.setattr(_batch_pacing, "SPARE_FAILURES", 1)
+    monkeypatch.setattr(batch_pacing, "BACKOFF_SECONDS_MIN", 3600)
+    monkeypatch.setattr(batch_pacing, "SPARE_FAILURES", 1)
     topic = Topic(kv, "orders")
     for numbers in (range(-20, 0), range(24), range(24, 48)):
         await commit_prepared(kv, [await topic.prepare_publish(str(number), key=number) for number in numbers])
@@ -316,7 +317,7 @@ async def test_messages_in_flight_at_a_crash_are_redelivered_as_a_batch_that_is_
 
 
 async def test_batch_is_bounded_in_bytes(kv, endpoint, namespace, monkeypatch):
-    monkeypatch.setattr(_batch_room, "BATCH_BYTES_MAX", 2500)
+    monkeypatch.setattr(batch_room, "BATCH_BYTES_MAX", 2500)
     await Topic(kv, "orders").publish_many([bytes(1000)] * 9)
     sizes = []
 

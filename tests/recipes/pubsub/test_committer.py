@@ -15,7 +15,7 @@ from kvserver.errors import Code, RequestTooLargeError
 from recipes import Client, ClientError, Message, OutcomeUnknownError, SessionLostError, Topic
 from recipes.client.txn import Put
 from recipes.pubsub.consumer_group import committer as committer_module
-from recipes.pubsub.consumer_group.backlog import Backlog
+from recipes.pubsub.consumer_group._backlog.backlog import Backlog
 from recipes.pubsub.consumer_group.committer import Committer, convert_due_times
 from recipes.pubsub.consumer_group.dead_letters import DeadLetters
 from recipes.pubsub.consumer_group.offsets import ShardProgress

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from recipes.pubsub.consumer_group._attempt_counts import AttemptCounts
-from recipes.pubsub.consumer_group._crash_suspects import CrashSuspects
+from recipes.pubsub.consumer_group._backlog.attempt_counts import AttemptCounts
+from recipes.pubsub.consumer_group._backlog.crash_suspects import CrashSuspects
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from tests.recipes.pubsub.backlogs import OWNER, messages
 

@@ -7,7 +7,7 @@ import pytest
 from recipes import Client, Topic
 from recipes.inventory.topics import lost_by_group
 from recipes.pubsub.consumer_group._creation import create_group
-from recipes.pubsub.consumer_group.expired_messages import fold_expired
+from recipes.pubsub.consumer_group._losses.expired_messages import fold_expired
 from recipes.pubsub.consumer_group.service_subscriber import ServiceSubscriber
 from recipes.service.topics import _subscription_record
 from tests.recipes.pubsub.groups import KEYS, service

@@ -125,7 +125,7 @@ async def test_new_kind_uses_no_attempt_and_delays_no_other_key(group):
     "limit",
     [
         ("recipes.service.topics._deferred_kinds.WAIT_SECONDS_MAX", 0),
-        ("recipes.pubsub.consumer_group.backlog.LEFT_MAX", 4),
+        ("recipes.pubsub.consumer_group._backlog.backlog.LEFT_MAX", 4),
     ],
     ids=["time", "messages"],
 )

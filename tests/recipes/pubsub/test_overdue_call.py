@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 from recipes import Service, Topic
 from recipes._core import attempt
-from recipes.pubsub.consumer_group._steering import SkipOutcome, skip_message
+from recipes.pubsub.consumer_group._admin.steering import SkipOutcome, skip_message
 from tests.recipes.pubsub.groups import KEYS, causes
 from tests.support.waiting import SECONDS_MAX, eventually
 

@@ -6,8 +6,8 @@ import pytest
 
 from recipes import Client, Topic
 from recipes.inventory.topics import lost_by_group, read_groups
+from recipes.pubsub.consumer_group._admin.seek import seek
 from recipes.pubsub.consumer_group.offsets import PARTIAL_BATCHES_MAX, ShardProgress
-from recipes.pubsub.consumer_group.seek import seek
 from tests.recipes.pubsub.groups import COUNT, KEYS, take
 
 pytestmark = pytest.mark.asyncio

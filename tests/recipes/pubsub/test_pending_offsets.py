@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from recipes.pubsub.consumer_group._pending_offsets import PendingOffsets
+from recipes.pubsub.consumer_group._backlog.pending_offsets import PendingOffsets
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from tests.recipes.pubsub.backlogs import message
 

@@ -16,10 +16,10 @@ from recipes._core.attempt import Handler
 from recipes._core.handler_runner import Runner
 from recipes._core.host import Host
 from recipes._core.stop_signal import AttemptStoppedError, StopReason
-from recipes.pubsub.consumer_group._batch import Batch, BatchAttempt
-from recipes.pubsub.consumer_group._batch_pacing import BatchPacing
-from recipes.pubsub.consumer_group._batch_room import BatchRoom
-from recipes.pubsub.consumer_group._delivery import DeliveryAttempt, GroupAttempt, fail_delivery
+from recipes.pubsub.consumer_group._backlog.batch_room import BatchRoom
+from recipes.pubsub.consumer_group._delivery.batch import Batch, BatchAttempt
+from recipes.pubsub.consumer_group._delivery.batch_pacing import BatchPacing
+from recipes.pubsub.consumer_group._delivery.delivery import DeliveryAttempt, GroupAttempt, fail_delivery
 from tests.recipes.pubsub.shards import Owner, denied, logged_levels, owning, put_messages, run_ready_callbacks, soon
 from tests.support.telemetry import reset_providers
 from tests.support.waiting import eventually

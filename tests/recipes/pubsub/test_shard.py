@@ -11,7 +11,9 @@ import pytest
 
 from recipes import Client, Message, Topic
 from recipes.jobs.queue.keys import hook_base
-from recipes.pubsub.consumer_group import backlog, loss_report, stall_report
+from recipes.pubsub.consumer_group import stall_report
+from recipes.pubsub.consumer_group._backlog import backlog
+from recipes.pubsub.consumer_group._losses import loss_report
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.testing import expire_session
 from tests.recipes.pubsub.groups import COUNT, KEYS, causes, publish, service, take, wait_for_shards

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from recipes.pubsub.consumer_group import _delivery_window, _series
+from recipes.pubsub.consumer_group._backlog import delivery_window
+from recipes.pubsub.consumer_group._delivery import series
 from tests.campaigns.engine_model.pubsub.script import Release
 from tests.campaigns.engine_model.pubsub.simulation import PubSub
 from tests.campaigns.engine_model.script import Deploy, Script, Step
@@ -19,9 +20,9 @@ class ForcedSeries(PubSub):
         return replace(script, release=_with_series(script.release), steps=tuple(map(_adapt, script.steps)))
 
     async def set_up(self) -> None:
-        _delivery_window.DeliveryWindow.suits_series = property(lambda window: window.room > 0)
-        _delivery_window.SERIES_PER_WINDOW = 2
-        _series.SERIES_SECONDS = 0.045
+        delivery_window.DeliveryWindow.suits_series = property(lambda window: window.room > 0)
+        delivery_window.SERIES_PER_WINDOW = 2
+        series.SERIES_SECONDS = 0.045
         await super().set_up()
 
 

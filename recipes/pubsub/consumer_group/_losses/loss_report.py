@@ -2,10 +2,11 @@
 
 A gap in a shard is only a reason to check: the floor belongs to the whole topic, and an idle shard's offset falls below
 it although the shard has missed nothing. Messages were lost if no shard has handled the message at the floor, or if the
-group's count of lost messages (:mod:`recipes.pubsub.consumer_group.lost_messages`) has risen since the gap began.
+group's count of lost messages (:mod:`recipes.pubsub.consumer_group._losses.lost_messages`) has risen since the gap
+began.
 
 Both signs also appear while another shard's owner works on deleted messages that it had prefetched. So a gap is not
-reported if :mod:`~recipes.pubsub.consumer_group.gap_history` shows that it held nothing for this shard.
+reported if :mod:`~recipes.pubsub.consumer_group._losses.gap_history` shows that it held nothing for this shard.
 
 A shard whose buffer is full does not read, so it would meet its gap only after its pause or its stuck message. While a
 member has such shards, it polls the floor for them.
@@ -26,10 +27,10 @@ from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry
 from recipes.client.txn import Get
 from recipes.errors import ClientError
-from recipes.pubsub.consumer_group.expired_messages import fold_expired
-from recipes.pubsub.consumer_group.gap_history import ShardGap
+from recipes.pubsub.consumer_group._losses.expired_messages import fold_expired
+from recipes.pubsub.consumer_group._losses.gap_history import ShardGap
+from recipes.pubsub.consumer_group._losses.lost_messages import log_uncounted, lost_count
 from recipes.pubsub.consumer_group.layout import read_layout
-from recipes.pubsub.consumer_group.lost_messages import log_uncounted, lost_count
 from recipes.pubsub.keys import Span, TopicKeys
 from recipes.pubsub.subscriber import Resync
 

@@ -12,8 +12,8 @@ from functools import partial
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.errors import ClientError, is_transient
+from recipes.pubsub.consumer_group._losses.lost_messages import unhandled_among
 from recipes.pubsub.consumer_group.layout import Layout
-from recipes.pubsub.consumer_group.lost_messages import unhandled_among
 from recipes.pubsub.consumer_group.offsets import LEFT_MAX
 from recipes.pubsub.keys import Span
 from recipes.pubsub.subscriber import Resync

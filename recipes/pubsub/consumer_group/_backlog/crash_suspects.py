@@ -20,7 +20,7 @@ from collections.abc import Callable
 from typing import NamedTuple, TypeAlias
 
 from recipes._core.crash_isolation import Suspicion
-from recipes.pubsub.consumer_group._attempt_counts import AttemptCounts
+from recipes.pubsub.consumer_group._backlog.attempt_counts import AttemptCounts
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.subscriber import Message
 

@@ -13,8 +13,8 @@ from recipes.client.client import Client
 from recipes.client.txn import CreateRevision
 from recipes.errors import InUseError, RecipeError
 from recipes.primitives.keys import MEMBERS
+from recipes.pubsub.consumer_group._losses.loss_report import count_expired
 from recipes.pubsub.consumer_group.layout import Layout, existing_layout, shard_finder
-from recipes.pubsub.consumer_group.loss_report import count_expired
 from recipes.pubsub.consumer_group.offsets import LEFT_MAX, ShardProgress
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_state import read_state

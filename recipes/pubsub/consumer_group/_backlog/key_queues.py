@@ -16,7 +16,7 @@ from heapq import heapify, heappop, heappush
 from operator import attrgetter
 from typing import TypeAlias
 
-from recipes.pubsub.consumer_group._batch_room import BatchRoom
+from recipes.pubsub.consumer_group._backlog.batch_room import BatchRoom
 from recipes.pubsub.keys import KEY_DIGITS
 from recipes.pubsub.subscriber import Message
 

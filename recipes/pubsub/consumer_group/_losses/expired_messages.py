@@ -1,8 +1,8 @@
 """Counts the messages that expired before a consumer group had handled them.
 
 No client takes part in an expiry. The next publisher or member *folds* the expired time buckets into the topic's floor
-and charges the groups, as :mod:`~recipes.pubsub.consumer_group.lost_messages` describes. Until then, monitoring adds
-:func:`uncounted_losses` to the stored counts.
+and charges the groups, as :mod:`~recipes.pubsub.consumer_group._losses.lost_messages` describes. Until then, monitoring
+adds :func:`uncounted_losses` to the stored counts.
 
 While the store's history has the messages, they are listed and the count is exact. After a compaction, it is the
 offsets that the group's records list as pending, plus the messages after its furthest shard. In the one bucket in which
@@ -24,7 +24,7 @@ from recipes.client.client import Client
 from recipes.client.txn import Delete, ModRevision, Put, Txn
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError, CompactedError
-from recipes.pubsub.consumer_group.lost_messages import (
+from recipes.pubsub.consumer_group._losses.lost_messages import (
     commit_and_charge,
     count_lost,
     group_progress,

@@ -23,8 +23,8 @@ from recipes._core.telemetry import BatchTrace
 from recipes._core.tracebacks import format_traceback
 from recipes.client.lease_clock import now
 from recipes.errors import SessionLostError
-from recipes.pubsub.consumer_group._batch_pacing import BatchPacing
-from recipes.pubsub.consumer_group._delivery import Delivery, GroupAttempt, reason_text
+from recipes.pubsub.consumer_group._delivery.batch_pacing import BatchPacing
+from recipes.pubsub.consumer_group._delivery.delivery import Delivery, GroupAttempt, reason_text
 from recipes.pubsub.consumer_group.shard import Shard
 from recipes.pubsub.keys import KEY_DIGITS
 from recipes.pubsub.subscriber import Message

@@ -5,7 +5,7 @@ count, so the process that raises the topic's floor does: it compares the delete
 of that revision. A running member may have read such a message already, and subtracts it once it is handled. The two
 writes can arrive in either order, so the stored number may be negative for a moment.
 
-Expiry is counted in :mod:`recipes.pubsub.consumer_group.expired_messages`.
+Expiry is counted in :mod:`recipes.pubsub.consumer_group._losses.expired_messages`.
 
 A count that the store rejects is logged, and never fails a trim or a consumer.
 """

@@ -19,9 +19,9 @@ from recipes.client.txn import CreateRevision, Get, Put
 from recipes.errors import RecipeError
 from recipes.jobs.queue.pause import NAMED_CONSUMERS_MAX, Pause
 from recipes.primitives.keys import PARTITION_CLAIMS
+from recipes.pubsub.consumer_group._losses.lost_messages import unhandled_among
 from recipes.pubsub.consumer_group.dead_letters import DeadLetters
 from recipes.pubsub.consumer_group.layout import Layout, existing_layout, shard_finder
-from recipes.pubsub.consumer_group.lost_messages import unhandled_among
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import to_message
 

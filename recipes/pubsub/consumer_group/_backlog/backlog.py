@@ -23,13 +23,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from recipes.pubsub.consumer_group._attempt_counts import AttemptCounts
-from recipes.pubsub.consumer_group._batch_room import PROBE_SIZE, BatchRoom
-from recipes.pubsub.consumer_group._crash_suspects import Admit, CrashSuspects
-from recipes.pubsub.consumer_group._delivery_window import DeliveryWindow
-from recipes.pubsub.consumer_group._key_queues import KeyQueues, Take, remove_by_id
-from recipes.pubsub.consumer_group._pending_offsets import PendingOffsets
-from recipes.pubsub.consumer_group._read_buffer import ReadBuffer
+from recipes.pubsub.consumer_group._backlog.attempt_counts import AttemptCounts
+from recipes.pubsub.consumer_group._backlog.batch_room import PROBE_SIZE, BatchRoom
+from recipes.pubsub.consumer_group._backlog.crash_suspects import Admit, CrashSuspects
+from recipes.pubsub.consumer_group._backlog.delivery_window import DeliveryWindow
+from recipes.pubsub.consumer_group._backlog.key_queues import KeyQueues, Take, remove_by_id
+from recipes.pubsub.consumer_group._backlog.pending_offsets import PendingOffsets
+from recipes.pubsub.consumer_group._backlog.read_buffer import ReadBuffer
 from recipes.pubsub.consumer_group.offsets import LEFT_MAX, Failure, ShardProgress
 from recipes.pubsub.subscriber import Message
 

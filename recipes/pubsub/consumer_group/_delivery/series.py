@@ -25,7 +25,7 @@ from recipes._core.owner import with_own_locks
 from recipes._core.stop_signal import StopReason, StopSignal, current_stop
 from recipes._core.threads import OnThread
 from recipes.client.lease_clock import now
-from recipes.pubsub.consumer_group._delivery import Delivery, DeliveryAttempt
+from recipes.pubsub.consumer_group._delivery.delivery import Delivery, DeliveryAttempt
 from recipes.pubsub.consumer_group.shard import Shard
 from recipes.pubsub.subscriber import Message
 

@@ -10,11 +10,11 @@ from typing import Any, TypeAlias
 
 from recipes._core.attempt import Attempt, Handler
 from recipes._core.handler_runner import Runner
-from recipes.pubsub.consumer_group._batch import Batch, BatchAttempt
-from recipes.pubsub.consumer_group._batch_pacing import BatchPacing
-from recipes.pubsub.consumer_group._batch_room import PROBE_SIZE, BatchRoom
-from recipes.pubsub.consumer_group._delivery import Delivery, DeliveryAttempt
-from recipes.pubsub.consumer_group._series import Choose, begin_series
+from recipes.pubsub.consumer_group._backlog.batch_room import PROBE_SIZE, BatchRoom
+from recipes.pubsub.consumer_group._delivery.batch import Batch, BatchAttempt
+from recipes.pubsub.consumer_group._delivery.batch_pacing import BatchPacing
+from recipes.pubsub.consumer_group._delivery.delivery import Delivery, DeliveryAttempt
+from recipes.pubsub.consumer_group._delivery.series import Choose, begin_series
 from recipes.pubsub.consumer_group.shard import TIMER_SECONDS, Shard
 from recipes.pubsub.subscriber import Message
 

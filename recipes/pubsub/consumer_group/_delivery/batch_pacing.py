@@ -18,7 +18,7 @@ from heapq import nlargest
 from random import Random
 from typing import NamedTuple
 
-from recipes.pubsub.consumer_group._batch_room import PROBE_SIZE
+from recipes.pubsub.consumer_group._backlog.batch_room import PROBE_SIZE
 
 SPARE_FAILURES = 4
 """Failed batches in a row without a backoff, besides those that it takes to find one bad message."""

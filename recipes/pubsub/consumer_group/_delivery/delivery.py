@@ -22,7 +22,7 @@ from recipes._core.tracebacks import format_traceback, without_frames
 from recipes.client.cancellation import closing
 from recipes.client.txn import Compare
 from recipes.errors import RecipeError, SessionLostError
-from recipes.pubsub.consumer_group._overdue_call import OverdueCall
+from recipes.pubsub.consumer_group._delivery.overdue_call import OverdueCall
 from recipes.pubsub.consumer_group.offsets import LongCall
 from recipes.pubsub.consumer_group.shard import Shard
 from recipes.pubsub.subscriber import Message

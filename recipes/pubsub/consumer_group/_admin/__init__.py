@@ -1,0 +1,1 @@
+"""What an operator does to a group: pause, skip, seek, and retry its dead letters."""

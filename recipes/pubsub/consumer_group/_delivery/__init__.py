@@ -1,0 +1,1 @@
+"""How a member passes messages to its handler: one by one, in a series, or in batches."""

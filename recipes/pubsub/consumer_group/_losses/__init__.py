@@ -1,0 +1,1 @@
+"""Counts and reports the messages that retention deleted before a group had handled them."""
