@@ -993,9 +993,24 @@
       fix: |
         Publish a valid document for the named [base](config.md#shared-settings), or get read access to it and its history.
     - messages:
-        - … overrides …, so its readers do not get that change
+        - … overrides …, so its readers … that change
       fix: |
         The base was changed, but a stronger document sets the same field. Run `kvctl config unset` on that document.
+    - messages:
+        - … as a tree of keys, so a document has no effect
+        - … as one document, so a tree of keys has no effect
+      fix: |
+        Repeat the command with `--tree` if the programs pass `tree=True`, and without it otherwise.
+    - messages:
+        - version … is too large for the history, so it is not kept
+      fix: |
+        The replaced value was written with a plain put. If you need it, read it with `kvctl get --rev` before it is compacted.
+    - messages:
+        - a validator of the application sees it first, so the processes decide
+        - the application's validator may let … override this change
+      fix: |
+        [The schema only advises here](config.md#what-kvctl-checks-before-it-writes). Check the result with
+        `kvctl config status`, and unset an old name that your validator prefers.
     - messages:
         - …, so this change starts from …, which is in use
         - no process accepts version …, so this change also restores … from …
