@@ -57,7 +57,7 @@ def accepted_paths(name: str, field: Mapping[str, Any], config: Mapping[str, Any
     if not alias or not config.get("validate_by_alias", True):
         return [[name]]
     is_choice = isinstance(alias[0], list)
-    paths = [[alias]] if isinstance(alias, str) else alias if is_choice else [alias]
+    paths: list[list[str | int]] = [[alias]] if isinstance(alias, str) else alias if is_choice else [alias]
     return [*paths, [name]] if config.get("validate_by_name") or config.get("populate_by_name") else paths
 
 

@@ -321,6 +321,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
         outlives_deletion = (self._layers[-1].keeps or loader.default is None) and not self._uses_own_canary
         kept = applied.raws[-1] if applied is not None and outlives_deletion else {}
         in_use = loader.load([*bases, kept])
+        default: Model | None
         if not isinstance(in_use, Invalid):
             default = in_use.model
         else:  # A default that cannot be merged with the bases must not be dropped silently.
