@@ -77,7 +77,7 @@ def reloading_context(tls: Tls, *, verify: bool = True) -> ssl.SSLContext:
             context.verify_mode = ssl.CERT_NONE
         return context
 
-    return ReloadingContext(load, (ca, cert, key), cert=cert and os.fspath(cert))
+    return ReloadingContext(load, (ca, cert, key), cert=os.fspath(cert) if cert else None)
 
 
 class ReloadingContext(ssl.SSLContext):
