@@ -90,10 +90,11 @@ class Proxy:
                 try:
                     while data := await requests.read(CHUNK_BYTES):
                         if (pattern := next((one for one in self.armed if one in data), None)) is not None:
+                            fault = self.armed.pop(pattern)  # now, because another connection may match it too
                             responding.cancel()
                             packets.put_nowait(b"")
                             await delivering
-                            await self._inject(self.armed.pop(pattern), data, client, server)
+                            await self._inject(fault, data, client, server)
                             return
                         packets.put_nowait(data)
                     responding.cancel()
