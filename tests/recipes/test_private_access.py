@@ -31,7 +31,7 @@ READERS = {
 }
 """The other packages that may read an attribute. Its underscore only hides it from applications."""
 
-FOREIGN = {"_callbacks", "_deleted", "_dirty", "_exit", "_fields", "_new", "_replace", "_transport"}
+FOREIGN = {"_callbacks", "_deleted", "_dirty", "_exit", "_fields", "_missing_", "_new", "_replace", "_transport"}
 """Attributes of the standard library, httpx and SQLAlchemy whose names a class of ours happens to use too."""
 
 
