@@ -24,6 +24,7 @@ from kvserver.raft import (
     Role,
     Snapshot,
     TransferringError,
+    UncommittedLimitError,
 )
 from kvserver.raft.rawnode import ENTRY_MEMORY_BYTES
 from tests.raft.script import FixedRng
@@ -370,3 +371,42 @@ def test_follower_ignores_a_request_to_transfer_the_leadership() -> None:
     follower = member()
     follower.transfer_leader(2)
     assert (follower.lead_transferee, follower.ready()) == (0, None)
+
+
+def test_member_that_is_added_counts_as_active_and_is_probed_from_the_end_of_the_log() -> None:
+    leader = established()
+    leader.apply_conf_change(change(ConfChangeType.ADD_NODE, 4))
+    progress = leader.status().progress[4]
+    assert (progress.match, progress.next, progress.is_learner, progress.recent_active) == (0, 2, False, True)
+    assert (progress.was_active, progress.heartbeats, progress.pending_snapshot) == (False, 0, 0)
+    assert [(one.to_id, one.index) for one in sent(leader, MessageType.APPEND)] == [(4, 1)]
+
+
+def test_removal_of_a_silent_voter_commits_and_confirms_what_waited_for_it() -> None:
+    leader = established(conf_state=ConfState(voters=(1, 2)))
+    index = leader.propose(b"x")
+    leader.read_index(b"read")
+    sent(leader)
+    leader.apply_conf_change(change(ConfChangeType.REMOVE_NODE, 2))
+    assert (leader.commit_index, [state.context for state in leader.ready().read_states]) == (index, [b"read"])
+
+
+def test_new_member_has_no_leader_and_reports_nothing() -> None:
+    node = member()
+    assert (node.leader_id, node.lead_transferee, node.leader_commit_index, node.is_unheard) == (0, 0, 0, False)
+    assert (node.write_bytes_max, node.has_committed_in_term, node.ready()) == (0, False, None)
+    node.tick()
+    assert node.ready() is None
+
+
+def test_inflight_window_must_hold_one_message() -> None:
+    member(message_bytes_max=9, inflight_bytes_max=9)
+    with pytest.raises(ValueError, match="room for one message"):
+        member(message_bytes_max=9, inflight_bytes_max=8)
+
+
+def test_uncommitted_limit_error_reports_the_bytes_that_are_not_committed() -> None:
+    leader = established(uncommitted_bytes_max=100)
+    leader.propose_batch([bytes(30), bytes(70)])
+    with pytest.raises(UncommittedLimitError, match=": 100 bytes"):
+        leader.propose(b"x")

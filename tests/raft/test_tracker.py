@@ -67,3 +67,16 @@ def test_raft_leader_probes_a_follower_from_the_snapshot_index_only_if_the_snaps
     one.pending_snapshot = 0  # it failed
     one.become_probe()
     assert one.next == 3
+
+
+def test_progress_forgets_its_snapshot_and_inflight_appends_in_a_new_state() -> None:
+    progress = FollowerProgress(0, 1, is_learner=False)
+    progress.become_snapshot(7)
+    progress.become_replicate()
+    assert progress.pending_snapshot == 0
+    progress.sent(1, 1, 9)
+    progress.maybe_lost = True
+    progress.become_replicate()
+    assert (progress.inflight_count, progress.maybe_lost, progress.is_paused(1, 1)) == (0, False, False)
+    progress.sent(1, 1, 1)
+    assert progress.is_paused(2, 1)

@@ -152,3 +152,19 @@ def test_remote_function_reports_its_result_or_error_once() -> None:
     assert (good.result(), good.has_failed, bad.has_failed, bad.has_succeeded, ended.call_count) == (7, 0, 1, 0, 2)
     with pytest.raises(ZeroDivisionError):
         bad.result()
+
+
+@pytest.mark.parametrize(("was_patched", "warnings"), [(False, 1), (True, 0)])
+def test_only_a_gevent_patch_after_the_loops_start_is_warned_about(was_patched, warnings, monkeypatch, caplog) -> None:
+    loop_thread = background._LoopThread("test-loop")
+    with monkeypatch.context() as patch:
+        patch.setattr(background, "is_gevent_patched", lambda: was_patched)
+        loop_thread.warn_if_patched_since()
+        loop_thread.loop()
+        loop_thread.warn_if_patched_since()
+        assert "gevent patched" not in caplog.text
+        patch.setattr(background, "is_gevent_patched", lambda: True)
+        for _ in range(2):
+            loop_thread.warn_if_patched_since()
+    stop(loop_thread)
+    assert caplog.text.count("gevent patched this process") == warnings

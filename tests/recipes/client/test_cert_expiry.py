@@ -63,3 +63,15 @@ def test_only_certificates_that_expire_soon_are_reported() -> None:
     days = {"peer-cert-file": -1.5, "trusted-ca-file": WARNING_DAYS}
     metrics = "".join(f'{DAYS_LEFT_METRIC}{{flag="{flag}"}} {left}\n' for flag, left in days.items())
     assert days_left(None, metrics) == {"peer-cert-file": -1.5}
+
+
+@pytest.mark.asyncio
+async def test_port_that_does_not_speak_http_has_no_metrics() -> None:
+    async def babble(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"not HTTP\r\n")
+        writer.close()
+
+    async with await asyncio.start_server(babble, "127.0.0.1") as server:
+        endpoint = Endpoint("127.0.0.1", server.sockets[0].getsockname()[1])
+        assert await asyncio.to_thread(read_metrics, endpoint, None, 60) == (None, "")

@@ -93,8 +93,9 @@ async def test_rejected_credentials_end_the_dials_and_close_the_connection(netwo
         raise ClientError(Code.INVALID_ARGUMENT, "wrong password")
 
     network.prepare = reject
-    with pytest.raises(ClientError, match="wrong password"):
+    with pytest.raises(ClientError, match="wrong password") as raised:
         await network.pool("a").connect()
+    assert raised.value.code == Code.INVALID_ARGUMENT
     [connection] = network.connections
     assert (connection.close.call_count, connection.abort.called) == (1, close is not None)
 

@@ -24,7 +24,10 @@ def test_parse_endpoints_accepts_common_formats(text: str | list[str], expected:
     assert list(parse_endpoints(text)) == expected
 
 
-@pytest.mark.parametrize("text", ["", ",", "a:b", "a:70000", "ftp://a:1", "http://a:1/path", "http://u@a:1", "http://"])
+@pytest.mark.parametrize(
+    "text",
+    ["", ",", "a:b", "a:70000", "ftp://a:1", "http://a:1/path", "http://u@a:1", "http://", "a:1?query", "a:1#part"],
+)
 def test_parse_endpoints_rejects_a_malformed_address(text: str) -> None:
     with pytest.raises(ValueError, match="endpoint"):
         parse_endpoints(text)

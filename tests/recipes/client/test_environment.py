@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ssl
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -118,3 +119,9 @@ def test_client_without_arguments_warns_once_if_the_environment_names_other_endp
     client()
     (message,) = caplog.messages
     assert "ignores KVCTL_ENDPOINTS: use Client.from_env()" in message
+
+
+@pytest.mark.parametrize(("text", "seconds"), [("1m30s", 90), ("500ms", 0.5), ("0s", None), ("5s!", None)])
+def test_duration_in_the_environment_must_be_positive_and_is_the_sum_of_its_parts(text: str, seconds) -> None:
+    with nullcontext() if seconds else pytest.raises(ValueError, match="positive duration"):
+        assert Client.from_env({"ETCDCTL_COMMAND_TIMEOUT": text})._core.config.timeout_seconds == seconds

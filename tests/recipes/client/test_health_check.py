@@ -149,6 +149,17 @@ async def test_new_connection_is_not_blamed_for_the_ping_of_the_previous_one(has
 
 @both_checks
 @virtual
+async def test_server_that_keeps_sending_is_not_pinged_although_a_call_is_overdue(has_others: bool) -> None:
+    checked = Checked(has_others)
+    checked.first.unary()
+    for _ in range(10):
+        checked.first.receive()
+        await asyncio.sleep(0.45)
+    assert (checked.first.pinged_at, checked.left) == ([], [])
+
+
+@both_checks
+@virtual
 async def test_server_that_answers_pings_keeps_its_overdue_write(has_others: bool) -> None:
     checked = Checked(has_others, answers_pings=True)
     checked.first.unary()

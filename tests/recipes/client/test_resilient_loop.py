@@ -11,7 +11,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from recipes.client.event_loops.resilient_loop import ResilientLoop
+from recipes.client.event_loops.resilient_loop import RESTART_SECONDS, ResilientLoop
 
 
 @pytest.fixture
@@ -54,8 +54,10 @@ def test_background_event_loop_resumes_after_a_callback_raises_system_exit(
     loop: ResilientLoop, caplog: pytest.LogCaptureFixture
 ) -> None:
     later = Mock(side_effect=loop.stop)
+    loop._sleep = Mock()
     loop.call_soon(sys.exit)
     loop.call_soon(later)
     loop.run_until_stopped()
     later.assert_called_once()
+    loop._sleep.assert_called_once_with(RESTART_SECONDS)
     assert "resuming it" in caplog.text

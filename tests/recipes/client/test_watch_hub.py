@@ -413,3 +413,17 @@ async def test_forked_child_closes_the_inherited_watches_without_touching_their_
     assert (one.closed, server.cancelled_ids) == (True, [])
     await server.started()
     assert len(server.channel.streams) == 2
+
+
+@virtual
+async def test_closing_a_watch_that_waits_to_resume_does_not_cancel_the_one_that_has_its_old_id() -> None:
+    server, first, second = await behind_proxy()
+    await server.respond(1, created=True)
+    await server.respond(2, created=True)
+    third = await server.add(b"c")
+    await server.respond(3, created=True)
+    await server.stream.fail()
+    await server.respond(3, created=True)
+    third.close()
+    await server.respond(3, 11)
+    assert (first.sink.take()[-1], second.closed, server.cancelled_ids) == ([11], False, [])

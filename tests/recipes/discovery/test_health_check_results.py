@@ -14,6 +14,7 @@ from recipes import Client
 from recipes.discovery import health_check, network_check
 from recipes.discovery.health_check import HealthCheck
 from recipes.discovery.network_check import NetworkCheck, Probe, ProbeFailedError
+from tests.recipes.discovery.test_health_check import virtual_hosts
 from tests.support.processes import refusing_port
 from tests.support.virtual_time import elapsed, in_virtual_time, now
 
@@ -42,6 +43,8 @@ class Checked:
                 await asyncio.Event().wait()
             finally:
                 self.cancelled += 1
+        if isinstance(result, Exception):
+            raise result
         return result
 
     def _on_change(self) -> None:
@@ -191,3 +194,23 @@ async def test_tcp_check_closes_its_connection_and_both_kinds_fail_without_a_lis
     for scheme in ("tcp", "http"):
         with pytest.raises(ProbeFailedError):
             await NetworkCheck(f"{scheme}://127.0.0.1:{refusing_port()}", "", 60).verify()
+
+
+@pytest.mark.parametrize(
+    ("error", "cause", "has_traceback"),
+    [(ProbeFailedError("tcp failed"), "tcp failed", False), (KeyError(1), "health check failed: KeyError: 1", True)],
+)
+@virtual
+async def test_failed_probe_is_reported_in_its_own_words_and_an_exception_with_its_type(error, cause, has_traceback):
+    checked = Checked(error)
+    problem = checked.health._problem = Mock()
+    await checked.run(7)
+    assert (problem.report.call_args.args[0], bool(problem.report.call_args.kwargs["error"])) == (cause, has_traceback)
+
+
+@pytest.mark.parametrize(("status", "requests"), [(299, 1), (300, 2), (499, 2), (500, 1)])
+@pytest.mark.asyncio
+async def test_only_a_redirect_or_a_client_error_is_retried_with_the_services_name(status: int, requests: int) -> None:
+    async with virtual_hosts(address=status, web=status) as (address, hosts):
+        passes = await health_check.check_of("/up", address, 60, "web").__self__.passes()
+    assert (passes, len(hosts)) == (status == 299, requests)
