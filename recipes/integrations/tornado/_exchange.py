@@ -175,6 +175,18 @@ class _Connection(_HTTPConnection):
         self.tcp_client = request.exchange  # the constructor has only scheduled the request
         self._target: Target | None = request.exchange.target
 
+    async def run(self) -> None:
+        """Fail if no response has been read. Before 6.6, Tornado waits for the timeout after malformed headers."""
+        await super().run()
+        self.on_connection_close()
+
+    def on_connection_close(self) -> None:
+        """Fail with the socket's error. Up to 6.6.0, Tornado logs it and gives the caller a private exception."""
+        try:
+            super().on_connection_close()
+        except Exception as error:
+            self._handle_exception(type(error), error, error.__traceback__)
+
     def _get_ssl_options(self, scheme: str) -> Any:
         """Use TLS also if only the instance's address asks for it."""
         return super()._get_ssl_options(scheme if self._target is None else self._target.scheme)

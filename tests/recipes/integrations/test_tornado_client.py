@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import socket
+import struct
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
-import tornado
 from tornado.httpclient import HTTPClientError, HTTPRequest
+from tornado.simple_httpclient import HTTPStreamClosedError
 
 from recipes import Service, sync
 from recipes.integrations.tornado import ServiceHTTPClient
@@ -17,6 +20,7 @@ from recipes.service.recipe_use import RecipeUse
 from recipes.testing import EmbeddedNode
 from tests.recipes.integrations.backends import Backend, calling
 from tests.recipes.integrations.conftest import register
+from tests.support.platforms import needs_linux
 
 Start = Callable[..., Backend]
 
@@ -63,7 +67,6 @@ def test_post_is_not_sent_again_when_its_redirect_fails(cluster: sync.Client, ba
     assert (len(first.received), len(second.received)) == (1, 0)
 
 
-@pytest.mark.skipif(tornado.version_info < (6, 6), reason="Tornado 6.5.0 itself sends credentials to any host")
 def test_redirects_are_limited_and_carry_credentials_only_to_the_same_service(
     cluster: sync.Client, backend: Start
 ) -> None:
@@ -78,6 +81,34 @@ def test_redirects_are_limited_and_carry_credentials_only_to_the_same_service(
         assert caller.send("GET", "http://payments/moved", None, secret)[1] == other.address
     assert [headers["Authorization"] for headers in payments.headers] == ["Bearer secret"] * 4
     assert other.headers[0]["Authorization"] is None
+
+
+def test_malformed_response_fails_without_waiting_for_the_timeout(cluster: sync.Client, backend: Start) -> None:
+    register(cluster, backend("garbage").address)
+    with calling("tornado", cluster) as caller, pytest.raises(HTTPStreamClosedError):
+        caller.send("POST", "http://payments/")
+
+
+@needs_linux("the layout of SO_LINGER")
+def test_reset_during_the_body_raises_the_error_of_the_socket(cluster: sync.Client) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, ExitStack() as stack:
+        register(cluster, f"127.0.0.1:{listener.getsockname()[1]}")
+
+        async def respond_in_part(_: object) -> None:
+            connection = stack.enter_context(listener.accept()[0])
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # close() then resets
+            connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nx")
+
+        async def call() -> None:
+            http = ServiceHTTPClient(cluster, services=["payments"])
+            options = {"body_producer": respond_in_part, "streaming_callback": lambda _: stack.close()}
+            try:
+                await http.fetch("http://payments/", method="POST", **options)
+            finally:
+                await http.close()
+
+        with pytest.raises(ConnectionResetError):
+            asyncio.run(call())
 
 
 def test_unknown_option_is_rejected_when_the_client_is_created() -> None:
