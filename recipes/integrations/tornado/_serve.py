@@ -6,6 +6,7 @@ import asyncio
 import errno
 import inspect
 import os
+import signal
 import socket
 import threading
 from urllib.parse import urlsplit
@@ -78,10 +79,26 @@ def serve(
         if count > 1:
             Supervisor(service.name, worker, count).run()
         else:
-            with handling_stop_signals(lambda _: worker.stop()):
-                worker.run()
+            _run_in_this_process(worker)
     finally:
         worker.close_sockets()
+
+
+def _run_in_this_process(worker: Worker) -> None:
+    """Run the worker. A blocked event loop cannot shut down, so the third Ctrl-C interrupts it and the fourth kills."""
+    interrupts = 0
+
+    def on_signal(number: int) -> None:
+        nonlocal interrupts
+        worker.stop()
+        if number == signal.SIGINT:
+            interrupts += 1
+            if interrupts == 3:
+                signal.signal(signal.SIGINT, signal.SIG_DFL)
+                raise KeyboardInterrupt
+
+    with handling_stop_signals(on_signal):
+        worker.run()
 
 
 def _check_caller(service: Service) -> None:

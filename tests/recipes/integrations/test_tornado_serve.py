@@ -178,6 +178,19 @@ def test_request_that_outlasts_the_drain_period_is_cancelled_and_releases_its_lo
 
 
 @with_processes
+def test_repeated_ctrl_c_interrupts_a_single_process_whose_event_loop_is_blocked(start: Start) -> None:
+    server = start(1)
+    server.wait_until_up()
+    server.begin("/stuck")
+
+    def has_ended_after_ctrl_c() -> bool:  # repeated, because signals that are pending together count as one
+        server.parent.send_signal(signal.SIGINT)
+        return server.parent.poll() is not None
+
+    until(has_ended_after_ctrl_c, server.log)
+
+
+@with_processes
 def test_no_child_outlives_a_killed_parent_even_if_its_event_loop_is_blocked(start: Start) -> None:
     server = start(2)
     pids = server.wait_until_up()
