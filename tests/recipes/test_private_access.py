@@ -31,8 +31,19 @@ READERS = {
 }
 """The other packages that may read an attribute. Its underscore only hides it from applications."""
 
-FOREIGN = {"_callbacks", "_deleted", "_dirty", "_exit", "_fields", "_missing_", "_new", "_replace", "_transport"}
-"""Attributes of the standard library, httpx and SQLAlchemy whose names a class of ours happens to use too."""
+FOREIGN = {
+    "_callbacks",
+    "_deleted",
+    "_dirty",
+    "_execute",
+    "_exit",
+    "_fields",
+    "_missing_",
+    "_new",
+    "_replace",
+    "_transport",
+}
+"""Attributes of the standard library, httpx, SQLAlchemy and Tornado whose names a class of ours happens to use too."""
 
 
 def is_own(access: ast.Attribute) -> bool:

@@ -10,6 +10,7 @@ from weakref import WeakSet
 
 from tornado.httpserver import HTTPServer
 from tornado.httputil import HTTPConnection, HTTPHeaders, HTTPMessageDelegate, RequestStartLine, ResponseStartLine
+from tornado.web import RequestHandler
 from tornado.websocket import WebSocketHandler
 
 from recipes._base.lifecycle import first_of
@@ -139,8 +140,8 @@ def _handler_tasks() -> list[asyncio.Task[Any]]:
 
     A handler can outlast its connection: its client may have given up, or it may go on after ``finish()``.
     """
-    tasks = asyncio.all_tasks()
-    return [task for task in tasks if getattr(task.get_coro(), "__qualname__", "") == "RequestHandler._execute"]
+    names = {"RequestHandler._execute", RequestHandler._execute.__qualname__}  # Sentry replaces that method
+    return [task for task in asyncio.all_tasks() if getattr(task.get_coro(), "__qualname__", "") in names]
 
 
 async def _wait_for_handlers(seconds: float | None) -> None:

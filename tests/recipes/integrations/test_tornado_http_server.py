@@ -87,6 +87,20 @@ async def test_request_that_arrives_just_after_the_port_has_closed_is_served(sit
     assert (await shutdown, site.finished) == (0, 1)
 
 
+async def test_handler_is_cancelled_also_if_instrumentation_has_wrapped_it(site: Site, monkeypatch: Any) -> None:
+    execute = RequestHandler._execute
+
+    async def instrumented(*args: Any, **kwargs: Any) -> None:  # as Sentry's integration does
+        await execute(*args, **kwargs)
+
+    monkeypatch.setattr(RequestHandler, "_execute", instrumented)
+    monkeypatch.setattr(_http_server, "UNWIND_SECONDS", 0)
+    _, writer = await site.connect()
+    writer.write(SLOW)
+    await site.began.wait()
+    assert await site.server.shut_down(asyncio.sleep(0)) == 1
+
+
 async def test_handler_whose_client_has_left_finishes_after_the_websockets_are_closed(
     site: Site, monkeypatch: Any
 ) -> None:
