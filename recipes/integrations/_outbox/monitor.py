@@ -187,7 +187,8 @@ class Monitor:
         runtime = self._runtime
         is_needed = self._problem.is_active and runtime.connection.service_loop is None
         if is_needed:
-            return record or ProblemRecord(runtime.client, runtime.name, runtime.ttl, Supervisor(runtime.name))
+            supervisor = Supervisor(runtime.client, runtime.name)
+            return record or ProblemRecord(runtime.client, runtime.name, runtime.ttl, supervisor)
         if record is not None:
             await record.close()
         return None
