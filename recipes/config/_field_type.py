@@ -103,6 +103,11 @@ class _Variant:
         return self.rules.get("type", "object") == "object"
 
     @property
+    def allows_other_names(self) -> bool:
+        """Whether a group may have names that are not declared, as in a mapping or an untyped field."""
+        return bool(self.rules.get("additionalProperties")) if self.is_model else "enum" not in self.rules
+
+    @property
     def properties(self) -> dict[str, Json]:
         return as_object(self.rules.get("properties"))
 
@@ -181,7 +186,8 @@ class FieldType:
 
     def main_field(self, name: str) -> FieldType:
         """Like :meth:`field`, but an alias has no type."""
-        return self.inner([group.rules_of_main_name(name) for group in self._groups])
+        groups = [one for one in self._groups if name in one.properties or one.allows_other_names]
+        return self.inner([group.rules_of_main_name(name) for group in groups])
 
     def item(self, index: int) -> FieldType:
         """Return the type of a list's item."""
@@ -312,7 +318,7 @@ class FieldType:
                 if isinstance(item, dict | list):
                     yield from self.item(index).unknown_fields(item, (*path, str(index)))
         elif isinstance(plain, dict) and self._groups:
-            is_closed = all(one.is_model and not one.rules.get("additionalProperties") for one in self._groups)
+            is_closed = not any(one.allows_other_names for one in self._groups)
             known = {name for one in self._groups for name in one.properties}
             for name, value in plain.items():
                 if is_closed and name not in known:

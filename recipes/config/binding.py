@@ -50,7 +50,7 @@ from recipes.config.flags import with_flag_paths
 from recipes.config.generated_defaults import GeneratedDefaults
 from recipes.config.merging import with_field, without_fields
 from recipes.config.model_tree import editable_copy
-from recipes.config.presets import describe_default
+from recipes.config.presets import describe_default, erase_secret_digests
 from recipes.config.redaction import Redactor
 from recipes.config.schema import (
     FLAG_MARK,
@@ -410,6 +410,7 @@ class Binding(Generic[Model]):
         classes = self.traits.classes
         shared = without_values(SharedSchemaGenerator(classes).generate(self._adapter.core_schema), omitted)
         shared[PRESETS_MARK] = [] if default is None else [describe_default(default, classes)]
+        erase_secret_digests(shared)
         shared[LAYOUT_MARK] = "document" if self.format else "tree"
         if not self.traits.met_parser and any(f"{rule!r}:" in repr(shared) for rule in ("format", FORMAT_MARK)):
             shared[STANDARD_FORMATS_MARK] = True

@@ -26,6 +26,7 @@ import pydantic
 
 from recipes.client.types import Json
 from recipes.config._bases import leaves, merge
+from recipes.config._field_type import has_marks
 from recipes.config.document import Path, has_field, walk
 from recipes.config.flags import Flag
 from recipes.config.model_tree import declared_fields, parts_of
@@ -78,6 +79,23 @@ def entry_digests(default: object, classes: Collection[type]) -> list[str]:
 
     is_mapping = isinstance(default, dict) and describe_default(default, classes) == WHOLE
     return sorted(map(_digest, paths(default, ()))) if is_mapping else []
+
+
+def erase_secret_digests(schema: dict[str, Json]) -> None:
+    """Erase a schema's digests if it has a secret group or mapping, since a digest can confirm a guess of a key.
+
+    Editors then warn about every mapping that replaces a default one, even if it is complete.
+    """
+    if not has_marks(schema, "writeOnly"):
+        return
+    parts = list(walk(schema))
+    secrets = [rules for _, rules in parts if isinstance(rules, dict) and rules.get("writeOnly") is True]
+    if all(rules.get("type") in ("string", "integer", "number") for rules in secrets):
+        return
+    for path, value in parts:
+        is_digests = PRESETS_MARK in path and (path[-1] == "entries" or path[-2:-1] == ("field_entries",))
+        if is_digests and isinstance(value, list):
+            value.clear()
 
 
 def _digest(path: Path) -> str:

@@ -23,6 +23,7 @@ from pydantic_settings import BaseSettings
 
 from recipes import Client, ConfigStore
 from recipes.config.binding import Binding
+from recipes.config.redaction import Redactor
 from recipes.config.schema import SchemaReport, examine
 from tests.recipes.config.commands import config, store_schemas
 from tests.recipes.ctl.test_admin import Kvctl
@@ -165,3 +166,30 @@ async def test_commands_know_that_a_settings_model_reads_names_in_any_case(kv: C
     assert "programs ignore checkout" in await config("get", "c", "--merged")
     assert "warning" not in await config("set", "c", "CHECKOUT=false", "POOL.name=b", "--wait=0")
     assert "did you mean 'name'?" in await config("set", "c", "POOL.nmae=b", code=1)
+
+
+class Login(BaseModel):
+    user: str = ""
+    password: SecretStr = SecretStr("")
+
+
+class Remote(BaseModel):
+    login: Login = Login()
+
+
+@pytest.mark.parametrize("other", [Coerced, Literal["auto", False]])
+def test_misspelled_field_inside_one_variant_is_found_and_redacted(other: Any) -> None:
+    binding = Binding("c", create_model("Settings", store=(Remote | other, ...)), "json")
+    schema = binding.shared_schema()
+    document = {"store": {"login": {"passwd": "hunter22"}}}
+    assert examine(document, schema).unknown_fields == {"store.login.passwd": "password"}
+    assert "hunter22" not in Redactor().with_schema(schema).render(json.dumps(document), "json")
+
+
+def test_schema_reveals_nothing_about_the_keys_of_a_secret_mapping() -> None:
+    def schema_with(key: str) -> Any:
+        secret = Field({key: 1}, json_schema_extra={"writeOnly": True})
+        model = create_model("Settings", pins=(dict[str, int], secret))
+        return Binding("c", model, "json").shared_schema(model(pins={key: 1, key * 2: 2}))
+
+    assert schema_with("1234") == schema_with("5678")

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from urllib.parse import quote
 
 import pytest
+from pydantic import BaseModel, model_validator
 
 from kvserver import __version__
 from recipes import (
@@ -450,6 +451,41 @@ async def test_config_page_toggles_a_feature_flag_and_sets_its_percentage(
         assert "from 0 to 100" in ann.text
         await ann.send(switch, flag="size")
         assert ann.status == 404
+
+
+class Renamed(BaseModel):
+    size: int = 1
+    beta: Flag = BETA
+
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, data: dict[str, object]) -> dict[str, object]:
+        return {name.removeprefix("old_"): value for name, value in data.items()}
+
+
+async def test_config_pages_say_what_only_a_validator_can_decide(kv: Client, ann: FormClient, look: Open) -> None:
+    await kv.put("app", '{"old_size": 2}')
+    async with HotConfig(kv, "app", model=Renamed) as config:
+        await eventually(config.store.schema)
+    assert "validator makes of the undeclared old_size." in await look("/configurations", key="app")
+
+    await look("/configurations/publish", key="app")
+    await ann.send(ann.form("/configurations/publish"), document='{"size": "big"}', step="review")
+    assert "size: should be an integer (a validator of the application sees it first" in ann.text
+    assert "would reject" not in ann.text
+
+
+async def test_config_page_warns_that_a_flag_is_in_the_layout_that_no_process_reads(
+    kv: Client, ann: FormClient, look: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("recipes.console.pages.configurations.REFUSAL_SECONDS", 0.001)
+    await kv.put("app", '{"size": 2}')
+    async with HotConfig(kv, "app", model=Flags, default=Flags(), tree=True) as config:
+        await eventually(config.store.schema)
+    assert "Note: the process that started last reads app as a tree" in await look("/configurations", key="app")
+    switch, *_ = ann.forms("/configurations")
+    await ann.send(switch)
+    assert "Warning: the process that started last reads app as a tree" in ann.text
 
 
 async def test_console_publishes_stages_and_rolls_back_a_config(kv: Client, ann: FormClient, look: Open) -> None:
