@@ -930,6 +930,12 @@
         The published object has an outdated derived value, as after `model_copy`. Call `update` with the fields that you
         want to change. If the value is stored already, remove it with `kvctl config unset`.
     - messages:
+        - it would store the secret … from the default of its group
+        - "configuration …: … from a default factory is stored, and now applies to every process"
+      fix: |
+        A stored group replaces the whole default of its field. Set the named fields in the same `update`, or declare
+        their defaults in the group's class, where they apply to each field that the document lacks.
+    - messages:
         - "configuration … ignores part of a base: …"
       fix: |
         If a validator is the cause, make it skip unknown

@@ -19,8 +19,9 @@ class InputField(NamedTuple):
     Attributes:
         paths: Where the model looks for it in a document, in that order.
         dump_key: Its name in a dump, or None if it is excluded from dumps.
-        default: Its default, if that is a constant.
-        factory: Its default factory, if its result may differ between processes.
+        default: Its default, if that is a constant. An empty container or a nested model counts as one if its class
+            is the default factory.
+        factory: Any other default factory. Its result may differ between processes.
         is_required: Whether it has no default, or may be the tag of a union.
     """
 
@@ -37,7 +38,7 @@ InputFields = dict[type, dict[str, InputField]]
 def input_fields(core_schema: Mapping[str, Any]) -> InputFields:
     """Return the fields of each class in a model, by attribute name."""
     schemas = {one["cls"]: one for one in _class_schemas(core_schema) if not one.get("root_model")}
-    class_names = {kind.__name__ for kind in (*schemas, Flag)}
+    constants = [list, dict, set, tuple, frozenset, Flag, *schemas]
     table: InputFields = {
         Flag: {one.name: InputField(((one.name,),), one.name, one.default) for one in dataclasses.fields(Flag)}
     }
@@ -47,7 +48,7 @@ def input_fields(core_schema: Mapping[str, Any]) -> InputFields:
             inner = inner["schema"]
         fields = inner.get("fields", {})
         named = fields if isinstance(fields, dict) else {one["name"]: one for one in fields}
-        table[kind] = {name: _field(name, one, schema.get("config", {}), class_names) for name, one in named.items()}
+        table[kind] = {name: _field(name, one, schema.get("config", {}), constants) for name, one in named.items()}
     return table
 
 
@@ -71,25 +72,15 @@ def _class_schemas(schema: object) -> Iterator[dict[str, Any]]:
         yield from _class_schemas(part)
 
 
-def _field(name: str, field: Mapping[str, Any], config: Mapping[str, Any], class_names: set[str]) -> InputField:
+def _field(name: str, field: Mapping[str, Any], config: Mapping[str, Any], constants: list[type]) -> InputField:
     paths = [tuple(map(str, path)) for path in accepted_paths(name, field, config) if int not in map(type, path)]
     dump_key = None if field.get("serialization_exclude") else field.get("serialization_alias") or name
     schema = field["schema"]
     is_required = schema["type"] != "default" or schema["schema"]["type"] == "literal"
     default, factory = schema.get("default", ABSENT), schema.get("default_factory")
-    if factory is not None and not schema.get("default_factory_takes_data") and _is_literal(factory, class_names):
+    if factory in constants:
         try:
             default, factory = factory(), None
         except Exception:  # The class needs something that this process lacks, so the field has no usable default.
             is_required = True
     return InputField(tuple(paths) or ((name,),), dump_key, default, factory, is_required)
-
-
-def _is_literal(factory: Callable[..., object], class_names: set[str]) -> bool:
-    """Return whether a factory only spells out a constant, as ``list`` and ``lambda: Database(port=1)`` do."""
-    if isinstance(factory, type):
-        return factory in (list, dict, set, tuple, frozenset) or factory.__name__ in class_names
-    code = getattr(factory, "__code__", None)
-    if code is None or code.co_argcount or any(isinstance(one, type(code)) for one in code.co_consts):
-        return False
-    return class_names.issuperset((*code.co_names, *code.co_freevars))

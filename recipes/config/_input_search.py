@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 
-from recipes._base.serialization import changed_fields
+from recipes._base.serialization import changed_fields, parts_of
 from recipes.client.types import Json
+from recipes.config._input_fields import ABSENT
 from recipes.config._input_tree import Node, is_model
 from recipes.config.document import has_field
 from recipes.errors import ConfigInvalidError
@@ -58,6 +59,20 @@ class InputSearch:
     def dumped(self) -> list[Node]:
         """The nodes whose input in the document comes from the dump."""
         return [node for node in self._root.walk(self._omitted) if node.is_optional]
+
+    def copied_defaults(self, is_wanted: Callable[[Node], bool]) -> list[Node]:
+        """Return the values that the document has only because it replaces the default of a group around them."""
+        values = [one for one in self._root.walk(self._omitted) if one.children is None and not one.is_kept]
+        suspects = [one for one in values if one.is_unchanged and one.data not in (ABSENT, None, "") and is_wanted(one)]
+        around = {group for one in suspects for group in one.lineage() if group is not one}
+        groups = [one for one in self._optional if one in around and one.declared and not self._is_required(one)]
+        copied: set[Node] = set()
+        for batch in self._batches(groups):
+            if (faults := self._faults(self._omitted | batch)) is not None:
+                replaced = [node for node, result in faults.items() if parts_of(result, excluded=True) is None]
+                lost = {one for node in replaced for one in node.walk()}
+                copied.update(one for group in batch for one in group.walk() if one not in lost)
+        return [one for one in suspects if one in copied]
 
     def add(self, is_wanted: Callable[[Node], bool]) -> None:
         """Add values that the document does not need, unless that changes the result or reveals a private value."""
@@ -157,4 +172,4 @@ class InputSearch:
 
 def _is_private(node: Node) -> bool:
     """Return whether a value may be a secret, or belong to this process alone."""
-    return node.is_secret or (node.declared is not None and node.declared.factory is not None)
+    return node.is_secret or node.has_factory

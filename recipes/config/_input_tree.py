@@ -6,7 +6,6 @@ No I/O. Which parts of that input a document needs is for the model to say; see 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import reduce
 from typing import NamedTuple, cast
@@ -61,6 +60,11 @@ class Node:
     def is_default(self) -> bool:
         """Whether it equals the constant default of its field."""
         return self.declared is not None and is_equal(self.value, self.declared.default)
+
+    @property
+    def has_factory(self) -> bool:
+        """Whether the default of its field comes from a factory."""
+        return self.declared is not None and self.declared.factory is not None
 
     @property
     def is_in_kept_item(self) -> bool:
@@ -206,8 +210,8 @@ class TreeBuilder:
         stored_paths = (path for path in declared.paths if has_field(group.data, path))
         path = next(stored_paths, min(declared.paths, key=len))
         is_unset = name not in getattr(group.value, "model_fields_set", (name,))
-        is_immutable = isinstance(value, Hashable) and not is_model(value)  # Nobody can have edited it in place.
-        is_generated = declared.factory is not None and is_unset and is_immutable
+        # Nobody can have edited an immutable value in place.
+        is_generated = declared.factory is not None and is_unset and isinstance(value, Hashable) and not is_model(value)
         data: Json = ABSENT
         if declared.dump_key is not None and not is_generated:
             # The serializer of the whole model may have renamed the field.
@@ -234,9 +238,10 @@ def _matched(items: list[object], source: Source) -> list[Source]:
 
 def is_equal(one: object, other: object) -> bool:
     """Return whether two values are certainly the same. Unlike in Python, true differs from 1."""
-    with suppress(ValueError, TypeError):  # The comparison of arrays has no truth value.
+    try:
         return one is other or (isinstance(one, bool) == isinstance(other, bool) and bool(one == other))
-    return False
+    except (ValueError, TypeError):  # The comparison of arrays has no truth value.
+        return False
 
 
 def is_model(value: object) -> bool:

@@ -353,7 +353,7 @@ class Binding(Generic[Model]):
 
     @cached_property
     def _trees(self) -> TreeBuilder:
-        return TreeBuilder(input_fields(self._adapter.core_schema), secret_paths(self.own_schema), to_plain)
+        return TreeBuilder(input_fields(self._adapter.core_schema), self.secrets(), to_plain)
 
     def presets(self, default: Model) -> Presets:
         """Return the least input from which the model makes a configuration."""
@@ -418,7 +418,7 @@ class Binding(Generic[Model]):
 
     def secrets(self) -> tuple[Path, ...]:
         """Return the paths of the model's secret fields."""
-        return secret_paths(self.schema())
+        return secret_paths(self.own_schema)
 
 
 def describe_irreversible(names: Sequence[str]) -> str:

@@ -34,6 +34,7 @@ from recipes.config._editing.model_editor import ModelEditor
 from recipes.config._editing.recovery import differences
 from recipes.config._editing.yaml_aliases import describe_detached
 from recipes.config._field_type import ACCEPTED_MARK, ANY_CASE_MARK, PARSED_MARK, has_marks
+from recipes.config._input_tree import is_model
 from recipes.config._related import Related, read_related
 from recipes.config._user_code import is_quick
 from recipes.config.binding import Binding, raw_of
@@ -142,6 +143,7 @@ class ConfigStore(ConfigReader):
 
         Args:
             document: The document. A dict, dataclass or pydantic model is serialized in the configuration's format.
+                Derived values of a model, and those from default factories, are left out.
             why: The reason to record in the history.
             who: The author. Defaults to the current user and host.
             expect_version: The version to replace, or 0 if none should exist. Defaults to the version that is active at
@@ -545,7 +547,12 @@ class ConfigStore(ConfigReader):
         try:
             if isinstance(document, bytes):
                 return decode_text(document)
-            return write_document(json.loads(to_value(document)), self._format or "json")
+            plain = json.loads(to_value(document))  # It refuses secrets, which no schema may mark for redaction.
+            if is_model(document):
+                needed = ModelEditor(Binding(self.key, type(document), "json")).without_unnamed(document, plain)
+                if self._format is not None or flatten(needed):  # A tree without keys would count as deleted.
+                    plain = needed
+            return write_document(plain, self._format or "json")
         except ValueError as error:
             raise ConfigInvalidError(f"the new {self.key} cannot be written: {error}", reason=str(error)) from None
 

@@ -6,6 +6,7 @@ the model would not make that object again. It runs the application's validators
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
@@ -22,6 +23,7 @@ from recipes.config._input_tree import Node, Source, is_model, root_of
 from recipes.config.binding import Binding, Model, ParsedDocument, describe_irreversible, to_plain
 from recipes.config.document import Path, Raw, field_at, flatten, has_field, walk, write_document
 from recipes.config.editing import assign, assignments, misspelled
+from recipes.config.flags import Flag
 from recipes.config.merging import carry_over, with_field, without_fields
 from recipes.config.schema import unknown_fields
 from recipes.config.schema_generator import is_settings
@@ -96,6 +98,15 @@ class ModelEditor(Generic[Model]):
         except (ValueError, TypeError) as error:
             raise ConfigInvalidError(f"{self._binding.key} cannot be written: {error}", reason=str(error)) from None
 
+    def without_unnamed(self, value: Model, dump: Json) -> Json:
+        """Return the input of a configuration, or its verified dump if no input reproduces it."""
+        search = self._search(value, Source({}), lambda node: False)
+        with suppress(ValueError, ConfigInvalidError):
+            if not search.failures(lambda node: node.data is ABSENT):  # A dump lacks excluded fields too.
+                search.add_defaults()
+                return search.document
+        return dump
+
     def _fallback_source(self, default: Model | None) -> Source:
         """Return the input to start from if the stored document is missing or invalid."""
         if (before := self._read_back(self._in_use)) is not None:
@@ -116,6 +127,7 @@ class ModelEditor(Generic[Model]):
                 if not search.failures():
                     break
         self._check(search.failures())
+        _check_secrets(search.copied_defaults(lambda node: node.is_secret))
         if stored is source.stored:
             self._check_derived(search, source)
         # Constant defaults are for programs without the model. They would override a base or the environment.
@@ -256,10 +268,24 @@ class ModelEditor(Generic[Model]):
         source = assign(source, {path: {} for path in items})
         search = self._search(before, Source(source, before), lambda node: node.path in groups)
         self._check(search.failures(lambda node: _is_inside(node.path, named) or not _is_inside(node.path, missing)))
+        entered = [path for path in missing if path]
+        self._check_copies(search, lambda node: _is_inside(node.path, entered) and not _is_inside(node.path, named))
         if not self._has_other_sources:
             search.add_defaults(lambda node: _is_inside(node.path, missing))
         opened = search.document
         return assign(stored, {path: field_at(opened, path) for path in outermost if has_field(opened, path)})
+
+    def _check_copies(self, search: InputSearch, is_unnamed: Callable[[Node], bool]) -> None:
+        """Report the values that an edit copies from the default of a group, if they may belong to this process."""
+        copied = search.copied_defaults(is_unnamed)
+        _check_secrets(copied)
+        if names := ", ".join(".".join(node.path) for node in copied if _is_from_factory(node)):
+            logger.warning(
+                "configuration %s: %s from a default factory is stored, and now applies to every process: "
+                "to choose the value, set it in the same update()",
+                self._binding.key,
+                names,
+            )
 
     def _without_derived(self, plain: Json, named: _Assignment) -> Json:
         """Return a document without the derived values of a named object. It keeps those that override a base."""
@@ -356,6 +382,8 @@ class ModelEditor(Generic[Model]):
         return merge([*(base.plain for base in self._bases), *own], self._schema)
 
     def _raw(self, plain: Json) -> Raw:
+        if self._format == "json":  # Indentation would make each of the many validations much slower.
+            return {b"": json.dumps(plain, ensure_ascii=False).encode()}
         return flatten(plain) if self._format is None else {b"": write_document(plain, self._format).encode()}
 
     def _read(self, plain: Json) -> Model:
@@ -377,6 +405,19 @@ class ModelEditor(Generic[Model]):
             for one in (reference, self._read(plain))
         )
         return set(changed) <= set(volatile)
+
+
+def _check_secrets(copied: Sequence[Node]) -> None:
+    if names := ", ".join(".".join(node.path) for node in copied if node.is_secret):
+        raise ValueError(
+            f"it would store the secret {names} from the default of its group, or from a base or the environment: "
+            "set it in the same update(), or declare that default in the group's class"
+        )
+
+
+def _is_from_factory(node: Node) -> bool:
+    """Return whether a value lies in the result of a default factory. Flags are the same in every process."""
+    return any(one.has_factory for one in node.lineage()) and not any(type(one.value) is Flag for one in node.lineage())
 
 
 def _is_inside(path: Path, groups: Collection[Path]) -> bool:

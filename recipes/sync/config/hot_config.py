@@ -212,8 +212,8 @@ class HotConfig(Reloader[Model], Generic[Model]):
     ) -> int:
         """Validate and store a configuration, record it in the history, and return its version.
 
-        Stored fields unknown to the model are preserved, because another version of the application may use them.
-        Values that this process gets from its environment or from a base are not written.
+        Unchanged fields stay as they are stored, and so do fields unknown to the model, which another version of the
+        application may use. Derived values, and those from the environment or from a base, are not written.
 
         Args:
             value: The new configuration.
@@ -224,7 +224,7 @@ class HotConfig(Reloader[Model], Generic[Model]):
             timeout: Timeout in seconds. Defaults to the client's timeout.
 
         Raises:
-            ConfigInvalidError: The value is invalid, or a field would be dropped or would not round-trip.
+            ConfigInvalidError: The value is invalid, or a field would be dropped or would not be read back.
             ConfigConflictError: Another client stored a newer version, or this instance is using a canary rollout.
             OutcomeUnknownError: The call timed out, and the configuration may or may not have been stored.
         """

@@ -13,7 +13,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, SecretStr, computed_field, model_validator
 from pydantic_settings import BaseSettings
 
-from recipes import Client, ConfigInvalidError, HotConfig
+from recipes import Client, ConfigInvalidError, ConfigStore, HotConfig
 from recipes.config._bases import Base
 from recipes.config._editing.model_editor import ModelEditor
 from recipes.config._reading.loader import Loader
@@ -147,7 +147,10 @@ def test_no_value_of_a_factory_or_a_secret_default_is_stored(monkeypatch: pytest
 
     class Private(BaseModel):
         price: int = 1
-        tags: list[str] = Field(default_factory=lambda: ["constant"])
+        tags: list[str] = ["constant"]
+        labels: list[str] = Field(default_factory=list)
+        zones: list[str] = Field(default_factory=lambda: ["from a function"])
+        db: Database = Field(default_factory=Database)
         hosts: list[str] = Field(default_factory=lambda: [os.environ["SHOP_HOSTS"]])
         key: str = Field(default_factory=secrets.token_hex)
         login: Login = Login(password=SecretStr("s3cret"))
@@ -156,9 +159,66 @@ def test_no_value_of_a_factory_or_a_secret_default_is_stored(monkeypatch: pytest
     default = Private()
     binding = Binding("c", Private, "json")
     binding.generated.remember(default)
-    expected = {"price": 2, "tags": ["constant"], "signer": {}}
+    expected = {"price": 2, "tags": ["constant"], "labels": [], "db": {"host": "old"}, "signer": {}}
     assert ModelEditor(binding).edit(None, {"price": 2}, default) == expected
     assert json.loads(ModelEditor(binding).write(Private(price=2))) == expected
+
+
+class Account(BaseModel):
+    port: int = 1
+    user: str = ""
+    password: SecretStr = SecretStr("")
+
+
+class Accounts(BaseModel):
+    price: int = 1
+    main: Account = Account(password="s3cret")
+    named: dict[str, Account] = {"a": Account(password="s3cret")}
+    listed: list[Account] = [Account(password="s3cret")]
+    local: Account = Field(default_factory=lambda: Account(user="local"))
+
+
+@pytest.mark.parametrize("stored", [None, {"price": 2}], ids=["first update", "later update"])
+@pytest.mark.parametrize("group", ["main", "named.a", "listed.0"])
+def test_update_does_not_copy_a_secret_from_the_default_of_a_group(group: str, stored: Any) -> None:
+    editor = editor_of(Accounts)
+    with pytest.raises(ValueError, match=f"would store the secret {group}.password"):
+        editor.edit(stored, {f"{group}.port": 2}, Accounts())
+    edited = editor.edit(stored, {f"{group}.port": 2, f"{group}.password": "chosen"}, Accounts())
+    assert "chosen" in json.dumps(edited)
+    assert "s3cret" not in json.dumps(edited)
+
+
+def test_publish_does_not_copy_a_secret_from_the_default_of_a_group() -> None:
+    value = Accounts(main=Accounts().main.model_copy(update={"port": 2}))
+    with pytest.raises(ConfigInvalidError, match=r"would store the secret main\.password"):
+        published(value, {})
+    assert published(value, {"main": {"password": "s3cret"}})["main"]["port"] == 2
+
+
+def test_secret_that_the_default_argument_sets_is_stored() -> None:
+    edited = editor_of(Accounts).edit(None, {"main.port": 2}, Accounts(main=Account(password="chosen")))
+    assert Accounts.model_validate(edited).main == Account(port=2, password="chosen")
+
+
+def test_update_warns_if_it_must_copy_from_the_factory_of_a_group(caplog: pytest.LogCaptureFixture) -> None:
+    editor_of(Accounts).edit({}, {"local.port": 2, "local.user": "chosen"}, None)
+    assert not caplog.records
+    assert editor_of(Accounts).edit({}, {"local.port": 2}, None) == {"local": {"port": 2, "user": "local"}}
+    assert "local.user from a default factory is stored" in caplog.text
+
+
+@pytest.mark.asyncio
+async def test_store_publishes_a_model_without_derived_and_generated_values(kv: Client) -> None:
+    class Signed(BaseModel):
+        db: Database = Database()
+        price: int = 10
+        key: str = Field(default_factory=secrets.token_hex)
+        note: str = Field("", exclude=True)
+
+    store = ConfigStore(kv, "c")
+    await store.publish(Signed(price=12, note="not for readers"))
+    assert (await kv.get("c")).json() == {"db": {"host": "old"}, "price": 12}
 
 
 def test_value_that_a_validator_always_renews_blocks_nothing() -> None:
@@ -242,3 +302,12 @@ def test_long_list_costs_no_more_validations_than_a_short_one() -> None:
         assert "url" not in editor_of(Fleet).write(value)
         counts.append(len(validations))
     assert counts[0] == counts[1]
+
+
+@pytest.mark.asyncio
+async def test_store_does_not_delete_a_tree_by_publishing_only_values_of_factories(kv: Client) -> None:
+    class Limits(BaseModel):
+        limits: dict[str, int] = Field(default_factory=lambda: {"free": 1})
+
+    await ConfigStore(kv, "c", tree=True).publish(Limits())
+    assert await kv.range("c/", prefix=True)
