@@ -69,7 +69,8 @@ def read_certificate(path: str) -> ClientCertificate | None:
         certificate = x509.load_pem_x509_certificate(Path(path).read_bytes())
         users = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
         units = certificate.subject.get_attributes_for_oid(x509.NameOID.ORGANIZATIONAL_UNIT_NAME)
-    except (ValueError, x509.InvalidVersion) as error:  # OpenSSL is more lenient than this library
+    except (ValueError, x509.InvalidVersion, Warning) as error:
+        # OpenSSL is more lenient than this library, whose warnings are exceptions under -W error.
         logger.warning("cannot parse a certificate, so its expiry is not monitored: %s", error)
         return None
     name = next((str(attribute.value) for attribute in (*users, *units)), "NAME")

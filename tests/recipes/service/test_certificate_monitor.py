@@ -51,6 +51,18 @@ def test_remedy_repeats_the_command_that_issued_the_certificate(tmp_path: Path, 
     assert shlex.split(certificate.command) == ["kvserver", "cert", "client", "shop", *options]
 
 
+@pytest.mark.filterwarnings("error")
+def test_certificate_that_only_openssl_accepts_still_loads(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """cryptography warns about a negative serial number, and a program may have turned warnings into errors."""
+    pair = bare_certificate(tmp_path / "client.crt", "shop")
+    der = bytearray(ssl.PEM_cert_to_DER_cert(pair.cert.read_text()))
+    version = bytes.fromhex("a003020102")
+    der[der.index(version) + len(version) + 2] = 0x80  # the serial number's first byte, after its tag and length
+    pair.cert.write_text(ssl.DER_cert_to_PEM_cert(bytes(der)))
+    assert reloading_context(Tls(cert=pair.cert, key=pair.key)).certificate() is None
+    assert "its expiry is not monitored" in caplog.text
+
+
 def test_connections_without_a_service_warn_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     pair = bare_certificate(tmp_path / "client.crt", "shop", days=(-392, 5))
     context = reloading_context(Tls(ca=pair.cert, cert=pair.cert, key=pair.key))
