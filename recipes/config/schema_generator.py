@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Collection, Mapping
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, cast
 
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaValue
@@ -15,6 +15,9 @@ from recipes.config._input_fields import accepted_paths
 from recipes.config.presets import WHOLE, describe_default, entry_digests
 from recipes.config.schema import PRESETS_MARK
 from recipes.config.string_formats import FORMAT_MARK, SCHEMES_MARK
+
+_APPLICATION_HOOK_MODULES = ("pydantic._internal._decorators_v1", "pydantic.main", "pydantic.type_adapter")
+"""The modules of pydantic's wrappers for ``@validator`` and ``@root_validator``, and of its methods that parse."""
 
 
 def is_settings(kind: type) -> bool:
@@ -164,7 +167,11 @@ def _converts_input(schema: Any, config: Mapping[str, Any]) -> bool:
 
 
 def _is_application_code(function: object) -> bool:
+    if isinstance(function, partial):
+        function = function.func
     module = getattr(function, "__module__", None) or ""
+    if module in _APPLICATION_HOOK_MODULES:
+        return True
     return module != "enum" and not module.startswith(("pydantic.", "pydantic_settings.", "recipes.config."))
 
 

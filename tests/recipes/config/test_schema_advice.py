@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import json
+from collections import defaultdict
 from random import Random
 from typing import Annotated, Any, Literal
 
@@ -18,6 +19,8 @@ from pydantic import (
     WrapValidator,
     create_model,
     model_validator,
+    root_validator,
+    validator,
 )
 from pydantic_settings import BaseSettings
 
@@ -193,3 +196,32 @@ def test_schema_reveals_nothing_about_the_keys_of_a_secret_mapping() -> None:
         return Binding("c", model, "json").shared_schema(model(pins={key: 1, key * 2: 2}))
 
     assert schema_with("1234") == schema_with("5678")
+
+
+@pytest.mark.filterwarnings("ignore::pydantic.PydanticDeprecatedSince20")
+def test_schema_only_advises_below_validators_in_the_style_of_pydantic_1() -> None:
+    class Database(BaseModel):
+        port: int
+
+        @root_validator(pre=True)
+        def parse(cls, data: dict[str, Any]) -> dict[str, Any]:  # noqa: N805
+            return {"port": data["address"].partition(":")[2]}
+
+    class Settings(BaseModel):
+        db: Database
+        hosts: list[str]
+        pool: Annotated[Coerced, BeforeValidator(Coerced.model_validate_json)]
+
+        @validator("hosts", pre=True)
+        def split(cls, text: str) -> list[str]:  # noqa: N805
+            return text.split(",")
+
+    document = {"db": {"address": "db:5"}, "hosts": "a,b", "pool": '{"name": "a"}'}
+    Settings.model_validate(document)
+    report = report_on(Settings, document)
+    assert (report.problems, report.unknown_fields) == ((), {})
+
+
+def test_own_validator_of_pydantic_does_not_excuse_a_value() -> None:
+    model = create_model("Settings", ports=(defaultdict[str, int], ...))
+    assert report_on(model, {"ports": {"http": "eighty"}}).problems == ("ports.http: should be an integer",)
