@@ -38,6 +38,16 @@ async def test_closing_waits_for_the_timeout_or_briefly_and_then_continues(work_
 
 
 @virtual
+async def test_cancelled_closing_passes_the_cancellation_on_and_continues() -> None:
+    client = offline_client()
+    call = asyncio.create_task(closing(client, asyncio.sleep(3)))
+    await asyncio.sleep(1)
+    call.cancel()
+    await asyncio.wait({call})
+    assert (call.cancelled(), elapsed(), await wait_for_cleanup(client), elapsed()) == (True, 1.3, True, 3)
+
+
+@virtual
 async def test_wait_for_cleanup_gives_up_at_the_clients_timeout() -> None:
     client = offline_client()
     await closing(client, asyncio.sleep(60), seconds=1)

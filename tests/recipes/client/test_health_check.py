@@ -293,3 +293,12 @@ async def test_close_ends_the_search_for_a_second_server() -> None:
     await asyncio.sleep(2.5)
     await checked.health.close()
     assert asyncio.all_tasks() == {asyncio.current_task()}
+
+
+@virtual
+async def test_calls_are_not_collected_once_the_connection_has_closed() -> None:
+    checked = Checked(has_others=False)
+    checked.first.closed = True
+    await asyncio.sleep(2)
+    checked.health.include(Connection().unary())
+    assert not checked.health._included

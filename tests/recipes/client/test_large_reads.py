@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import sys
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
@@ -116,3 +117,14 @@ async def test_listing_alarms_may_be_retried_and_disarming_names_the_alarm() -> 
     assert alarm.call_args.kwargs["read_only"]
     await maintenance.disarm(Alarm(7, "nospace"))
     assert alarm.call_args.args[0] == rpc_pb2.AlarmRequest(action="DEACTIVATE", memberID=7, alarm="NOSPACE")
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="an open file cannot be deleted there")
+@pytest.mark.asyncio
+async def test_snapshot_error_is_raised_although_its_partial_file_is_already_gone(tmp_path: Path) -> None:
+    async def delete_and_fail() -> None:
+        (tmp_path / "backup.part").unlink()
+        raise UnavailableError("reset")
+
+    with pytest.raises(UnavailableError):
+        await maintenance_on(snapshot_rpc(delete_and_fail)[0]).save_snapshot(tmp_path / "backup")

@@ -7,10 +7,11 @@ import asyncio
 import pytest
 
 from kvserver.proto.rpc_pb2 import RangeRequest
-from recipes import Client
+from recipes import Client, UnavailableError
 from recipes.client import _read_verifier
 from recipes.client._read_verifier import TXN_READS_MAX, ExpectedRead
 from recipes.client.internals import raw_records
+from tests.recipes.client.scripted import offline_client, script
 from tests.recipes.discovery.interception import round_trips
 from tests.support.clock import NEVER
 from tests.support.interceptor import Requests
@@ -45,3 +46,10 @@ async def test_check_that_exceeds_a_txn_is_not_confirmed(kv: Client, monkeypatch
     assert await kv._core.verifier.verify(lambda: [read], 0)
     monkeypatch.setattr(_read_verifier, "TXN_BYTES_MAX", 100)
     assert not await kv._core.verifier.verify(lambda: [read], 0)
+
+
+async def test_failed_txn_is_raised_to_each_of_its_checks() -> None:
+    client = offline_client()
+    client.rpc.kv.txn = script(UnavailableError("down"))
+    outcomes = await asyncio.gather(start_check(client, 0), start_check(client, 1), return_exceptions=True)
+    assert ([type(outcome) for outcome in outcomes], client.rpc.kv.txn.call_count) == ([UnavailableError] * 2, 1)
