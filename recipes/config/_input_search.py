@@ -152,7 +152,9 @@ class InputSearch:
         batches: defaultdict[object, list[Node]] = defaultdict(list)
         for node in nodes:
             pattern = tuple(id(one.declared) for one in node.lineage())
-            batches[node if self._has_other_sources else pattern].append(node)
+            # Another source may supply a single entry of a mapping, but only a whole list.
+            is_in_list = any(isinstance(one.data, list) for one in node.lineage() if one is not node)
+            batches[node if self._has_other_sources and not is_in_list else pattern].append(node)
         return sorted(map(frozenset, batches.values()), key=lambda batch: len(next(iter(batch)).path))
 
     def _add(self, wanted: Sequence[Node], before: Nodes) -> None:

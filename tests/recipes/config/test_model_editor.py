@@ -285,9 +285,10 @@ def test_publish_leaves_unchanged_items_as_they_are_stored() -> None:
     assert published(value, {"sites": [item], "token": "t"})["sites"][1] == item
 
 
-def test_long_list_costs_no_more_validations_than_a_short_one() -> None:
-    class Fleet(BaseModel):
-        databases: list[Database] = []
+@pytest.mark.parametrize("parent", [BaseModel, BaseSettings])
+def test_long_list_costs_no_more_validations_than_a_short_one(parent: Any) -> None:
+    class Fleet(parent):
+        databases: list[Database] = Field([])
 
         @model_validator(mode="after")
         def count(self) -> Fleet:
