@@ -157,8 +157,9 @@ class Mirror(WatchSink):
 
     def after_fork(self) -> None:
         """Schedule a resync in a forked child; the inherited watch belongs to the parent."""
-        keep((self._subscription, self._relisting, self._rechecking, self._listed_on))
+        keep((self._subscription, self._relisting, self._rechecking, self._listed_on, self._watches))
         self._subscription = None
+        self._watches = None  # The parent's hub may have been closed with its event loop.
         self._relisting = None
         self._rechecking = None
         self._stale_timer = None

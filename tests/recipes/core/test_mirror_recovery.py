@@ -20,6 +20,7 @@ from recipes._core.file_cache import Snapshot
 from recipes._core.prefix_mirror import Change, Mirror
 from recipes.client._read_verifier import COMPARED_KEYS_PER_SECOND
 from recipes.client.transport.keepalive import KeepaliveHub
+from recipes.client.transport.watch import WatchHub
 from recipes.client.txn import Delete, Put
 from recipes.errors import NO_SPACE_TEXT, CompactedError, StoreReplacedError, UnavailableError
 from recipes.testing import EmbeddedNode, FaultProxy, compact, drop_connection
@@ -738,6 +739,19 @@ async def test_forked_child_resumes_at_its_first_read(scene: Scene, monkeypatch:
     await scene.write(a="1")
     if callable(value := getattr(mirror, read)):
         value()
+    await eventually(scene.names)
+
+
+async def test_forked_child_resumes_although_its_parents_connection_was_closed(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mirror = await scene.start(**VIEW)
+    core = scene.client._core
+    await core.watches.close()
+    core.watches = WatchHub(core.channel)  # A service's client has a hub for each event loop.
+    simulate_fork(scene.client, monkeypatch, Mirror)
+    await scene.write(a="1")
+    mirror.wake()
     await eventually(scene.names)
 
 
