@@ -106,7 +106,8 @@ class LeasedKey:
             self._timer = start_later(seconds, partial(self._watch, revision))
 
     def _watch(self, revision: int) -> None:
-        watches = self._client._core.watches
+        # A service's client would connect again if it were asked for its hub after it was closed.
+        watches = self._client._core.watches if self._own is None else self._own.hub
         if not watches.closed and not self.deleted:
             watches.saw_listing(revision, None)
             spec = WatchSpec(self._full_key, puts=False)

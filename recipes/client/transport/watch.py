@@ -155,6 +155,11 @@ class Subscription:
         self.paused = False
         self.closed = False
 
+    @property
+    def hub(self) -> WatchHub:
+        """The hub that this watch was added to."""
+        return self._hub
+
     def pause(self) -> None:
         """Cancel the server-side watch; :meth:`resume` continues without a gap."""
         if not self.closed and not self.paused:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 import pytest
 
 from kvserver.errors import Code
-from recipes import Client, ClientError, Leadership, Registry, Service, Status
+from recipes import Client, ClientError, Leadership, Lock, Registry, Service, Status
 from recipes._core import _rejected_watch, leased_key
 from recipes.client import retry
 from recipes.client.transport.channel import Channel
@@ -185,6 +185,34 @@ async def test_leader_notices_the_deletion_of_its_key_after_its_watch_was_reject
         await kv.delete("leaders/shop/planner/", prefix=True)
         await eventually(lambda: len(terms) == 2)
         assert terms[0].revoked.is_set()
+
+
+@pytest.mark.parametrize("was_rejected", [False, True])
+async def test_unreleased_lock_does_not_reconnect_the_closed_client_of_a_service(
+    svc: Service, monkeypatch: pytest.MonkeyPatch, *, was_rejected: bool
+) -> None:
+    timers = []
+
+    def start_later(_: float, start: Callable[[], None]) -> asyncio.TimerHandle:
+        timers.append(start)
+        return asyncio.get_running_loop().call_later(NEVER, start)
+
+    monkeypatch.setattr(leased_key, "start_later", start_later)
+    async with svc:
+        lock = Lock(svc.client, "report")
+        await lock.acquire()
+        timers.pop()()
+        await watching(svc.client)
+        if was_rejected:
+            fail_watches(svc.client, DENIED)
+    await svc.client.close()
+    for start in timers:
+        start()
+    try:
+        assert watches(svc.client) == []
+    finally:
+        await lock.release()
+        await svc.client.close()
 
 
 async def test_running_job_can_be_cancelled_after_its_watch_was_rejected(svc: Service) -> None:
