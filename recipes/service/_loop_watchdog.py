@@ -43,6 +43,9 @@ _REMEDY = (
     "the process, which keeps its locks, leaderships, shards and jobs until then"
 )
 
+_CALLING_PACKAGES = sys.stdlib_module_names | {"recipes", "tornado"}
+"""Packages that call the application's plain functions on the loop."""
+
 _Stack = list[tuple[FrameType, int]]
 """Frames and their current lines, innermost first."""
 
@@ -115,15 +118,20 @@ def _location(stack: _Stack) -> str:
     """Describe the line to change: the application's outermost one since the last ``await``, or else the innermost."""
     if not stack:
         return ""
-    coroutines = (depth for depth, (frame, _) in enumerate(stack) if frame.f_code.co_flags & inspect.CO_COROUTINE)
-    since_await = stack[: next(coroutines, 0) + 1]
-    of_application = [entry for entry in since_await if not _is_ours(entry[0])]
+    resumed = (depth for depth, (frame, _) in enumerate(stack) if _is_resumption(frame))
+    since_await = stack[: next(resumed, 0) + 1]
+    of_application = [entry for entry in since_await if _package(entry[0]) not in _CALLING_PACKAGES]
     frame, line = of_application[-1] if of_application else stack[0]
     return f" in {frame.f_code.co_name}() at {frame.f_code.co_filename}:{line}"
 
 
-def _is_ours(frame: FrameType) -> bool:
-    return str(frame.f_globals.get("__name__")).startswith("recipes.")
+def _is_resumption(frame: FrameType) -> bool:
+    """Return whether a frame is a coroutine, or belongs to the loop that has called a plain callback."""
+    return bool(frame.f_code.co_flags & inspect.CO_COROUTINE) or _package(frame) == "asyncio"
+
+
+def _package(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def _as_error(stack: _Stack) -> TimeoutError | None:

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 
 import pytest
+from tornado.ioloop import PeriodicCallback
 
 from recipes import Client, Service, Session, sync
 from recipes.client.event_loops.background import lease_loop
@@ -116,6 +117,30 @@ async def test_blocked_loop_is_reported_with_its_line_and_keeps_its_leadership(
 
         await eventually(is_deleted)
         assert svc.is_leader("planner")
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("caller", ["asyncio", "tornado"])
+async def test_report_names_the_line_of_a_plain_function_that_a_framework_has_called(
+    svc: Service, checks: Checks, caplog: pytest.LogCaptureFixture, caller: str
+) -> None:
+    returned = asyncio.Event()
+    timer = PeriodicCallback(lambda: None, 1)
+
+    def charge() -> None:
+        timer.stop()
+        checks.make(CHECKS + 1)
+        until(lambda: reports(caplog))
+        returned.set()
+
+    async with svc:
+        if caller == "tornado":  # As with a request handler, one of Tornado's coroutines makes the call.
+            timer.callback = charge
+            timer.start()
+        else:
+            asyncio.get_running_loop().call_soon(charge)
+        await asyncio.wait_for(returned.wait(), SECONDS_MAX)
+    assert f" in charge() at {__file__}:" in reports(caplog)[0].getMessage()
 
 
 @pytest.mark.asyncio
