@@ -27,6 +27,9 @@ CHECK_SHARE_MAX = 0.9
 
 HTTPS_PORT = 443
 
+_TLS_OPTIONS = ("ca_certs", "client_cert", "client_key", "ssl_options", "validate_cert")
+"""The defaults of ``AsyncHTTPClient.configure()`` that also apply to a request with another TLS name."""
+
 _is_checking = ContextVar("is_checking", default=False)
 
 
@@ -195,14 +198,15 @@ async def _request(url: SplitResult, seconds: float, names: _Names) -> _Outcome:
     netloc = url.netloc.rpartition("@")[2]
     try:
         with ExitStack() as stack:
+            client = AsyncHTTPClient()
             if names.tls:  # Tornado takes the TLS name from the URL, so that name has to resolve to the instance.
                 netloc = f"{names.tls}:{url.port or HTTPS_PORT}"
-                client: AsyncHTTPClient = SimpleAsyncHTTPClient(
-                    force_instance=True, hostname_mapping={names.tls: url.hostname}
+                client = SimpleAsyncHTTPClient(
+                    force_instance=True,
+                    hostname_mapping={names.tls: url.hostname},
+                    defaults={name: value for name, value in client.defaults.items() if name in _TLS_OPTIONS},
                 )
                 stack.callback(client.close)
-            else:
-                client = AsyncHTTPClient()
             await client.fetch(
                 url._replace(netloc=netloc).geturl(),
                 headers=_authorization(url) | ({"Host": names.host} if names.host else {}),

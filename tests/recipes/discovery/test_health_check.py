@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tornado.httpclient import AsyncHTTPClient
 
 import recipes
 from recipes import sync
@@ -240,7 +241,7 @@ async def test_https_path_check_accepts_a_certificate_for_the_address_or_for_the
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(pair.cert, pair.key)
     trusting = ssl.create_default_context(cafile=authority.file)
-    monkeypatch.setattr("tornado.simple_httpclient._HTTPConnection._get_ssl_options", lambda *_: trusting)
+    monkeypatch.setitem(AsyncHTTPClient().defaults, "ssl_options", trusting)  # as AsyncHTTPClient.configure() does
     async with virtual_hosts(tls, address=address_status, web=web_status) as (address, hosts):
         check: Any = health_check.check_of("/healthz", f"https://{address}", 30, "web")
         for _ in range(2):
