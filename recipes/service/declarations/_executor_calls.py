@@ -1,7 +1,8 @@
 """Finds the calls that thread pools are running for an event loop, such as those of ``asyncio.to_thread``.
 
 Cancelling a task does not stop such a call, and asyncio then keeps no reference to it. The executors have no list of
-their running calls either, so the garbage collector is asked. That takes milliseconds, and happens only at a shutdown.
+their running calls either, so the garbage collector is asked. That takes about 30 ms for each million objects, so
+it happens only at a shutdown, and the tasks that are cancelled together share one search.
 Threads that ``concurrent.futures`` does not manage are not found.
 """
 
@@ -17,18 +18,28 @@ from functools import partial
 from types import BuiltinMethodType
 from typing import Any
 
+_found: dict[asyncio.AbstractEventLoop, list[_WorkItem[Any]]] = {}
+"""The result of each loop's search, until that loop's next iteration."""
+
 
 def running_calls(is_wanted: Callable[[Context], bool]) -> list[Future[Any]]:
     """Return the running loop's calls on threads whose context is wanted, or that were given no context."""
     loop = asyncio.get_running_loop()
     calls = []
-    for item in gc.get_referrers(_WorkItem):
-        future = getattr(item, "future", None) if type(item) is _WorkItem else None
+    for item in _work_items(loop):
+        future = getattr(item, "future", None)  # Another thread may still be creating the item.
         if future is not None and future.running() and _reports_to(future, loop):
             contexts = list(_contexts_in(tuple(vars(item).values())))
             if not contexts or any(map(is_wanted, contexts)):
                 calls.append(future)
     return calls
+
+
+def _work_items(loop: asyncio.AbstractEventLoop) -> list[_WorkItem[Any]]:
+    if loop not in _found:
+        _found[loop] = [item for item in gc.get_referrers(_WorkItem) if type(item) is _WorkItem]
+        loop.call_soon(_found.pop, loop)
+    return _found[loop]
 
 
 def _reports_to(future: Future[Any], loop: asyncio.AbstractEventLoop) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import subprocess
 import sys
@@ -11,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from contextvars import copy_context
 from pathlib import Path
+from unittest.mock import Mock
 
 import anyio
 import pytest
@@ -187,6 +189,25 @@ def test_lock_of_a_shielded_function_outlasts_its_thread_when_the_loop_shuts_dow
     assert all(holders)
     assert sync.Lock(store, "x").holder() is None
     assert not logged()
+
+
+def test_shielded_functions_share_one_search_of_the_heap_when_the_loop_shuts_down(make, monkeypatch):
+    search = Mock(wraps=gc.get_referrers)
+    monkeypatch.setattr(gc, "get_referrers", search)
+    begun = []
+
+    @make().locked("orders/{number}", shield=True)
+    async def settle(number):
+        begun.append(number)
+        await asyncio.Future()
+
+    async def main():
+        calls = [asyncio.create_task(settle(number)) for number in range(5)]
+        await eventually(lambda: len(begun) == len(calls))
+        return calls
+
+    asyncio.run(main())
+    assert 1 <= search.call_count <= 2  # A call ends later if it is cancelled before its function is.
 
 
 @pytest.mark.asyncio
