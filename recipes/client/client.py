@@ -497,10 +497,20 @@ class Client:
     async def revoke_lease(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> None:
         """Revoke a lease, which deletes its keys.
 
+        If the lease belongs to a session of this client, that session and its locks are lost first, even if the
+        request then fails.
+
         Raises:
             LeaseNotFoundError: the lease does not exist.
         """
-        await self.rpc.lease.revoke(rpc_pb2.LeaseRevokeRequest(ID=lease_id_of(lease)), timeout=timeout)
+        request = rpc_pb2.LeaseRevokeRequest(ID=lease_id_of(lease))
+        await self._channel.wait_for_interrupted_writes()  # The lease may hold the lock under which they were made.
+        was_own = [await hub.give_up(request.ID) for hub in self._core.keepalive_hubs()]
+        try:
+            await self.rpc.lease.revoke(request, timeout=timeout)
+        except LeaseNotFoundError:
+            if not any(was_own):  # The hub revokes it too, because the loss may cancel this task.
+                raise
 
     async def keep_lease_alive(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> int:
         """Renew a lease once.

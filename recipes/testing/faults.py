@@ -44,8 +44,8 @@ def expire_session(session: Session | BlockingSession) -> Coroutine[object, obje
 
 
 async def _expire(session: Session) -> None:
-    try:
-        await session.client.revoke_lease(session)
+    try:  # Not with revoke_lease, which tells the session first.
+        await session.client.rpc.lease.revoke(rpc_pb2.LeaseRevokeRequest(ID=session.lease_id))
     except LeaseNotFoundError:
         pass  # already expired
     session.probe()

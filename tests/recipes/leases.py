@@ -8,8 +8,11 @@ from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPConnection
 
+from kvserver.proto.rpc_pb2 import LeaseRevokeRequest
+from recipes import Client
 from recipes.client.lease_reuse import Spare, SpareLeases
 from recipes.client.transport.keepalive import LeaseKeeper
+from recipes.client.types import LeaseLike, lease_id_of
 
 _spare: set[int] = set()
 _keep, _take = SpareLeases.keep, SpareLeases.take
@@ -18,6 +21,11 @@ _keep, _take = SpareLeases.keep, SpareLeases.take
 def in_use(leases: Iterable[int]) -> set[int]:
     """Return those of the leases that are not spare, nor being revoked as spare ones."""
     return set(leases) - _spare
+
+
+async def revoke_unannounced(client: Client, lease: LeaseLike) -> None:
+    """Revoke a lease as another process would. ``revoke_lease`` first tells the client's own session."""
+    await client.rpc.lease.revoke(LeaseRevokeRequest(ID=lease_id_of(lease)))
 
 
 def revoke_all(endpoint: str) -> None:

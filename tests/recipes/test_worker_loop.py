@@ -11,6 +11,7 @@ import pytest
 from recipes import AcquireTimeoutError, Client, Job, Queue, Work, WorkJob
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect
+from tests.recipes.leases import revoke_unannounced
 from tests.recipes.timeouts import short_timeout
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
@@ -220,7 +221,7 @@ async def revoke_keeping(kv: Client) -> None:
     """End the leases of what is kept for long."""
     for lease in await kv.leases():
         if await kv.lease_ttl(lease) > 60:
-            await kv.revoke_lease(lease)
+            await revoke_unannounced(kv, lease)
 
 
 async def test_worker_pool_still_stores_results_and_dead_letters_after_its_retention_lease_is_revoked(

@@ -201,6 +201,13 @@ class KeepaliveHub:
         elif not self._loop.is_closed():
             await run_on_loop(self._close(), self._loop)
 
+    async def give_up(self, lease_id: int) -> bool:
+        """Report the loss of a lease, and then revoke it in the background. Return whether this hub has renewed it."""
+        if self._loop is asyncio.get_running_loop():
+            await asyncio.sleep(0)  # An earlier ``add`` takes effect first.
+            return await self._give_up(lease_id)
+        return not self._loop.is_closed() and await run_on_loop(self._give_up(lease_id), self._loop)
+
     def _call(self, function: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         try:
             self._loop.call_soon_threadsafe(lambda: function(*args, **kwargs), context=Context())
@@ -231,6 +238,14 @@ class KeepaliveHub:
         if keeper.timer is not None:
             keeper.timer.cancel()
             keeper.timer = None
+
+    async def _give_up(self, lease_id: int) -> bool:
+        if (keeper := self._keepers.get(lease_id)) is None:
+            return False
+        keeper.is_resumable = False
+        keeper.clock.lose("its lease was revoked with revoke_lease()")
+        self._report(keeper, SessionState.LOST)
+        return True
 
     def _poke(self, keeper: LeaseKeeper) -> None:
         if keeper.lease_id in self._keepers:

@@ -427,6 +427,9 @@ class Client(BlockingProxy):
     def revoke_lease(self, lease: LeaseLike, *, timeout: float | timedelta | None = None) -> None:
         """Revoke a lease, which deletes its keys.
 
+        If the lease belongs to a session of this client, that session and its locks are lost first, even if the
+        request then fails.
+
         Raises:
             LeaseNotFoundError: the lease does not exist.
         """

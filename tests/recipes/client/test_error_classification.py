@@ -17,6 +17,7 @@ from recipes import Client, ClientError, OutcomeUnknownError, Session
 from recipes.client.transport.connection_pool import Pool
 from recipes.ctl.cli import main
 from tests.recipes.client.members import listen
+from tests.recipes.leases import revoke_unannounced
 
 pytestmark = pytest.mark.asyncio
 
@@ -72,10 +73,10 @@ async def test_client_fails_over_from_a_member_that_rejects_every_request(
         async with client() as one:
             assert await one.keep_lease_alive(lease) == SECONDS
         async with client() as one, Session(one, ttl=600) as session:
-            await kv.revoke_lease(session)
+            await revoke_unannounced(kv, session)
             session.probe()
             await session.lost.wait()  # only the answer to a renewal tells it so early
-    await kv.revoke_lease(lease)
+    await revoke_unannounced(kv, lease)
 
 
 @pytest.mark.parametrize("status", ELSEWHERE)
@@ -89,7 +90,7 @@ async def test_kvctl_fails_over_from_a_member_that_rejects_every_request(
         assert await kvctl(both, "--user=app:a", "put", f"{namespace}a", "1") == (0, "OK\n")
         assert (await kvctl(both, "lease", "keep-alive", "--once", f"{lease:x}"))[0] == 0
         assert "seen" in (await kvctl(both, "watch", f"{namespace}k", f"--rev={written.revision}", "--", "false"))[1]
-    await kv.revoke_lease(lease)
+    await revoke_unannounced(kv, lease)
 
 
 async def test_client_raises_at_once_if_its_only_endpoint_is_a_raft_learner() -> None:

@@ -17,6 +17,7 @@ from recipes.client.transport import keepalive
 from recipes.errors import UnavailableError
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import not_through_proxy
+from tests.recipes.leases import revoke_unannounced
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, not_through_proxy("responds to renewals on its own timer")]
@@ -57,7 +58,7 @@ async def holder(kv: Client, endpoint: str, monkeypatch: pytest.MonkeyPatch) -> 
             holder.hub.add(keeper)
         await eventually(lambda: holder.hub._stream is not None)
         yield holder
-    await asyncio.gather(*map(kv.revoke_lease, leases))
+    await asyncio.gather(*(revoke_unannounced(kv, lease) for lease in leases))
 
 
 @pytest.mark.parametrize(

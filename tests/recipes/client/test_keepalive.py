@@ -12,6 +12,7 @@ from recipes.client.transport.channel import Channel
 from recipes.client.transport.connection_pool import Pool
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import not_through_proxy
+from tests.recipes.leases import revoke_unannounced
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -60,7 +61,7 @@ async def test_lease_deadline_counts_from_the_renewal_request_not_its_response(e
 async def test_revoking_one_lease_does_not_end_other_sessions_on_the_same_keepalive_stream(kv: Client) -> None:
     sessions = [await Session(kv, ttl=30).open() for _ in range(20)]
     for session in sessions[::2]:
-        await kv.revoke_lease(session)
+        await revoke_unannounced(kv, session)
     for session in sessions:
         assert session._keeper is not None
         session._hub().poke(session._keeper)

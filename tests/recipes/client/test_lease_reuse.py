@@ -17,6 +17,7 @@ from recipes.testing import FaultProxy, expire_session, pause_session
 from tests.recipes.cancellation import CancelAt, Moment
 from tests.recipes.conftest import Connect
 from tests.recipes.exclusion_checker import MAKERS
+from tests.recipes.leases import revoke_unannounced
 from tests.recipes.lock_costs import Costs
 
 pytestmark = pytest.mark.asyncio
@@ -105,7 +106,7 @@ async def test_expiring_one_session_does_not_affect_another_lock(kv: Client) -> 
 
 @pytest.mark.parametrize("blocking", [True, False])
 async def test_lock_acquire_replaces_a_revoked_idle_lease(kv: Client, blocking: bool) -> None:
-    await kv.revoke_lease(await lease_of_a_lock(kv))
+    await revoke_unannounced(kv, await lease_of_a_lock(kv))
     lock = Lock(kv, "x", ttl=TTL)
     assert await lock.acquire(blocking)
     assert await lock.release()

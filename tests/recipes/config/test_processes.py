@@ -15,6 +15,7 @@ from recipes.inventory.permissions import permissions
 from tests.recipes.config.commands import config, store_schemas
 from tests.recipes.config.test_status import Declare, Settings, Strict, _short_delays, declare
 from tests.recipes.ctl.test_admin import Kvctl
+from tests.recipes.leases import revoke_unannounced
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
@@ -86,7 +87,7 @@ async def test_registered_process_is_listed_until_its_lease_ends_and_while_it_is
             is_healthy = True
             await wait_for_record(kv, has_lease=True)
             (record,) = await kv.range(readers_prefix("c"), prefix=True)
-            await kv.revoke_lease(record.json()["lease"])
+            await revoke_unannounced(kv, record.json()["lease"])
             await wait_for_record(kv, has_lease=True)
     await kv.put(record.key, record.value)  # A killed process leaves this behind.
     assert await states(kv) == []

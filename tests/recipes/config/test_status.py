@@ -21,6 +21,7 @@ from recipes.config.keys import readers_prefix
 from recipes.config.status import Progress, encode_record
 from recipes.inventory.permissions import permissions
 from tests.recipes.ctl.test_admin import SECONDS, Kvctl, kvctl
+from tests.recipes.leases import revoke_unannounced
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
@@ -145,7 +146,7 @@ async def test_record_of_a_worker_follows_the_lease_of_its_handlers(kv: Client, 
     async with svc:
         await shows(kv, ("shop", 0, "current"))
         (first,) = await kv.range(readers_prefix("c"), prefix=True)
-        await kv.revoke_lease(first.lease_id)
+        await revoke_unannounced(kv, first.lease_id)
         await shows(kv, ("shop", await ConfigStore(kv, "c").publish({"size": 5}), "current"))
 
 

@@ -14,6 +14,7 @@ from recipes import Client, ClientError, Discovery, NoInstanceError, Registratio
 from recipes._core import prefix_mirror
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.recipes.conftest import Connect
+from tests.recipes.leases import revoke_unannounced
 from tests.support.platforms import needs_fork
 
 pytestmark = pytest.mark.asyncio
@@ -233,4 +234,4 @@ async def test_registration_rewrites_its_record_when_a_restored_store_lacks_it(
                 async with Registry(elsewhere).discover("web") as view:
                     await addresses(view, "a:1")
                 await registration.close()
-                await kv.revoke_lease(lease)
+                await revoke_unannounced(kv, lease)

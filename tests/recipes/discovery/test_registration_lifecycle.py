@@ -14,7 +14,7 @@ from recipes.client.event_loops import forking
 from recipes.discovery import health_check
 from recipes.formats import Native
 from tests.recipes.discovery.interception import problems, round_trips, simulate_fork, tasks_in, warning_levels, watches
-from tests.recipes.leases import in_use
+from tests.recipes.leases import in_use, revoke_unannounced
 from tests.support.clock import NEVER
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
@@ -211,7 +211,7 @@ async def test_closing_the_client_first_stops_the_registration_with_a_warning(
             await registration.update(weight=2, timeout=SECONDS_MAX)
         assert set(warning_levels(caplog)) == {"WARNING"}
     for lease in await kv.leases():
-        await kv.revoke_lease(lease)
+        await revoke_unannounced(kv, lease)
 
 
 async def test_forked_child_gets_a_new_id_only_if_the_id_was_random(

@@ -28,7 +28,7 @@ from tests.recipes.discovery.interception import (
     watching,
     withheld_events,
 )
-from tests.recipes.leases import in_use
+from tests.recipes.leases import in_use, revoke_unannounced
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -106,7 +106,7 @@ async def server(
     yield server
     await server.worker.close()
     for lease in in_use(await kv.leases()):
-        await kv.revoke_lease(lease)
+        await revoke_unannounced(kv, lease)
 
 
 async def test_id_is_the_address_without_its_scheme_also_after_a_fork(

@@ -11,6 +11,7 @@ from recipes import Client, Lock, Registration, RegistrationState, Registry, Ses
 from recipes.client.transport.keepalive import LeaseKeeper
 from recipes.testing import FaultProxy
 from tests.recipes.discovery.interception import paused_watches, watching
+from tests.recipes.leases import revoke_unannounced
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
@@ -82,7 +83,7 @@ async def test_record_survives_outages_unchanged(kv: Client, link: FaultProxy, r
 async def test_lease_that_has_ended_is_replaced(kv: Client, link: FaultProxy, registration: Registration) -> None:
     before = await kv.get(KEY)
     await begin_outage(link, registration)
-    await kv.revoke_lease(before.lease_id)
+    await revoke_unannounced(kv, before.lease_id)
     await end_outage(link, registration)
     assert (await kv.get(KEY)).lease_id != before.lease_id
 

@@ -24,6 +24,7 @@ from recipes.jobs.cron.program_cron import ProgramCron
 from recipes.jobs.cron.schedule import CronExpression, Every
 from recipes.testing import FaultProxy
 from tests.recipes.conftest import Connect, not_through_proxy
+from tests.recipes.leases import revoke_unannounced
 from tests.support.platforms import needs_fork
 from tests.support.waiting import eventually
 
@@ -594,7 +595,7 @@ async def test_cron_run_is_cancelled_and_retried_after_session_loss(kv: Client, 
     machines.start(retry=True, ttl=10)  # the next renewal finds the loss
     first = await machines.begins(1)
     (claim,) = await kv.range("fires.claims/", prefix=True)
-    await kv.revoke_lease(claim.lease_id)
+    await revoke_unannounced(kv, claim.lease_id)
     await machines.begins(1, tries=2)
     await asyncio.wait({first}, timeout=SECONDS)
     assert first.cancelled()

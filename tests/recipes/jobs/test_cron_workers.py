@@ -23,6 +23,7 @@ from recipes.jobs.cron.cron import run_on_host
 from recipes.jobs.cron.worker_list import ON_DUTY, WINDOW_KEYS, WorkerList
 from tests.recipes.jobs.test_cron import Clock, clock
 from tests.recipes.jobs.test_cron_records import NIGHTLY, day, no_keys, states
+from tests.recipes.leases import revoke_unannounced
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually
 
@@ -291,7 +292,7 @@ async def test_cron_worker_rejoins_and_retries_its_run_after_session_loss(kv: Cl
     fleet.may_end.clear()
     await fleet.add(retry=True)
     await fleet.run_on(1)
-    await kv.revoke_lease((await fleet.session.live()).lease_id)
+    await revoke_unannounced(kv, (await fleet.session.live()).lease_id)
     await eventually(lambda: (1, 2) in fleet.runs)
     await fleet.has_workers(1)
 

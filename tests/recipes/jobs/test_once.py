@@ -10,7 +10,7 @@ from recipes import AcquireTimeoutError, Client, Once, Put, SessionLostError, Un
 from recipes.testing import FaultProxy, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
-from tests.recipes.leases import in_use
+from tests.recipes.leases import in_use, revoke_unannounced
 
 pytestmark = pytest.mark.asyncio
 
@@ -140,7 +140,7 @@ async def test_run_once_block_records_completion_even_if_its_earlier_retention_l
             assert once.mine
         assert await once.is_done()
         record = await kv.get(f"once/{NAME}/record")
-        await kv.revoke_lease(record.lease_id)
+        await revoke_unannounced(kv, record.lease_id)
         assert not await once.is_done()
 
 

@@ -20,6 +20,7 @@ from recipes.jobs.queue.store import Tries
 from recipes.testing import expire_session
 from tests.recipes.jobs.test_crash_isolation import crash
 from tests.recipes.jobs.test_queue_load import Meter, fill, meter, working
+from tests.recipes.leases import revoke_unannounced
 from tests.support.waiting import eventually
 
 __all__ = ["meter"]
@@ -174,7 +175,7 @@ async def test_worker_death_counts_as_an_attempt_for_started_jobs_but_not_for_pr
     async def handle(job: Job) -> None:
         if job.text == "started":
             await eventually(is_counted)
-            await kv.revoke_lease(job.session.lease_id)
+            await revoke_unannounced(kv, job.session.lease_id)
             queue.stop()
             await job.lost.wait()
 
@@ -313,7 +314,7 @@ async def test_a_prefetched_item_that_kills_its_worker_is_dead_lettered(
         crashes += 1
         assert crashes <= 3, "two attempts, and at most one that was not counted"
         for lease in await kv.leases():
-            await kv.revoke_lease(lease)
+            await revoke_unannounced(kv, lease)
     assert [(letter.text, letter.tries) for letter in await queue.dead_letters()] == [("poison", 2)]
 
 

@@ -12,6 +12,7 @@ from kvserver.errors import Code, RequestTooLargeError
 from recipes import Client, ClientError, Job, JobFailedError, Put, Queue, Work, WorkJob, sync
 from recipes.client.transport.channel import Channel
 from recipes.client.txn import Operation
+from tests.recipes.leases import revoke_unannounced
 from tests.support.waiting import until
 
 SECONDS = 60
@@ -124,7 +125,7 @@ async def test_item_too_large_to_dead_letter_does_not_block_later_queue_items(
         await asyncio.wait_for(queue.run(handle), SECONDS)
     claim = await kv.get(f"queues/chunks/claims/{stuck}")
     assert claim is not None
-    await kv.revoke_lease(claim.lease_id)
+    await revoke_unannounced(kv, claim.lease_id)
     async with queue.consumer() as jobs:
         assert await jobs.try_claim() is None
     assert [letter.id for letter in await queue.dead_letters()] == [stuck]

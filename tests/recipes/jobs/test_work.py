@@ -13,6 +13,7 @@ from recipes._core import wait_until
 from recipes.testing import expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
+from tests.recipes.leases import revoke_unannounced
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
@@ -198,7 +199,7 @@ async def test_expired_work_result_raises_no_result_error(kv: Client) -> None:
     for _ in range(2):  # the second result finds the lease of the first one gone
         job_id = await work.submit("cat.png")
         assert await work.result(job_id, timeout=SECONDS) == b"small"
-        await kv.revoke_lease((await kv.range(f"work.results/thumbnails/{job_id}"))[0].lease_id)
+        await revoke_unannounced(kv, (await kv.range(f"work.results/thumbnails/{job_id}"))[0].lease_id)
         with pytest.raises(NoResultError, match="the result expired"):
             await work.result(job_id, timeout=SECONDS)
     work.stop()

@@ -21,7 +21,7 @@ from recipes import (
 from recipes.testing import FaultProxy, compact, drop_connection, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
-from tests.recipes.leases import in_use
+from tests.recipes.leases import in_use, revoke_unannounced
 from tests.support.platforms import needs_signals
 
 pytestmark = pytest.mark.asyncio
@@ -249,7 +249,7 @@ async def test_election_interoperates_with_etcdctl_elect(
     await theirs.wait()
     await listening.wait()
     for lease in in_use(await kv.leases()) - before:
-        await kv.revoke_lease(lease)
+        await revoke_unannounced(kv, lease)
 
 
 async def test_election_interoperates_with_the_grpc_election_service(kv: Client, namespace: str) -> None:
@@ -268,4 +268,4 @@ async def test_election_interoperates_with_the_grpc_election_service(kv: Client,
     seen = await kv.rpc.election.leader(election_pb2.LeaderRequest(name=name))
     assert (seen.kv.value, seen.kv.create_revision) == (b"mine", leadership.fencing_token)
     await leadership.resign()
-    await kv.revoke_lease(lease)
+    await revoke_unannounced(kv, lease)

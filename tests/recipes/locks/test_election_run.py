@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from recipes import Client, Election, Leadership, Session, SessionLostError
+from tests.recipes.leases import revoke_unannounced
 
 pytestmark = pytest.mark.asyncio
 
@@ -56,7 +57,7 @@ async def test_election_run_raises_when_its_explicit_session_is_lost(kv: Client)
     async with Session(kv) as session:
         running = asyncio.create_task(Election(kv, "reports", session=session).run(terms.put))
         await terms.get()
-        await kv.revoke_lease(session.lease_id)
+        await revoke_unannounced(kv, session.lease_id)
         session.probe()
         with pytest.raises(SessionLostError):
             await running

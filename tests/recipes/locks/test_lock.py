@@ -18,7 +18,7 @@ from recipes import (
 from recipes.locks import contender
 from recipes.testing import FaultProxy, compact, drop_connection, expire_session
 from tests.recipes.conftest import Connect
-from tests.recipes.leases import in_use
+from tests.recipes.leases import in_use, revoke_unannounced
 from tests.support.platforms import needs_signals
 from tests.support.waiting import eventually
 
@@ -386,7 +386,7 @@ async def test_lock_and_etcdctl_lock_wait_for_each_other(
     await theirs.wait()
     await second.wait()
     for lease in in_use(await kv.leases()) - before:  # etcdctl leaves some to expire
-        await kv.revoke_lease(lease)
+        await revoke_unannounced(kv, lease)
     await queue_length(kv, 0)
 
 
@@ -407,7 +407,7 @@ async def test_lock_interoperates_with_the_grpc_lock_service(kv: Client, namespa
     await kv.rpc.lock.unlock(lock_pb2.UnlockRequest(key=answer.key))
     assert await lock.try_acquire() is not None
     await lock.release()
-    await kv.revoke_lease(lease)
+    await revoke_unannounced(kv, lease)
 
 
 async def test_lock_can_be_acquired_again_after_session_loss(kv: Client) -> None:
@@ -483,7 +483,7 @@ async def test_cancelled_acquire_leaves_no_unretrieved_exception(kv: Client) -> 
     unread: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: unread.append(context))
     async with Session(kv, ttl=60) as session:
-        await kv.revoke_lease(session)
+        await revoke_unannounced(kv, session)
         place = contender.Contender(kv, NAME, session, "")
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0):

@@ -17,6 +17,7 @@ from recipes.inventory.key_classifier import role_of
 from recipes.primitives.rate_limiter import limit as limit_module
 from recipes.primitives.rate_limiter import windows
 from tests.recipes.conftest import Connect
+from tests.recipes.leases import revoke_unannounced
 from tests.recipes.unreliable import Deliver, lose_response
 from tests.support.processes import refusing_port
 
@@ -120,7 +121,7 @@ async def test_rate_limit_stores_caller_keys_only_hashed_and_with_an_expiry(kv: 
         assert role_of(item.key) is None, "tools must not take it for a lock"
         assert DAY - 600 < await kv.lease_ttl(item.lease_id) < DAY * 1.11
     for lease in {item.lease_id for item in items}:
-        await kv.revoke_lease(lease)
+        await revoke_unannounced(kv, lease)
     assert await allowed(limit, "ada@example.com", 4) == 3
 
 

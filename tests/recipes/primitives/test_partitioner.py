@@ -18,6 +18,7 @@ from recipes.primitives.partitioner.rebalancing import STANDBYS, Assignment, reb
 from recipes.testing import FaultProxy, compact, expire_session
 from tests.recipes.cancellation import Moment, at_every_await
 from tests.recipes.conftest import Connect
+from tests.recipes.leases import revoke_unannounced
 from tests.recipes.lock_costs import Costs
 from tests.support.waiting import eventually
 
@@ -194,7 +195,7 @@ async def test_partitioner_member_takes_over_from_a_hung_leader_once_enough_earl
             await partitioner.next(timeout=0.2)
         await kv.delete(blocked[3])
         await partitioner.next(timeout=SECONDS)
-    await kv.revoke_lease(lease)
+    await revoke_unannounced(kv, lease)
 
 
 @pytest.mark.asyncio

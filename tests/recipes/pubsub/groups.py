@@ -7,6 +7,7 @@ from typing import Any
 
 from recipes import Client, GroupSubscriber, Handoff, Service, Topic
 from recipes.pubsub.keys import TopicKeys
+from tests.recipes.leases import revoke_unannounced
 from tests.support.waiting import SECONDS_MAX, eventually
 
 KEYS = TopicKeys("orders")
@@ -53,4 +54,4 @@ async def commit_prepared(kv: Client, operations: list[Handoff]) -> None:
     """Apply prepared publishes in one txn, and revoke the lease of their receipts, which would outlive the test."""
     await kv.txn(then=operations)
     for lease_id in {receipt.lease_id for receipt in await kv.range("topics.receipts/", prefix=True)}:
-        await kv.revoke_lease(lease_id)
+        await revoke_unannounced(kv, lease_id)

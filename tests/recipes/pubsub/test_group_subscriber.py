@@ -30,6 +30,7 @@ from recipes.pubsub.consumer_group.shard import REVIVED_MAX
 from recipes.pubsub.keys import TopicKeys
 from recipes.testing import FaultProxy, drop_connection, expire_session
 from tests.recipes.conftest import Connect, not_through_proxy
+from tests.recipes.leases import revoke_unannounced
 from tests.recipes.timeouts import short_timeout
 from tests.support.waiting import eventually
 
@@ -110,7 +111,7 @@ async def test_messages_of_a_dead_member_are_redelivered(endpoint: str, namespac
         assert (held.message.text, held.tries) == ("1", 0)
         # For everybody else it is dead now; itself it does not know.
         proxy.cut()
-        await kv.revoke_lease(first._partitioner._session)
+        await revoke_unannounced(kv, first._partitioner._session)
         async with topic.consume("billing", shards=2, ttl=60) as second:
             again = await second.next(timeout=SECONDS)
             assert (again.message, again.tries) == (held.message, 1)
@@ -535,7 +536,7 @@ async def test_topic_subscriber_is_notified_of_messages_that_expired_before_it_r
     assert floor.text == str(offset)
     for lease in await kv.leases():
         if any(f"{lease:x}" in key for key in keys):
-            await kv.revoke_lease(lease)
+            await revoke_unannounced(kv, lease)
 
 
 async def test_topic_keep_messages_retains_only_the_newest(kv: Client) -> None:

@@ -17,6 +17,7 @@ from recipes.pubsub.consumer_group import group_subscriber as groupsubscriber_mo
 from recipes.testing import FaultProxy, compact
 from tests.recipes.conftest import Connect, not_through_proxy
 from tests.recipes.jobs.test_crash_isolation import another_job
+from tests.recipes.leases import revoke_unannounced
 from tests.released.checkout import V0_3, checkout
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess, ServerProcess
@@ -126,7 +127,7 @@ async def test_partitioner_members_rebalance_despite_an_unresponsive_leader(
         await until(lambda: len(first.owned) == 2)
         first.stop()
         await working
-    await kv.revoke_lease(lease)
+    await revoke_unannounced(kv, lease)
 
 
 # running again
@@ -204,7 +205,7 @@ async def test_only_the_message_that_kills_its_process_is_dead_lettered(
             if member.returncode is None:
                 member.kill()
         for lease in await kv.leases():
-            await kv.revoke_lease(lease)
+            await revoke_unannounced(kv, lease)
     survivor = topic.consume("billing", shards=4, tries=1)
     handled: list[str] = []
     running = asyncio.create_task(survivor.run(lambda message: handled.append(message.text)))

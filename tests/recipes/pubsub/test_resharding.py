@@ -15,6 +15,7 @@ from recipes.pubsub.consumer_group._losses.lost_messages import group_progress, 
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.consumer_group.resharding import reshard
+from tests.recipes.leases import revoke_unannounced
 from tests.recipes.pubsub.groups import COUNT, KEYS, causes, publish, service, take, wait_for_shards
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import SECONDS_MAX, eventually
@@ -162,6 +163,6 @@ async def test_group_resumes_if_a_member_does_not_release_its_shard(
         await eventually(handled.is_set)
         assert "has not released its shards" in causes(svc, "resharding_blocked")[0]
         monkeypatch.setattr(shard_count, "PAUSE_SECONDS_MAX", SECONDS_MAX)
-        await kv.revoke_lease(lease)
+        await revoke_unannounced(kv, lease)
         await wait_for_shards(kv, 4)
         assert not svc.health().problems

@@ -17,6 +17,7 @@ from recipes import Client, Ejection, Registry, RoundRobin, TwoChoices, ZoneFirs
 from recipes.discovery import health_check
 from recipes.integrations.grpc import AsyncChannel
 from tests.recipes.discovery.both_apis import both_apis, entered, result
+from tests.recipes.leases import revoke_unannounced
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
@@ -83,7 +84,7 @@ async def test_update_applies_before_the_start_while_running_and_after_a_reregis
         await lists(shop, updated)
 
         record = await kv.get("services/shop/shop.invalid:80")
-        await kv.revoke_lease(record.lease_id)
+        await revoke_unannounced(kv, record.lease_id)
         await eventually(lambda: shop.revision > record.mod_revision + 1)
         await lists(shop, updated)
     await lists(shop)

@@ -16,6 +16,7 @@ from recipes.inventory.problems import read_problems
 from recipes.service import problem_record
 from tests.recipes.inventory.guarded_cluster import cluster  # noqa: F401
 from tests.recipes.inventory.test_commands import kvctl
+from tests.recipes.leases import revoke_unannounced
 from tests.support.waiting import eventually
 
 logger = logging.getLogger("recipes.example")
@@ -120,7 +121,7 @@ async def test_record_is_written_again_after_its_lease_was_lost(svc, kv):
     async with svc:
         await stored(kv, "it is dry")
         (record,) = await kv.range("services.", prefix=True)
-        await kv.revoke_lease(record.lease_id)
+        await revoke_unannounced(kv, record.lease_id)
         reporter.report("it is hot", "cool it")
         await stored(kv, "it is hot")
 

@@ -17,6 +17,7 @@ from recipes.jobs.cron.keys import CRON_WORKERS
 from recipes.service.supervisor import Supervisor
 from recipes.service.worker_record import WorkerRecord
 from recipes.testing import FaultProxy
+from tests.recipes.leases import revoke_unannounced
 from tests.recipes.unreliable import lose_response
 from tests.support.etcd import OLD, GenuineEtcd, Release, newest
 from tests.support.processes import NodeProcess
@@ -202,7 +203,7 @@ async def test_task_and_leader_handlers_are_notified_and_resume_after_the_servic
     async with svc:
         job, leadership = await busy.start(), await terms.get()
         await until_count(kv, "queues/idle/waiting/", 1)
-        await kv.revoke_lease(job.session)
+        await revoke_unannounced(kv, job.session)
         recovered = [await busy.started.get(), await terms.get()]
         busy.finish.set()
         recovered.append(await idle.start())

@@ -16,10 +16,11 @@ def test_blocking_lock_raises_session_lost_and_fails_fenced_writes_after_session
     assert not client.txn(when=[held.guard()])
 
 
-def test_blocking_session_is_renewed_only_while_it_is_not_paused(client: Client) -> None:
+def test_blocking_session_is_renewed_only_while_it_is_not_paused(client: Client, endpoint: str) -> None:
     with Session(client, ttl=600) as session:
         pause_session(session)
-        client.revoke_lease(session)
+        with Client(endpoint) as other:
+            other.revoke_lease(session)
         session.probe()
         assert not session.lost.wait(0.2)
         resume_session(session)
