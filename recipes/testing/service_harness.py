@@ -30,10 +30,11 @@ from recipes.locks.lock import Lock
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.offsets import ShardProgress
-from recipes.pubsub.keys import KEY_DIGITS, TopicKeys
+from recipes.pubsub.keys import CONSUMER_GROUPS, KEY_DIGITS, TopicKeys
 from recipes.pubsub.topic import Topic
 from recipes.service.base import BaseService
 from recipes.service.handlers.declaration_record import Declaration
+from recipes.service.shutdown import coordinator
 from recipes.service.tasks.task import Task
 from recipes.service.topics._subscription_record import Subscription
 
@@ -106,6 +107,8 @@ class ServiceHarness:
         )
         cleanup.enter_context(as_only_process)
         cleanup.enter_context(patch.object(self._runtime.deferral, "limit_seconds", 0))  # no newer release will come
+        # TestClient starts the service on another thread. That says nothing about how production handles SIGTERM.
+        cleanup.enter_context(patch.object(coordinator, "dies_at_sigterm", lambda: False))
 
     def run_until_idle(self, *, allow_dead_letters: bool = False, timeout: float | timedelta = 30.0) -> None:
         """Run tasks, subscriptions and dead-letter hooks until none has work left, skipping delays and backoff.
@@ -244,7 +247,7 @@ class ServiceHarness:
                 topics += await self._unread_broadcasts()
                 busy[:] = [*outboxes, *topics, *(name for name, _ in ready + delayed)] or busy
                 # Work may have moved between the reads, unless nothing was written meanwhile.
-                if not ready and not topics and await self._revision() == revision:
+                if not ready and not topics and await self._is_unchanged(revision, given_up):
                     if delayed:
                         await self._make_due(*min(delayed, key=lambda item: item[1]))
                     elif not outboxes:
@@ -258,6 +261,13 @@ class ServiceHarness:
 
     async def _revision(self) -> int:
         return (await self._client.range(QUEUES)).revision
+
+    async def _is_unchanged(self, revision: int, given_up: _GivenUp) -> bool:
+        """Return whether nothing was written after a revision, apart from the retries of an endless failure."""
+        if not given_up.describe():
+            return await self._revision() == revision
+        written = await self._client.range("", prefix=True, min_mod_revision=revision + 1, keys_only=True)
+        return all(item.key.startswith(CONSUMER_GROUPS) for item in written)
 
     async def _queues(self) -> list[str]:
         hooks = await self._client.range(QUEUES + HOOK_QUEUE, prefix=True, keys_only=True)
