@@ -14,13 +14,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.embedded import end_servers
+from tests.support.library_warnings import NEW_STORE
 from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.processes,
     pytest.mark.skipif(not find_spec("django"), reason="no Django"),
-    pytest.mark.only_warnings,
+    pytest.mark.only_warnings(NEW_STORE, "is SQLite, where concurrent transactions fail"),
 ]
 
 GUIDE = Path(__file__).resolve().parents[2] / "docs/how-to/use-with-django.md"

@@ -45,6 +45,14 @@ BLOCK = re.compile(r"^```(python|console|text)\n(.*?)^```$", re.MULTILINE | re.D
 VARIES = re.compile(r"\b(?:(?=[0-9a-f]*\d)[0-9a-f]{4,}|[a-f]{8})\b|\d+")
 """What no two runs print alike: numbers, and ids and hashes in hexadecimal, which have no leading zeros."""
 
+EXPECTED_WARNINGS = {
+    # The page's first sample is a script, but this test runs it on an event loop.
+    "docs/etcd-client.md": ["blocking lock 'jobs/nightly' was used in async code"],
+    "docs/how-to/background-tasks.md": ["charge failed on attempt", "dead-lettered .*the card has expired"],
+    "docs/how-to/handle-batches.md": ["store failed on attempt", "dead-lettered .*CHECK constraint failed"],
+    "docs/how-to/trace-and-monitor-services.md": ["mail failed on attempt 1"],
+}
+
 
 class Step(NamedTuple):
     """A block to run, the output printed below it, and the line where it begins."""
@@ -100,6 +108,11 @@ def shape(output: str) -> str:
     return "\n".join(" ".join(VARIES.sub("#", line).split()) for line in output.splitlines()).strip()
 
 
+def pages_with_steps() -> list[str]:
+    """Return the pages that have blocks to run, except those at the top of the repository."""
+    return [str(page.relative_to(ROOT)) for page in pages() if EXECUTED.search(own_text(page)) and page.parent != ROOT]
+
+
 @pytest.fixture
 def terminal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """An empty directory and an active virtual environment."""
@@ -119,7 +132,11 @@ def exported_endpoint(page: Path) -> str | None:
 @pytest.mark.asyncio
 @pytest.mark.usefixtures("terminal")
 @pytest.mark.parametrize(
-    "name", [str(page.relative_to(ROOT)) for page in pages() if EXECUTED.search(own_text(page)) and page.parent != ROOT]
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.only_warnings(*EXPECTED_WARNINGS.get(name, ())))
+        for name in pages_with_steps()
+    ],
 )
 async def test_tutorial_code_blocks_and_commands_print_the_documented_output(
     name: str, monkeypatch: pytest.MonkeyPatch

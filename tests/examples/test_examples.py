@@ -37,6 +37,7 @@ def promised(name: str) -> str:
 @pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.only_warnings("examples/hotconfig: rejected version", "'examples-mail' is dead-lettered")
 async def test_example_output_matches_its_docstring_on_repeated_runs(
     name: str, kv: Client, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -48,6 +49,7 @@ async def test_example_output_matches_its_docstring_on_repeated_runs(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SERVICE_PROGRAMS)
+@pytest.mark.only_warnings("config/search: rejected version")
 def test_service_example_prints_its_documented_output_on_repeated_runs(name: str, kv_node: EmbeddedNode) -> None:
     command = [sys.executable, "-m", f"examples.service.{name}"]
     environ = {**os.environ, "KVCTL_ENDPOINTS": kv_node.endpoint, "KVCTL_COMMAND_TIMEOUT": "60s"}

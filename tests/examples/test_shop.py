@@ -30,6 +30,7 @@ def shop(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[program.Sho
         yield shop
 
 
+@pytest.mark.only_warnings("fulfil failed on attempt", "'orders.fulfil' is dead-lettered")
 def test_shop_example_orders_survive_failures_and_are_charged_once(
     shop: program.Shop, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -64,6 +65,7 @@ def test_shop_example_orders_survive_failures_and_are_charged_once(
     assert {name: process.returncode for name, process in shop.processes.items() if process.returncode > 0} == {}
 
 
+@pytest.mark.only_warnings("write_invoice failed on attempt", "group 'billing' .* has failed at least")
 def test_shop_example_passes_its_own_billing_tests(tmp_path: Path) -> None:
     """They run in another process, because Django's settings are global."""
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'inner'}"]

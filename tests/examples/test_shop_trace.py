@@ -17,6 +17,7 @@ from tests.support.processes import free_port
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.only_warnings]
 
 
+@pytest.mark.only_warnings("fulfil failed on attempt", "'orders.fulfil' is dead-lettered")
 def test_shop_example_order_is_one_trace_with_its_retries_and_events(tmp_path: Path) -> None:
     file = tmp_path / "spans.jsonl"
 

@@ -36,7 +36,7 @@ def suite_of(item: pytest.Item) -> str:
     if "release" in marks:
         return "release"
     if needs_etcd(item):
-        return "release" if "release_on_etcd" in marks else "slow"
+        return "release" if "one_server_suffices" in marks else "slow"
     return "slow" if "slow" in marks and "guarantee" not in marks else "main"
 
 

@@ -13,7 +13,7 @@ def passed(pytester: pytest.Pytester, *options: str) -> set[str]:
 
 
 def test_marks_put_each_test_into_exactly_one_suite(pytester: pytest.Pytester) -> None:
-    pytester.makeini("[pytest]\nmarkers =\n slow\n guarantee\n release\n release_on_etcd")
+    pytester.makeini("[pytest]\nmarkers =\n slow\n guarantee\n release\n one_server_suffices")
     pytester.makepyfile(
         test_slow_file="""
             import pytest
@@ -37,7 +37,7 @@ def test_marks_put_each_test_into_exactly_one_suite(pytester: pytest.Pytester) -
             @pytest.mark.release
             def test_rare(): pass
 
-            @pytest.mark.release_on_etcd
+            @pytest.mark.one_server_suffices
             @pytest.mark.parametrize("server", ["etcd", "kvserver"])
             def test_scripted(server): pass
         """,

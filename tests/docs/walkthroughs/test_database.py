@@ -7,6 +7,8 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from docs._ext.labelled_blocks import LABELLED
 from tests.docs.pages import ROOT
 from tests.docs.walkthroughs.walkthrough import MARKS, Walkthrough, with_free_ports
@@ -16,6 +18,9 @@ pytestmark = MARKS
 PAGE = ROOT / "docs/tutorials/use-a-database.md"
 
 
+@pytest.mark.only_warnings(
+    "award failed on attempt", "group 'loyalty' .* has failed at least", "group 'loyalty' .* is no longer held"
+)
 def test_database_tutorial(tmp_path: Path) -> None:
     # A walkthrough raises the timeout to a minute. The first shop has to time out, so it gets the default back.
     page = PAGE.read_text().replace("$ uvicorn", "$ env -u KVCTL_COMMAND_TIMEOUT uvicorn", 1)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.docs.walkthroughs.walkthrough import MARKS, both_forms, follow
 
 pytestmark = MARKS
@@ -15,6 +17,7 @@ def test_discovery_tutorial(tmp_path: Path, form: str) -> None:
 
 
 @both_forms
+@pytest.mark.only_warnings("rejected version .*pool_size", "from its cache, because the cluster is unreachable")
 def test_hot_reload_tutorial(tmp_path: Path, form: str) -> None:
     follow("tutorials/hot-configuration.md", tmp_path, form)
 

@@ -16,7 +16,7 @@ from tests.recipes.discovery.interception import round_trips
 from tests.support.clock import NEVER
 from tests.support.interceptor import Requests
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 def start_check(kv: Client, count: int, delay: float = 0) -> asyncio.Task[bool]:

@@ -22,7 +22,7 @@ from tests.recipes.config.event_loop import Clock, no_task_left, run_ready_tasks
 from tests.recipes.config.network import problems_of
 from tests.support.waiting import SECONDS_MAX
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 NOT_APPLIED = [("config_not_applied", "configuration c")]
 

@@ -13,7 +13,7 @@ from recipes.config.keys import readers_prefix
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import CANARY, OTHERS, Pool, fork, pool_config
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 @pytest_asyncio.fixture

@@ -12,7 +12,7 @@ from recipes import Client, ConfigStore
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import CANARY, OTHERS, pool_config
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 LOGGER = "recipes.config.follower"
 

@@ -28,7 +28,7 @@ from tests.recipes.config.network import Network, problems_of
 from tests.recipes.config.pool import CANARY, DEFAULT_SIZE, OTHERS, Pool, fork, in_use, pool_config, record_sizes
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 HISTORY = "c@history/"
 

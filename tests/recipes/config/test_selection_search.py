@@ -19,7 +19,7 @@ from recipes.config.binding import Binding
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import Pool, pool_config
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 Edit = tuple[int, str]
 """A layer and its new document. The version of an edit is its position in the list of edits, from 1."""

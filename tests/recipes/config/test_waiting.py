@@ -14,7 +14,7 @@ from tests.recipes.config.network import Network
 from tests.recipes.config.pool import Pool, pool_config
 from tests.support.waiting import SECONDS_MAX
 
-pytestmark = pytest.mark.release_on_etcd
+pytestmark = pytest.mark.one_server_suffices
 
 
 @pytest.mark.asyncio

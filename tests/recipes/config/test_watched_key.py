@@ -19,7 +19,7 @@ from tests.recipes.config.network import Network
 from tests.recipes.config.pool import CANARY
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 class Follower:

@@ -11,7 +11,7 @@ from recipes.console.server import Console
 from recipes.inventory._alerts.connection import Connection
 from tests.recipes.console.form_client import Form, FormClient
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 async def test_console_rejects_an_unknown_host_header(console: Console, ann: FormClient) -> None:

@@ -24,7 +24,7 @@ from tests.support.processes import ServerProcess
 from tests.support.waiting import until
 from tests.web.proxies import NGINX, installed
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_suffices]
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from tests.recipes.console.form_client import FormClient
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess, free_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes, pytest.mark.one_server_suffices]
 
 
 @pytest.fixture(params=["etcd", "kvserver"])

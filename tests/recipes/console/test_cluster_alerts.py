@@ -10,7 +10,7 @@ from recipes.client.maintenance import MemberStatus
 from recipes.inventory._alerts.cluster_alerts import alerts
 from recipes.inventory._alerts.monitor import MemberState
 
-pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 
 def reading(number: int, leader: int | None, *, is_spare: bool = False) -> MemberState:

@@ -17,7 +17,7 @@ from tests.support.certificates import TestAuthority
 from tests.support.processes import NodeProcess, ServerProcess
 from tests.support.waiting import SECONDS_MAX, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_suffices]
 
 
 def wait_for(node: ServerProcess, words: str) -> str:

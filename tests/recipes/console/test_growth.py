@@ -24,7 +24,7 @@ from tests.support.processes import NodeProcess, ServerProcess
 from tests.support.small_disk import fill_disk, small_disk
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 MANY = 20
 QUOTA = 4 << 20

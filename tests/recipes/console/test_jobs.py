@@ -11,7 +11,7 @@ from recipes.inventory._alerts.connection import Connection
 from tests.recipes.console.form_client import Form, FormClient
 from tests.recipes.leases import revoke_all
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 MARKUP = "<img src=x>"
 

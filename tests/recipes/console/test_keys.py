@@ -10,7 +10,7 @@ from recipes import Client, Put
 from recipes.console.versions import read_versions
 from tests.recipes.console.form_client import FormClient
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 HOSTILE = (
     b"<script>alert(1)</script>",

@@ -20,7 +20,7 @@ from recipes.inventory._alerts.connection import Connection
 from recipes.testing import EmbeddedNode
 from tests.recipes.console.form_client import FormClient
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 async def test_change_during_page_rendering_triggers_a_live_update(kv: Client, endpoint: str, namespace: str) -> None:

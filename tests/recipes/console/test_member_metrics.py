@@ -16,7 +16,7 @@ from tests.support.certificates import TestAuthority
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 DAYS_2 = 2 * 86_400
 

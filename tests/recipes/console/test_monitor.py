@@ -14,7 +14,7 @@ from recipes.errors import DeadlineExceededError
 from recipes.inventory._alerts.connection import Connection
 from recipes.inventory._alerts.monitor import Monitor
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 async def test_console_identifies_the_leader_even_if_the_member_list_request_times_out(

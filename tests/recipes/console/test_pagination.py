@@ -11,7 +11,7 @@ from recipes import Client
 from tests.recipes.console.form_client import FormClient
 from tests.recipes.inventory.test_backlogs import fill
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 def rows(ann: FormClient) -> list[int]:

@@ -9,7 +9,7 @@ import pytest
 from recipes.console.rendering import FOLDER
 from tests.recipes.console.form_client import FormClient
 
-pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 
 def test_no_console_template_has_a_url_without_the_path_prefix() -> None:

@@ -43,7 +43,7 @@ from recipes.jobs.cron.run_report import RunReport
 from tests.recipes.console.form_client import FormClient
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 SECONDS = 60
 TIME = r"20\d\d-\d\d-\d\d \d\d:\d\d:\d\d UTC"

@@ -14,7 +14,7 @@ from recipes.console.jsontext import STYLES, pretty_print, style_of, to_single_l
 from recipes.console.rendering import FOLDER
 from recipes.console.urls import Query, address
 
-pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 documents = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(),

@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.asyncio,
     not_through_proxy("does not answer progress requests"),
-    pytest.mark.release_on_etcd,
+    pytest.mark.one_server_suffices,
 ]
 
 PASSWORD = "hunt3r"

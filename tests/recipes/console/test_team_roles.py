@@ -15,7 +15,7 @@ from recipes.sync import Client, ConfigStore, Cron, Lock, Once, Queue, Registry,
 from tests.recipes.console.form_client import Form, FormClient
 from tests.recipes.inventory.guarded_cluster import GuardedCluster, cluster  # noqa: F401
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_suffices]
 
 LISTS = [
     ("queue", "queue", "/queues"),

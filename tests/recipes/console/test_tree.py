@@ -9,7 +9,7 @@ import pytest
 from recipes import Client, Put
 from recipes.inventory.tree import PAGE_ENTRIES, Entry, read_level, read_level_with
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 def expected(keys: list[bytes], below: bytes) -> list[Entry]:

@@ -23,7 +23,7 @@ from tests.support.clock import Clock
 from tests.support.interceptor import Requests
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 class OwnedKey(LeasedKey):

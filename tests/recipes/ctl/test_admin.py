@@ -41,7 +41,7 @@ from recipes.pubsub.consumer_group.offsets import ShardProgress
 from tests.support.processes import refusing_port
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 SECONDS = 60
 

@@ -19,7 +19,7 @@ from tests.support.clock import NEVER
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 KEY = "services/web/1"
 

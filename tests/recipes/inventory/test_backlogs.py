@@ -22,7 +22,7 @@ from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_metrics import SECONDS, exporting
 
-pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 PAGE = 20
 MANY = 300

@@ -17,7 +17,7 @@ from recipes.testing import EmbeddedNode
 from tests.support.processes import refusing_port
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 
 def kvctl(endpoint: str, *arguments: str, code: int = 0, **environ: str) -> tuple[str, str]:

@@ -22,7 +22,7 @@ from tests.support.waiting import eventually
 
 __all__ = ["guarded"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 LEAP_DAY = "0 3 29 2 *"
 

@@ -11,7 +11,7 @@ from recipes.sync import Client, Topic
 from tests.recipes.inventory.test_commands import kvctl
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 NOW = 1000
 OLD, NEW, UNDATED = 1, 2, 3

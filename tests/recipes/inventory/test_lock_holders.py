@@ -7,7 +7,7 @@ import pytest
 from recipes import Client, Session
 from tests.ctl.process.launching import kvctl_here
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 CONTENDERS = [
     ("api/permits", "", "holds"),

@@ -24,7 +24,7 @@ from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 SECONDS = 60
 HOUR = 3600

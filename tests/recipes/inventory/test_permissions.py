@@ -27,7 +27,7 @@ from recipes.service.worker_record import WorkerRecord
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_suffices]
 
 SECONDS_MAX = 60
 _numbers = count(1)

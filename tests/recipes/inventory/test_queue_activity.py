@@ -19,7 +19,7 @@ from tests.recipes.ctl.test_admin import Kvctl, kvctl  # noqa: F401
 from tests.recipes.inventory.test_metrics import HOUR, Exported, exported, exporting  # noqa: F401
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 @pytest.fixture(autouse=True)

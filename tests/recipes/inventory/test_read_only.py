@@ -7,7 +7,7 @@ import pytest
 
 import recipes.inventory
 
-pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 WRITE_OPERATIONS = {"Put", "Delete", "PutRequest", "DeleteRangeRequest", "Session", "SharedLease", "commit_once"}
 CLIENT_WRITES = {"put", "delete", "delete_range", "grant_lease", "revoke_lease", "compact", "session"}

@@ -23,7 +23,7 @@ from tests.recipes.inventory.test_commands import kvctl
 from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_suffices]
 
 MODULE = app.__name__
 NO_CLUSTER = f"127.0.0.1:{refusing_port()}"

@@ -18,7 +18,7 @@ from recipes.service.topics import broadcast, declared_limits
 from tests.recipes.inventory.guarded_cluster import cluster  # noqa: F401
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from recipes.inventory.live_catalog import LiveCatalog
 from recipes.inventory.workers import HandlerInfo, read_workers, workers_in
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from tests.recipes.locks.harness import (
     unavailable,
 )
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 MAKERS: dict[str, Callable[..., AbstractAsyncContextManager[Any]]] = {
     "lock": lambda kv, **options: Lock(kv, "x", **options),

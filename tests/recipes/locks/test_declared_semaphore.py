@@ -10,7 +10,7 @@ from recipes.locks.declared_semaphore import DeclaredSemaphore
 from recipes.locks.wait_rules import Permits
 from tests.recipes.locks.harness import TTL, Harness, result
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 @pytest.fixture

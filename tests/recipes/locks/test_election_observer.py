@@ -14,7 +14,7 @@ from recipes.client.types import KeyValue
 from recipes.locks.election import _Observer
 from tests.recipes.locks.harness import Harness, result
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 class History:

@@ -21,7 +21,7 @@ from tests.recipes.locks.harness import TTL, Harness, delivered, denied, raising
 from tests.support.clock import Clock
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 class Terms:

@@ -11,7 +11,7 @@ from recipes.locks import leased_range
 from recipes.locks.leased_range import LeaseSearch, _split, leased_keys
 from tests.recipes.locks.harness import Harness, after
 
-pytestmark = pytest.mark.release_on_etcd
+pytestmark = pytest.mark.one_server_suffices
 
 
 def test_split_covers_a_range_with_adjacent_parts_and_always_makes_progress() -> None:

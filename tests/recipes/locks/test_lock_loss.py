@@ -12,7 +12,7 @@ from recipes.locks.fencing import Claim, Held
 from recipes.locks.lock_loss import LossScope
 from tests.recipes.locks.harness import Harness, result
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 @pytest.fixture

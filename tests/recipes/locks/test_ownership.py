@@ -23,7 +23,7 @@ from recipes._base.arguments import default_owner
 from recipes.locks import acquirable
 from tests.recipes.locks.harness import TTL, Harness, before, denied, result
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 class Participant(Lock):

@@ -23,7 +23,7 @@ from tests.recipes.locks.harness import (
 from tests.recipes.timeouts import short_timeout
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 closed_client = raising(RuntimeError("the client is closed"))
 

@@ -15,7 +15,7 @@ from recipes.locks.contender import Contender
 from recipes.locks.wait_rules import Standby
 from tests.recipes.locks.harness import POLL, TTL, WAITER_WATCH, Harness, after, result
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 def lock(harness: Harness) -> Lock:

@@ -16,7 +16,7 @@ from tests.recipes.pairwise.oracle import UnexpectedLogError
 from tests.recipes.pairwise.rules import refusal_of
 from tests.recipes.pairwise.scenario import ROOT, run_row
 
-pytestmark = [pytest.mark.slow, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 
 @pytest.mark.asyncio

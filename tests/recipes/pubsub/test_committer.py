@@ -38,7 +38,7 @@ from tests.recipes.pubsub.shards import (
 from tests.recipes.unreliable import Deliver, lose_response
 from tests.support.waiting import SECONDS_MAX
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 LOST = KEYS.lost("billing")
 

@@ -24,7 +24,7 @@ from tests.recipes.pubsub.shards import Owner, denied, logged_levels, owning, pu
 from tests.support.telemetry import reset_providers
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 async def deliver(owner: Owner) -> Delivery:

@@ -20,7 +20,7 @@ from tests.recipes.pubsub.shards import (
 )
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.release_on_etcd]
+pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 async def test_message_that_is_revived_right_after_the_read_is_delivered(kv, owner):
