@@ -42,12 +42,12 @@ if TYPE_CHECKING:
     )
     from recipes.client.types import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult, WatchEvent
     from recipes.client.watcher import Watcher
+    from recipes.config._documents.history import Action, ConfigVersion
+    from recipes.config._documents.rollout import Audience, StagedRelease
+    from recipes.config._reports.reports import ConfigRefusal
+    from recipes.config._schema.schema import SchemaReport
     from recipes.config.flags import Flag
-    from recipes.config.history import Action, ConfigVersion
     from recipes.config.hot_config import HotConfig
-    from recipes.config.reports import ConfigRefusal
-    from recipes.config.rollout import Audience, StagedRelease
-    from recipes.config.schema import SchemaReport
     from recipes.config.store import ConfigStore
     from recipes.discovery.discovery import Discovery, InstanceChange
     from recipes.discovery.load_balancing import (
@@ -274,8 +274,8 @@ _MODULES = {
     "Acquirable": "recipes.locks.acquirable",
     "AcquireTimeoutError": "recipes.errors",
     "AcquireUnavailableError": "recipes.errors",
-    "Action": "recipes.config.history",
-    "Audience": "recipes.config.rollout",
+    "Action": "recipes.config._documents.history",
+    "Audience": "recipes.config._documents.rollout",
     "Barrier": "recipes.primitives.barrier",
     "Cache": "recipes.primitives.cache",
     "CacheChange": "recipes.primitives.cache",
@@ -288,9 +288,9 @@ _MODULES = {
     "Compare": "recipes.client.txn",
     "ConfigConflictError": "recipes.errors",
     "ConfigInvalidError": "recipes.errors",
-    "ConfigRefusal": "recipes.config.reports",
+    "ConfigRefusal": "recipes.config._reports.reports",
     "ConfigStore": "recipes.config.store",
-    "ConfigVersion": "recipes.config.history",
+    "ConfigVersion": "recipes.config._documents.history",
     "Consumer": "recipes.jobs.queue.consumer",
     "CountDownLatch": "recipes.primitives.latch",
     "Counter": "recipes.primitives.counter",
@@ -377,14 +377,14 @@ _MODULES = {
     "Resync": "recipes.pubsub.subscriber",
     "RoundRobin": "recipes.discovery.load_balancing",
     "STM": "recipes.primitives.stm",
-    "SchemaReport": "recipes.config.schema",
+    "SchemaReport": "recipes.config._schema.schema",
     "Semaphore": "recipes.locks.semaphore",
     "Service": "recipes.service.service",
     "Session": "recipes.client.session",
     "SessionLostError": "recipes.errors",
     "SessionState": "recipes.client.lease_clock",
     "SizeConflictError": "recipes.errors",
-    "StagedRelease": "recipes.config.rollout",
+    "StagedRelease": "recipes.config._documents.rollout",
     "Status": "recipes._base.instance",
     "StoreReplacedError": "recipes.errors",
     "StoredSchedule": "recipes.jobs.schedules.store",

@@ -1,18 +1,18 @@
 """Hot-reloaded configuration with validation, history and canary rollouts.
 
 - ``hot_config``: :class:`~recipes.config.hot_config.HotConfig`, the application's API. ``reloader`` keeps it current,
-  with the parts in ``_reading``; ``fallback`` finds a version to start with when the active one is invalid;
+  with the parts in ``_reading``, and ``reader_record`` reports the version in use;
 - ``store``: :class:`~recipes.config.store.ConfigStore`, the editing API: publish, history, diff, rollback and canary
-  rollouts. It needs no model, so ``kvctl config`` uses it too; ``reader`` holds its read operations;
-- ``history``, ``rollout``, ``document``, ``binding``: stored records, document formats, and conversion to the
-  application's model; ``merging`` preserves fields used by other versions of the model;
-- ``_bases``, ``_related``, ``_stored_bases``: how shared documents merge, and how tools read and show them;
-- ``_editing``: writes with the model, the recovery after a rejection, YAML aliases, and warnings about other layers;
-- ``editing``: changes and comparisons by field; ``flags``: :class:`~recipes.config.flags.Flag`, per-user feature flags;
-- ``redaction``, ``secret_fields``: which fields are secret, and the one way to show a document to people;
-- ``reports``, ``schema``, ``fields``: the schema and rejections that applications report, and schema validation;
-  ``stored_schema`` follows deploys, and ``schema_editor`` and ``presets`` change fields without the model;
-- ``reader_record``, ``status``, ``_processes``: which version each process uses.
+  rollouts, with the parts in ``_editing``. It needs no model, so ``kvctl config`` uses it too; ``reader`` holds its
+  read operations, and ``_tools`` what only ``kvctl`` and the console need;
+- ``flags``: :class:`~recipes.config.flags.Flag`, per-user feature flags.
+
+They are built on four private packages:
+
+- ``_documents``: the formats of documents, and the stored history and rollouts;
+- ``_schema``: what a model's JSON schema tells a caller without the model: fields, types, bases and secrets;
+- ``_model``: everything that asks the model itself, which alone interprets a document;
+- ``_reports``: the schema, status and rejections that readers store.
 
 Keys, under the client's namespace:
 

@@ -10,12 +10,12 @@ from recipes._core.observed_lease import ObservedLease
 from recipes._core.session_source import SharedSession
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.config.binding import Model
-from recipes.config.history import ConfigVersion
+from recipes.config._documents.history import ConfigVersion
+from recipes.config._model.binding import Model
+from recipes.config._reports.status import ReaderStatus
 from recipes.config.hot_config import HotConfig
 from recipes.config.reader import BOM, ConfigReader
 from recipes.config.reader_record import ReaderRecord
-from recipes.config.status import ReaderStatus
 from recipes.config.store import ConfigStore
 
 

@@ -29,10 +29,10 @@ from recipes.client.session import Session
 from recipes.client.txn import Delete, Get, Operation, Put, Txn, Version
 from recipes.client.types import TxnResult
 from recipes.config._reading.layer import Layer
+from recipes.config._reports.status import encode_record
+from recipes.config._reports.stored_schema import retire_models
 from recipes.config.hot_config import HotConfig
 from recipes.config.keys import models_prefix, readers_prefix, refusals_prefix
-from recipes.config.status import encode_record
-from recipes.config.stored_schema import retire_models
 from recipes.errors import ClientError
 
 logger = get_logger(__name__)

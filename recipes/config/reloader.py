@@ -34,18 +34,18 @@ from recipes.client.event_loops.background import call_user_code
 from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.idempotent_writes import shielded
 from recipes.client.types import Json
-from recipes.config._bases import Base, schema_for_base, schema_with_bases
+from recipes.config._documents.document import Raw
+from recipes.config._documents.model_tree import editable_copy
+from recipes.config._model.binding import Binding, Model
+from recipes.config._reading.callbacks import Callbacks
 from recipes.config._reading.layer import Instance, Layer, Stored
 from recipes.config._reading.layer_cache import LayerCache
 from recipes.config._reading.loader import Invalid, LoadedConfig, Loader
 from recipes.config._reading.selection import Choice, Selection
 from recipes.config._reading.trigger import ReloadTrigger
-from recipes.config.binding import Binding, Model
-from recipes.config.callbacks import Callbacks
-from recipes.config.document import Raw
-from recipes.config.model_tree import editable_copy
+from recipes.config._reports.reports import Reports
+from recipes.config._schema.bases import Base, schema_for_base, schema_with_bases
 from recipes.config.reader import ConfigReader
-from recipes.config.reports import Reports
 from recipes.config.store import ConfigStore
 from recipes.errors import ConfigInvalidError
 

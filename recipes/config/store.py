@@ -29,27 +29,34 @@ from recipes.client.idempotent_writes import commit_once
 from recipes.client.retry import Retry
 from recipes.client.txn import Compare, Delete, ModRevision, Operation, Put
 from recipes.client.types import Json
+from recipes.config._documents.document import Path, Raw, flatten, nest, read_document, write_document
+from recipes.config._documents.history import Action, ConfigVersion, encode_entry
+from recipes.config._documents.rollout import (
+    SAME_TXN,
+    Audience,
+    StagedRelease,
+    describe_bypassed,
+    encode_staged,
+    omitted_criteria,
+)
+from recipes.config._documents.syntax import blank_fields, with_key_style
 from recipes.config._editing.layer_effects import Edit, describe_layer_effects
 from recipes.config._editing.model_editor import ModelEditor
 from recipes.config._editing.recovery import differences
+from recipes.config._editing.related import Related, read_related
+from recipes.config._editing.schema_editor import SchemaEditor
 from recipes.config._editing.yaml_aliases import describe_detached
-from recipes.config._field_type import ACCEPTED_MARK, ANY_CASE_MARK, PARSED_MARK, has_marks
-from recipes.config._input_tree import is_model
-from recipes.config._related import Related, read_related
-from recipes.config._user_code import is_quick
-from recipes.config.binding import Binding, raw_of
-from recipes.config.document import Path, Raw, flatten, nest, read_document, write_document
-from recipes.config.editing import assignments
-from recipes.config.history import Action, ConfigVersion, encode_entry
+from recipes.config._model.binding import Binding, raw_of
+from recipes.config._model.input_tree import is_model
+from recipes.config._model.schema_generator import is_settings
+from recipes.config._model.user_code import is_quick
+from recipes.config._reading.reload_problems import describe_version
+from recipes.config._reports.status import ReaderStatus, commonly_kept, describe_blocked
+from recipes.config._schema.editing import assignments
+from recipes.config._schema.field_type import ACCEPTED_MARK, ANY_CASE_MARK, PARSED_MARK, has_marks
+from recipes.config._schema.schema import LAYOUT_MARK, problems
 from recipes.config.keys import reached_prefix, readers_prefix, refusals_prefix
 from recipes.config.reader import BOM, ConfigReader, Head
-from recipes.config.reload_problems import describe_version
-from recipes.config.rollout import SAME_TXN, Audience, StagedRelease, describe_bypassed, encode_staged, omitted_criteria
-from recipes.config.schema import LAYOUT_MARK, problems
-from recipes.config.schema_editor import SchemaEditor
-from recipes.config.schema_generator import is_settings
-from recipes.config.status import ReaderStatus, commonly_kept, describe_blocked
-from recipes.config.syntax import blank_fields, with_key_style
 from recipes.errors import ClientError, ConfigConflictError, ConfigInvalidError
 
 logger = get_logger(__name__)

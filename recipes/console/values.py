@@ -10,7 +10,7 @@ from typing import Literal, TypeAlias
 
 from tornado.escape import xhtml_escape
 
-from recipes.config.document import DocumentFormat, read_document
+from recipes.config._documents.document import DocumentFormat, read_document
 from recipes.console.formatting import readable
 from recipes.console.jsontext import pretty_print
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
 from recipes.client.txn import Get
+from recipes.config._reports.stored_schema import decode_schema
+from recipes.config._schema.schema import LAYOUT_MARK
 from recipes.config.keys import schema_key
-from recipes.config.schema import LAYOUT_MARK
-from recipes.config.stored_schema import decode_schema
 from recipes.inventory.access import if_permitted, read_permitted
 from recipes.inventory.key_classifier import RecipeKind, role_of
 from recipes.inventory.scanning import KeyRange, KeyScan, shared_bulk_prefix

@@ -26,9 +26,9 @@ from recipes.client.key_ranges import resolve, to_bytes, to_text
 from recipes.client.retry import Retry
 from recipes.client.transport.watch import WatchSink, WatchSpec
 from recipes.client.types import KeyValue
+from recipes.config._reports.reports import ConfigRefusal, read_refusal
 from recipes.config.keys import STAGED, refusals_prefix
 from recipes.config.reader import ConfigReader
-from recipes.config.reports import ConfigRefusal, read_refusal
 from recipes.errors import ClientError, CompactedError, ConfigInvalidError
 from recipes.inventory.access import if_permitted, read_permitted
 from recipes.inventory.backlog import Backlog, pool_backlog, queue_backlog, topic_backlog, written_by

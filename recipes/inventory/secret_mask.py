@@ -19,10 +19,10 @@ from recipes.client.key_ranges import resolve, to_bytes, to_text
 from recipes.client.pagination import list_range
 from recipes.client.txn import Get
 from recipes.client.types import Json
-from recipes.config.document import HIDDEN, HIDDEN_CHANGED, DocumentFormat, any_text, format_of, nest
-from recipes.config.history import recorded_secrets
+from recipes.config._documents.document import HIDDEN, HIDDEN_CHANGED, DocumentFormat, any_text, format_of, nest
+from recipes.config._documents.history import recorded_secrets
+from recipes.config._schema.redaction import NOT_SHOWN, Redactor
 from recipes.config.keys import HISTORY, REFUSED, SCHEMA, STAGED
-from recipes.config.redaction import NOT_SHOWN, Redactor
 from recipes.errors import ClientError, CompactedError
 
 PROBES_MAX = 64

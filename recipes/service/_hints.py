@@ -3,7 +3,7 @@
 Only type checkers and ``typing.get_type_hints`` import this module.
 """
 
-from recipes.config.document import DocumentFormat
+from recipes.config._documents.document import DocumentFormat
 from recipes.config.hot_config import HotConfig
 from recipes.discovery.discovery import Discovery
 from recipes.discovery.health_check import Check

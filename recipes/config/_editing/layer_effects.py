@@ -10,14 +10,14 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from recipes.client.types import Json
-from recipes.config._bases import declared_only, leaves, merge, sources, undeclared_paths, variant_warnings
-from recipes.config._field_type import FieldType
-from recipes.config._related import Related, Stack
-from recipes.config.document import HIDDEN, Path, field_at, has_field, secrets_below
-from recipes.config.editing import assign, is_same_data
-from recipes.config.presets import presets_lost_by
-from recipes.config.schema import LAYOUT_MARK, NON_NULL_DEFAULT_MARK, field_paths, properties_at
-from recipes.config.secret_fields import secret_paths
+from recipes.config._documents.document import HIDDEN, Path, field_at, has_field, secrets_below
+from recipes.config._editing.related import Related, Stack
+from recipes.config._model.presets import presets_lost_by
+from recipes.config._schema.bases import declared_only, leaves, merge, sources, undeclared_paths, variant_warnings
+from recipes.config._schema.editing import assign, is_same_data
+from recipes.config._schema.field_type import FieldType
+from recipes.config._schema.schema import LAYOUT_MARK, NON_NULL_DEFAULT_MARK, field_paths, properties_at
+from recipes.config._schema.secret_fields import secret_paths
 
 NAMED_MAX = 10
 """How many fields a warning names."""

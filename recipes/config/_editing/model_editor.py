@@ -15,19 +15,19 @@ from typing import Generic, NamedTuple
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import changed_fields, parts_of
 from recipes.client.types import Json
-from recipes.config._bases import check_inherited_lists, merge
-from recipes.config._field_type import FieldType, as_object
-from recipes.config._input_fields import ABSENT
-from recipes.config._input_search import InputSearch
-from recipes.config._input_tree import Node, Source, is_model, root_of
-from recipes.config.binding import Binding, Model, ParsedDocument, describe_irreversible, to_plain
-from recipes.config.document import Path, Raw, field_at, flatten, has_field, walk, write_document
-from recipes.config.editing import assign, assignments, misspelled
+from recipes.config._documents.document import Path, Raw, field_at, flatten, has_field, walk, write_document
+from recipes.config._documents.merging import carry_over, with_field, without_fields
+from recipes.config._documents.syntax import with_key_style
+from recipes.config._model.binding import Binding, Model, ParsedDocument, describe_irreversible, to_plain
+from recipes.config._model.input_fields import ABSENT
+from recipes.config._model.input_search import InputSearch
+from recipes.config._model.input_tree import Node, Source, is_model, root_of
+from recipes.config._model.schema_generator import is_settings
+from recipes.config._schema.bases import check_inherited_lists, merge
+from recipes.config._schema.editing import assign, assignments, misspelled
+from recipes.config._schema.field_type import FieldType, as_object
+from recipes.config._schema.schema import unknown_fields
 from recipes.config.flags import Flag
-from recipes.config.merging import carry_over, with_field, without_fields
-from recipes.config.schema import unknown_fields
-from recipes.config.schema_generator import is_settings
-from recipes.config.syntax import with_key_style
 from recipes.errors import ConfigInvalidError
 
 logger = get_logger(__name__)

@@ -12,8 +12,8 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from recipes.client.types import Json
-from recipes.config.document import Path, walk
-from recipes.config.editing import is_about
+from recipes.config._documents.document import Path, walk
+from recipes.config._schema.editing import is_about
 
 
 class Differences(NamedTuple):

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 
 import yaml
 
-from recipes.config.document import Path
+from recipes.config._documents.document import Path
 
 NAMES_MAX = 10
 

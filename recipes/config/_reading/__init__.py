@@ -5,5 +5,8 @@
 - ``layer``: offers the versions of one key, and reports what became of them;
 - ``layer_cache``: keeps the versions in use on disk, for a start during an outage;
 - ``selection``: chooses one version of each layer, so that the result is valid;
-- ``loader``: parses, merges and validates the chosen versions.
+- ``loader``: parses, merges and validates the chosen versions;
+- ``fallback``: finds a version to start with when the active one is invalid;
+- ``callbacks``: runs the application's change callbacks;
+- ``reload_problems``: describes what keeps a version from loading.
 """

@@ -11,17 +11,17 @@ from recipes._base.loggers import get_logger
 from recipes._core.file_cache import Snapshot, State
 from recipes.client.client import Client
 from recipes.client.txn import ModRevision
+from recipes.config._documents.rollout import decode_staged
+from recipes.config._model.binding import raw_of
+from recipes.config._reading.fallback import Check, Versions, is_tolerated, newest_first, stored_versions
 from recipes.config._reading.loader import Candidate
+from recipes.config._reading.reload_problems import ReloadProblems, describe_version
 from recipes.config._reading.selection import Choice, Rejection
 from recipes.config._reading.watched_key import WatchedKey, newest_revision
-from recipes.config.binding import raw_of
-from recipes.config.fallback import Check, Versions, is_tolerated, newest_first, stored_versions
+from recipes.config._reports.reports import Reports
+from recipes.config._reports.status import Progress
 from recipes.config.keys import STAGED
 from recipes.config.reader import ConfigReader
-from recipes.config.reload_problems import ReloadProblems, describe_version
-from recipes.config.reports import Reports
-from recipes.config.rollout import decode_staged
-from recipes.config.status import Progress
 from recipes.errors import ConfigInvalidError
 
 logger = get_logger("recipes.config.follower")

@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Generic, NamedTuple
 
-from recipes.config._bases import Base, sources
-from recipes.config._user_code import is_quick
-from recipes.config.binding import Binding, Model, ParsedDocument, Presets
-from recipes.config.document import Raw
-from recipes.config.editing import is_about
-from recipes.config.schema import ScalarNotes
+from recipes.config._documents.document import Raw
+from recipes.config._model.binding import Binding, Model, ParsedDocument, Presets
+from recipes.config._model.user_code import is_quick
+from recipes.config._schema.bases import Base, sources
+from recipes.config._schema.editing import is_about
+from recipes.config._schema.schema import ScalarNotes
 from recipes.errors import ConfigInvalidError
 
 

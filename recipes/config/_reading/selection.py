@@ -26,8 +26,8 @@ from collections.abc import AsyncGenerator, Sequence
 from typing import Generic, NamedTuple, TypeAlias
 
 from recipes.client.event_loops.background import call_user_code
+from recipes.config._model.binding import Model
 from recipes.config._reading.loader import Candidate, Invalid, LoadedConfig, Loader
-from recipes.config.binding import Model
 from recipes.errors import ConfigInvalidError
 
 COMBINATIONS_MAX = 500

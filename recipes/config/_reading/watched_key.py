@@ -20,7 +20,7 @@ from recipes.client.client import Client
 from recipes.client.event_loops.forking import keep
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry
-from recipes.config.document import Raw
+from recipes.config._documents.document import Raw
 from recipes.config.keys import STAGED
 from recipes.errors import ClientError, DeadlineExceededError, StoreReplacedError, UnavailableError
 

@@ -9,15 +9,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from recipes._base.arguments import author
-from recipes.config._bases import dependents_in
-from recipes.config._processes import ProcessList
-from recipes.config._stored_bases import merged_view
-from recipes.config.command_store import CommandStore
-from recipes.config.document import format_of
+from recipes.config._documents.document import format_of
+from recipes.config._documents.rollout import describe_reach
+from recipes.config._reports.reports import ConfigRefusal
+from recipes.config._reports.status import notes_on
+from recipes.config._schema.bases import dependents_in
+from recipes.config._tools.command_store import CommandStore
+from recipes.config._tools.processes import ProcessList
+from recipes.config._tools.stored_bases import merged_view
 from recipes.config.internals import kept_version
-from recipes.config.reports import ConfigRefusal
-from recipes.config.rollout import describe_reach
-from recipes.config.status import notes_on
 from recipes.config.store import ConfigStore
 from recipes.console.confirmation import ask
 from recipes.console.diff import compare

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Delete, ModRevision, Put
 from recipes.client.types import KeyValue
-from recipes.config.document import format_of, read_document
+from recipes.config._documents.document import format_of, read_document
 from recipes.config.reader import ConfigReader
 from recipes.console import values
 from recipes.console.diff import compare_values

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 from recipes.client.types import Json
-from recipes.config._stored_bases import MergedView
-from recipes.config.document import Path
+from recipes.config._documents.document import Path
+from recipes.config._model.presets import shared_default
+from recipes.config._schema.schema import Schema, field_paths, is_flag
+from recipes.config._tools.stored_bases import MergedView
 from recipes.config.flags import Flag, flag_from_fields
-from recipes.config.presets import shared_default
-from recipes.config.schema import Schema, field_paths, is_flag
 from recipes.console.urls import Query, RequestError
 
 

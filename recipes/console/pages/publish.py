@@ -9,12 +9,12 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from recipes.client.key_ranges import to_bytes
-from recipes.config.document import format_of
-from recipes.config.editing import UNDECIDED
-from recipes.config.history import Action, ConfigVersion
+from recipes.config._documents.document import format_of
+from recipes.config._documents.history import Action, ConfigVersion
+from recipes.config._documents.rollout import describe_bypassed
+from recipes.config._schema.editing import UNDECIDED
+from recipes.config._schema.schema import SchemaReport
 from recipes.config.internals import layer_warnings
-from recipes.config.rollout import describe_bypassed
-from recipes.config.schema import SchemaReport
 from recipes.config.store import ConfigStore
 from recipes.console.diff import compare
 from recipes.console.formatting import readable

@@ -14,22 +14,30 @@ from kvserver.system.bounded_input import InputTooLargeError, read_file, read_st
 from kvserver.system.textfile import decode_text, readable
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.config._bases import bases_in
-from recipes.config._processes import ProcessList, read_layer_reports
-from recipes.config._stored_bases import MergedField, merged_view
-from recipes.config.command_store import CommandStore
-from recipes.config.document import HIDDEN, DocumentFormat, Path, field_at, format_of, has_field, read_document
-from recipes.config.editing import UNDECIDED, assignments, is_dropped, parse_value
-from recipes.config.field_names import path_in_use, path_of
-from recipes.config.history import Action, ConfigVersion
+from recipes.config._documents.document import (
+    HIDDEN,
+    DocumentFormat,
+    Path,
+    field_at,
+    format_of,
+    has_field,
+    read_document,
+)
+from recipes.config._documents.history import Action, ConfigVersion
+from recipes.config._documents.rollout import describe_reach
+from recipes.config._model.presets import unknown_defaults
+from recipes.config._reports.reports import ConfigRefusal
+from recipes.config._reports.status import ReaderStatus, notes_on
+from recipes.config._schema.bases import bases_in
+from recipes.config._schema.editing import UNDECIDED, assignments, is_dropped, parse_value
+from recipes.config._schema.field_names import path_in_use, path_of
+from recipes.config._schema.schema import coerce_scalars, properties_at, rules_at
+from recipes.config._tools.command_store import CommandStore
+from recipes.config._tools.processes import ProcessList, read_layer_reports
+from recipes.config._tools.stored_bases import MergedField, merged_view
 from recipes.config.internals import usable_schema
 from recipes.config.keys import schema_key
-from recipes.config.presets import unknown_defaults
 from recipes.config.reader import BOM
-from recipes.config.reports import ConfigRefusal
-from recipes.config.rollout import describe_reach
-from recipes.config.schema import coerce_scalars, properties_at, rules_at
-from recipes.config.status import ReaderStatus, notes_on
 from recipes.config.store import DOCUMENT_BYTES_MAX, ConfigStore
 from recipes.ctl.admin._config.changes import changed_fields, differing_canary, is_equal
 from recipes.ctl.admin._config.waiting import NAMED_MAX, wait_until_applied

@@ -11,7 +11,7 @@ from recipes._base._kvctl_command import kvctl_command
 from recipes._base._quantities import length, many
 from recipes._base.instance import Status
 from recipes._core._long_calls import UNKNOWN_HANDLER_SECONDS
-from recipes.config.reload_problems import rejected_key
+from recipes.config._reading.reload_problems import rejected_key
 from recipes.inventory import growth, statistics
 from recipes.inventory._alerts.cluster_alerts import NOT_CHECKED, Alert
 from recipes.inventory._alerts.group_causes import group_cause

@@ -33,8 +33,8 @@ from typing import Any, Self
 from pydantic import BaseModel, Field, create_model, field_validator, model_validator
 
 from recipes import ConfigStore, HotConfig
-from recipes.config.callbacks import HUNG_SECONDS
-from recipes.config.document import walk
+from recipes.config._documents.document import walk
+from recipes.config._reading.callbacks import HUNG_SECONDS
 from recipes.config.internals import readers_of
 from recipes.errors import ConfigInvalidError
 from tests.campaigns.engine_model.fleet import Worker, new_service

@@ -19,7 +19,7 @@ from recipes._core import crash_isolation
 from recipes.client import lease_clock
 from recipes.client.event_loops import background, concurrency, thread_pool
 from recipes.client.transport import http_date
-from recipes.config import callbacks as change_callbacks
+from recipes.config._reading import callbacks as change_callbacks
 from recipes.discovery import process_identity
 from recipes.sync import callbacks
 from tests.campaigns.engine_model.network import Network

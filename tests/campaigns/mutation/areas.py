@@ -49,7 +49,7 @@ AREAS = {
         ("tests/recipes/pubsub/",),
     ),
     "settings": Area(
-        _in("recipes/config", "_reading/* reloader callbacks fallback _bases _field_type"), ("tests/recipes/config/",)
+        _in("recipes/config", "_reading/* reloader _schema/bases _schema/field_type"), ("tests/recipes/config/",)
     ),
     "outbox": Area(("recipes/integrations/_outbox/*",), ("tests/recipes/outbox/",)),
     "client": Area(

@@ -9,7 +9,10 @@ import pytest
 from pydantic import AliasPath, BaseModel, Field, create_model
 
 from recipes import ConfigInvalidError
-from recipes.config._bases import (
+from recipes.config._model.binding import Binding
+from recipes.config._reading.loader import Loader
+from recipes.config._reports.stored_schema import merged_schema
+from recipes.config._schema.bases import (
     Base,
     bases_in,
     check_inherited_lists,
@@ -20,10 +23,7 @@ from recipes.config._bases import (
     schema_with_bases,
     sources,
 )
-from recipes.config._reading.loader import Loader
-from recipes.config.binding import Binding
-from recipes.config.schema import problems
-from recipes.config.stored_schema import merged_schema
+from recipes.config._schema.schema import problems
 
 COMMON = Base("common", "json")
 
@@ -91,7 +91,7 @@ def test_document_that_exhausts_the_stack_is_rejected(monkeypatch: pytest.Monkey
     def merge(layers: object, schema: object) -> None:
         raise RecursionError
 
-    monkeypatch.setattr("recipes.config.binding.merge", merge)
+    monkeypatch.setattr("recipes.config._model.binding.merge", merge)
     assert isinstance(load({}, {"name": "a"}).error, ConfigInvalidError)
 
 

@@ -10,9 +10,9 @@ import pytest
 from pydantic import AliasChoices, BaseModel, Field, SecretStr
 
 from recipes import Client, ConfigInvalidError, ConfigStore, Flag, HotConfig, Service, sync
-from recipes.config._bases import checked_bases
+from recipes.config._model.binding import Binding
 from recipes.config._reading.loader import Loader
-from recipes.config.binding import Binding
+from recipes.config._schema.bases import checked_bases
 from recipes.config.internals import readers_of
 from recipes.inventory.permissions import permissions
 from recipes.inventory.service_grants import grants_for

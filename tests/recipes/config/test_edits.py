@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from pydantic import BaseModel, Field, create_model
 
 from recipes import ConfigInvalidError, sync
-from recipes.config._bases import leaves
+from recipes.config._schema.bases import leaves
 from recipes.ctl.cli import main
 from tests.support.waiting import until
 

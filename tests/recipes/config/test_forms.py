@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 
 from recipes import ConfigInvalidError
-from recipes.config._bases import Base
 from recipes.config._editing.model_editor import ModelEditor
-from recipes.config._input_search import InputSearch
+from recipes.config._editing.schema_editor import SchemaEditor
+from recipes.config._model.binding import Binding
+from recipes.config._model.input_search import InputSearch
 from recipes.config._reading.loader import Invalid, Loader
-from recipes.config.binding import Binding
-from recipes.config.redaction import Redactor
-from recipes.config.schema import problems
-from recipes.config.schema_editor import SchemaEditor
+from recipes.config._schema.bases import Base
+from recipes.config._schema.redaction import Redactor
+from recipes.config._schema.schema import problems
 from tests.recipes.config.settings_forms import DERIVED, Forms
 
 SEEDS = range(12)

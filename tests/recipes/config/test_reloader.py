@@ -72,7 +72,7 @@ async def test_change_during_the_first_reload_is_applied_after_it(kv: Client, ne
 async def test_slow_callback_gets_coalesced_changes_with_the_value_that_it_had(
     kv: Client, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes.config.callbacks.CHANGES_MAX", 2)
+    monkeypatch.setattr("recipes.config._reading.callbacks.CHANGES_MAX", 2)
     calls = []
     release = asyncio.Event()
     await kv.put("c", {"size": 1})

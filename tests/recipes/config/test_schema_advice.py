@@ -25,9 +25,9 @@ from pydantic import (
 from pydantic_settings import BaseSettings
 
 from recipes import Client, ConfigStore
-from recipes.config.binding import Binding
-from recipes.config.redaction import Redactor
-from recipes.config.schema import SchemaReport, examine
+from recipes.config._model.binding import Binding
+from recipes.config._schema.redaction import Redactor
+from recipes.config._schema.schema import SchemaReport, examine
 from tests.recipes.config.commands import config, store_schemas
 from tests.recipes.ctl.test_admin import Kvctl
 

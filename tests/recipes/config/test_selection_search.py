@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from recipes import Client, ConfigInvalidError, ConfigStore
-from recipes.config._bases import Base
+from recipes.config._model.binding import Binding
 from recipes.config._reading.layer import NOTHING
 from recipes.config._reading.loader import Candidate, Invalid, Loader
 from recipes.config._reading.selection import Selection
-from recipes.config.binding import Binding
+from recipes.config._schema.bases import Base
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import Pool, pool_config
 

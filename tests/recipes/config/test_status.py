@@ -16,9 +16,9 @@ from pydantic import BaseModel, Field
 
 from recipes import Cache, Client, ConfigInvalidError, ConfigStore, Service
 from recipes.config import reader_record
+from recipes.config._reports.status import Progress, encode_record
 from recipes.config.internals import readers_of
 from recipes.config.keys import readers_prefix
-from recipes.config.status import Progress, encode_record
 from recipes.inventory.permissions import permissions
 from tests.recipes.ctl.test_admin import SECONDS, Kvctl, kvctl
 from tests.recipes.leases import revoke_unannounced

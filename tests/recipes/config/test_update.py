@@ -12,7 +12,7 @@ import pytest
 
 from recipes import Client, ConfigConflictError, ConfigInvalidError, ConfigStore, Flag, HotConfig, sync
 from recipes.config._editing.model_editor import ModelEditor
-from recipes.config.binding import Binding
+from recipes.config._model.binding import Binding
 from tests.recipes.conftest import Connect
 from tests.support.waiting import eventually
 

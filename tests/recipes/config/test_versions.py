@@ -11,12 +11,12 @@ from pydantic import BaseModel, Field, SecretStr
 from pydantic_settings import BaseSettings
 
 from recipes import Client, ConfigInvalidError, ConfigStore, HotConfig
-from recipes.config import reports
+from recipes.config._documents.document import read_document
 from recipes.config._editing.model_editor import ModelEditor
-from recipes.config.binding import Binding
-from recipes.config.document import read_document
-from recipes.config.schema import field_paths
-from recipes.config.stored_schema import store_schema
+from recipes.config._model.binding import Binding
+from recipes.config._reports import reports
+from recipes.config._reports.stored_schema import store_schema
+from recipes.config._schema.schema import field_paths
 from tests.support.waiting import eventually
 
 SECONDS = 60

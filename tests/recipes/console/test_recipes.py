@@ -36,7 +36,7 @@ from recipes import (
     Topic,
     Work,
 )
-from recipes.config import reports
+from recipes.config._reports import reports
 from recipes.console.server import Console
 from recipes.inventory.services import instances
 from recipes.jobs.cron.run_report import RunReport

@@ -20,7 +20,7 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, ConfigStore, Lock, Once, Queue, Registry, Resync, Service, Topic
-from recipes.config.reload_problems import ReloadProblems
+from recipes.config._reading.reload_problems import ReloadProblems
 from recipes.ctl.cli import main
 from recipes.ctl.sidecar.crontab import Crontab
 from recipes.errors import ClientError, ConfigInvalidError

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, ConfigStore
+from recipes.config._reports.status import Progress, encode_record
 from recipes.config.keys import readers_prefix
-from recipes.config.status import Progress, encode_record
 from recipes.ctl.cli import main
 from tests.recipes.config.commands import config
 from tests.recipes.config.test_callbacks import resize

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 from recipes.client.types import Json
-from recipes.config.command_store import CommandStore
-from recipes.config.document import flatten, nest
-from recipes.config.editing import describe_changes, is_same_data
-from recipes.config.history import Action, ConfigVersion
+from recipes.config._documents.document import flatten, nest
+from recipes.config._documents.history import Action, ConfigVersion
+from recipes.config._schema.editing import describe_changes, is_same_data
+from recipes.config._tools.command_store import CommandStore
 from recipes.config.internals import parse_document
 from recipes.config.reader import BOM
 from recipes.config.store import ConfigStore

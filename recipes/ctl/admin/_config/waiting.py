@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Sequence
 
 from recipes.client.lease_clock import now
-from recipes.config._processes import Process, ProcessList
-from recipes.config.status import ReaderStatus
+from recipes.config._reports.status import ReaderStatus
+from recipes.config._tools.processes import Process, ProcessList
 from recipes.config.store import ConfigStore
 from recipes.ctl.admin._config.changes import is_equal
 

@@ -11,9 +11,9 @@ from recipes.client.auth import Permission
 from recipes.client.client import Client
 from recipes.client.transport.permission_advice import Need
 from recipes.client.transport.permission_errors import is_granted
-from recipes.config._preview import preview_start
+from recipes.config._reading.reload_problems import describe_version
+from recipes.config._tools.preview import preview_start
 from recipes.config.hot_config import HotConfig
-from recipes.config.reload_problems import describe_version
 from recipes.ctl.admin._plan.findings import Finding, Plan
 from recipes.integrations._outbox.tables import DatabaseError, MissingTableError
 from recipes.inventory.access import if_permitted

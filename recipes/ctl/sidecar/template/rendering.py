@@ -24,7 +24,7 @@ from kvserver.system.bounded_input import read_file
 from kvserver.system.textfile import decode_text
 from recipes._base.loggers import get_logger
 from recipes.client.key_ranges import to_bytes, to_text
-from recipes.config.syntax import Ambiguous, Loader
+from recipes.config._documents.syntax import Ambiguous, Loader
 from recipes.ctl.sidecar.backends import Backend, ResolvedBackend, read_backend, scale_weights, service_of
 from recipes.ctl.sidecar.template.targets import TargetFile
 from recipes.ctl.sidecar.view import Selection

@@ -1,0 +1,1 @@
+"""Stored documents: their syntax, merging, history and rollouts."""

@@ -1,0 +1,1 @@
+"""The application's model: validating documents with it, and finding the input for its objects."""

@@ -1,0 +1,1 @@
+"""What the readers of a configuration store about themselves: their schema, status and rejections."""

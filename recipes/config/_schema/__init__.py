@@ -1,0 +1,1 @@
+"""What a model's JSON schema says about a document, for callers that do not have the model."""

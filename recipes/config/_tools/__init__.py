@@ -1,0 +1,1 @@
+"""What only ``kvctl`` and the console need of a configuration."""
