@@ -89,7 +89,7 @@ class SeriesAttempt(DeliveryAttempt[Any]):
         self._shard.partition.lost.remove_callback(self.cut)
         self._shard.take_back(self._place)
         if self._handler.timeout is not None:
-            self._start_timeout(self._handler.timeout - (now() - self._began_at))
+            super()._start_timeout(self._handler.timeout - (now() - self._began_at))
 
     def _advance(self) -> bool:
         """After a success, make the next message the current one. Return False if the attempt ends instead."""
@@ -122,8 +122,11 @@ class SeriesAttempt(DeliveryAttempt[Any]):
         return isinstance(handler.function, OnThread) == self._is_plain and _suits_series(handler, item)
 
     def _start_timeout(self, seconds: float) -> None:
-        if self._is_cut:  # No timeout expires before the cut, so one timer serves all messages until then.
-            super()._start_timeout(seconds)
+        """Leave that to :meth:`cut`. No timeout expires before it, so one timer serves all messages until then."""
+
+    def became_long(self, seconds: float, allowed_seconds: float) -> None:
+        self.cut()  # The record names one message, so the attempt has to stay with it.
+        super().became_long(seconds, allowed_seconds)
 
     def stop(self, reason: StopReason) -> None:
         self.cut()
