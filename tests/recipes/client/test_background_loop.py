@@ -7,6 +7,7 @@ import socket
 import sys
 import threading
 from collections.abc import Iterator
+from queue import SimpleQueue
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -168,3 +169,21 @@ def test_only_a_gevent_patch_after_the_loops_start_is_warned_about(was_patched, 
             loop_thread.warn_if_patched_since()
     stop(loop_thread)
     assert caplog.text.count("gevent patched this process") == warnings
+
+
+@pytest.mark.parametrize("has_gevent", [False, True])
+def test_function_posted_after_a_fork_runs_on_the_loop_but_under_gevent_only_from_a_greenlet(
+    loop_thread, has_gevent: bool, monkeypatch
+) -> None:
+    gevent = Mock()
+    ran_on: SimpleQueue[str] = SimpleQueue()
+    with monkeypatch.context() as patch:
+        patch.setattr(background, "_background", loop_thread)
+        patch.setattr(background, "uses_gevent", lambda: has_gevent)
+        patch.setitem(sys.modules, "gevent", gevent)
+        background.post_after_fork(lambda: ran_on.put(threading.current_thread().name))
+        assert gevent.spawn.call_count == has_gevent
+        for call in gevent.spawn.call_args_list:
+            call.args[0]()
+    stop(loop_thread)
+    assert (ran_on.get_nowait(), ran_on.empty()) == ("test-loop", True)

@@ -293,3 +293,26 @@ async def test_revocation_is_retried_only_through_outages(outcomes, is_gone: boo
     assert await revoke_quietly(channel, 1, 7) is is_gone
     assert elapsed() == pytest.approx(seconds, abs=0.05)
     assert (channel.unary.call_args_list[0].args[2], channel.unary.call_args.kwargs) == (5, {"read_only": True})
+
+
+@virtual
+async def test_lease_that_is_given_up_is_lost_and_revoked_even_if_it_was_resumable() -> None:
+    server = Server()
+    keeper = await server.add()
+    keeper.is_resumable = True
+    assert [await server.hub.give_up(lease_id) for lease_id in (2, 1, 1)] == [False, True, False]
+    await settle()
+    assert (server.states, server.revoked) == ([(0, "lost")], [1])
+    assert "revoke_lease()" in keeper.clock.reason
+
+
+@virtual
+async def test_exit_loses_and_revokes_each_lease_including_one_that_is_granted_later() -> None:
+    server = Server()
+    keepers = [await server.add(1)]
+    keepers[0].is_resumable = True
+    await server.hub.end()
+    keepers.append(await server.add(2))
+    await until(TTL)
+    assert [(keeper.clock.reason, keeper.is_resumable) for keeper in keepers] == [(keepalive.EXITING, False)] * 2
+    assert (server.revoked, server.states) == ([1, 2], [])

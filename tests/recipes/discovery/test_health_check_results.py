@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextlib import suppress
 from http import HTTPStatus
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -22,6 +23,8 @@ virtual = in_virtual_time(health_check, network_check)
 
 INTERVAL = 10
 HANGS = object()
+STUCK = object()
+"""Hangs, and outlasts one cancellation, as a function on a thread does."""
 
 
 class Checked:
@@ -38,7 +41,10 @@ class Checked:
     async def _check(self) -> object:
         self.called_at.append(elapsed())
         result = self.results.pop(0) if len(self.results) > 1 else self.results[0]
-        if result is HANGS:
+        if result is STUCK:
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+        if result in (HANGS, STUCK):
             try:
                 await asyncio.Event().wait()
             finally:
@@ -214,3 +220,11 @@ async def test_only_a_redirect_or_a_client_error_is_retried_with_the_services_na
     async with virtual_hosts(address=status, web=status) as (address, hosts):
         passes = await health_check.check_of("/up", address, 60, "web").__self__.passes()
     assert (passes, len(hosts)) == (status == 299, requests)
+
+
+@pytest.mark.parametrize("one_returns", [False, True])
+@virtual
+async def test_checks_back_off_only_while_consecutive_calls_hang(one_returns: bool) -> None:
+    checked = await Checked(True, STUCK, STUCK, *[True] * one_returns, STUCK, failures=1).run(125)
+    checked.health.stop()
+    assert checked.called_at == ([0, 10, 30, 55, 65, 85, 110] if one_returns else [0, 10, 30, 55, 87.5])

@@ -151,3 +151,10 @@ def test_exception_injected_into_the_thread_pool_under_gevent_loses_no_handler_o
 
 def test_exit_signal_during_a_handler_ends_a_gevent_program(node: EmbeddedNode, namespace: str) -> None:
     run_scenario(node, namespace, "exit_in_handler")
+
+
+def test_latches_and_wakeups_reach_a_waiting_greenlet() -> None:
+    pytest.importorskip("gevent")
+    program = [sys.executable, Path(__file__).with_name("gevent_signals.py")]
+    done = subprocess.run(program, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode == 0, done.stderr
