@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from kvserver.raft import (
@@ -410,3 +412,77 @@ def test_uncommitted_limit_error_reports_the_bytes_that_are_not_committed() -> N
     leader.propose_batch([bytes(30), bytes(70)])
     with pytest.raises(UncommittedLimitError, match=": 100 bytes"):
         leader.propose(b"x")
+
+
+def leader_with_snapshot_in_flight() -> RawNode:
+    """Return a leader that has compacted entry 1, has sent member 3 a snapshot of entry 2, and has appended entry 3."""
+    leader = established()
+    leader.propose(b"second")
+    sent(leader)
+    acknowledge(leader, 2)
+    sent(leader)
+    leader.compact(1)
+    leader.step(Message(MessageType.HEARTBEAT_RESPONSE, 1, 3, leader.term))
+    assert [message.snapshot.index for message in sent(leader, MessageType.SNAPSHOT)] == [2]
+    leader.propose(b"third")
+    assert appended_to(leader, 3) == []
+    return leader
+
+
+def appended_to(leader: RawNode, member_id: int) -> list[int]:
+    """Do all pending work, and return the indexes of the entries that are sent to a member."""
+    appends = [message for message in sent(leader, MessageType.APPEND) if message.to_id == member_id]
+    return [entry.index for message in appends for entry in message.entries]
+
+
+@pytest.mark.parametrize(("index", "appended"), [(0, []), (1, [3, 4]), (2, [3, 4])])
+def test_pipelining_resumes_once_a_member_has_everything_that_was_compacted(index: int, appended: list[int]) -> None:
+    leader = leader_with_snapshot_in_flight()
+    leader.step(Message(MessageType.APPEND_RESPONSE, 1, 3, leader.term, index=index))
+    first = appended_to(leader, 3)
+    leader.propose(b"fourth")
+    assert [entry for entry in first + appended_to(leader, 3) if entry > 2] == appended
+
+
+@pytest.mark.parametrize("ok", [False, True])
+def test_leader_waits_for_a_response_after_a_snapshot_and_repeats_only_a_failed_one(ok: bool) -> None:
+    leader = leader_with_snapshot_in_flight()
+    leader.report_snapshot(3, ok=ok)
+    leader.propose(b"fourth")
+    assert appended_to(leader, 3) == []
+    leader.step(Message(MessageType.HEARTBEAT_RESPONSE, 1, 3, leader.term))
+    assert appended_to(leader, 3) == ([3, 4] if ok else [])
+
+
+def test_follower_keeps_what_heartbeats_announce_and_is_no_longer_unheard_in_a_new_term() -> None:
+    follower = member()
+    for index in (5, 4):
+        follower.step(Message(MessageType.HEARTBEAT, 1, 2, 1, index=index, reject=True))
+    assert (follower.leader_commit_index, follower.is_unheard) == (5, True)
+    follower.step(Message(MessageType.VOTE, 1, 3, 2, force=True))
+    assert (follower.leader_id, follower.is_unheard) == (0, False)
+
+
+@pytest.mark.parametrize("kind", [MessageType.APPEND_RESPONSE, MessageType.HEARTBEAT_RESPONSE])
+def test_leader_that_learns_of_a_higher_term_from_a_response_knows_no_leader(kind: MessageType) -> None:
+    leader = established()
+    leader.step(Message(kind, 1, 2, leader.term + 1))
+    assert (leader.role, leader.leader_id, leader.read_index(b"read")) == (Role.FOLLOWER, 0, False)
+    with pytest.raises(NotLeaderError):
+        leader.propose(b"")
+
+
+def test_each_round_of_pre_votes_draws_a_new_timeout_and_counts_only_its_own_grants() -> None:
+    rng = Mock(randrange=Mock(return_value=0))
+    state = InitialState(HardState(1), Snapshot(0, 0, ConfState(voters=(1, 2, 3, 4, 5))), [])
+    node = RawNode(Config(1, rng, election_ticks=ELECTION_TICKS), state)
+    node.step(Message(MessageType.HEARTBEAT, 1, 2, 1))
+    rng.randrange.return_value = 3
+    asked_at = []
+    for tick in range(1, 3 * ELECTION_TICKS):
+        node.tick()
+        if sent(node, MessageType.PRE_VOTE):
+            asked_at.append(tick)
+            node.step(Message(MessageType.PRE_VOTE_RESPONSE, 1, 1 + len(asked_at), 2))
+    assert (asked_at, node.role, node.leader_id) == ([ELECTION_TICKS, 2 * ELECTION_TICKS + 3], Role.PRE_CANDIDATE, 0)
+    rng.randrange.assert_called_with(0, ELECTION_TICKS)

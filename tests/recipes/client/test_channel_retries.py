@@ -13,6 +13,8 @@ from kvserver.errors import Code
 from kvserver.proto import auth_pb2, rpc_pb2
 from kvserver.wire.client import GrpcConnection, GrpcError, UnaryFuture
 from recipes._base.error_classification import AUTH_DISABLED_TEXT, LEARNER_TEXT, NO_LEADER_TEXT
+from recipes.client.event_loops import write_order
+from recipes.client.event_loops.write_order import BlockingCall, blocking_call
 from recipes.client.retry import AttemptTimeout
 from recipes.client.transport import _silence
 from recipes.client.transport import channel as channel_module
@@ -438,3 +440,50 @@ def test_forked_channel_abandons_its_connections_and_resumes_each_view_once_on_a
     asyncio.run(wake())
     asyncio.run(wake())
     assert resume.call_count == (not is_closed)
+
+
+@pytest.mark.parametrize(("read_only", "sent_at"), [(False, 2), (True, 0)])
+@virtual
+async def test_only_a_blocking_write_waits_for_an_interrupted_one(read_only: bool, sent_at: int, monkeypatch) -> None:
+    monkeypatch.setattr(channel_module, "on_background_thread", lambda: True)
+    monkeypatch.setattr(write_order, "now", now)
+    server = await Server().connected()
+    server.respond = script(after(2, b"first"), b"second")
+    blocking_call.set(BlockingCall(thread=1, is_interrupted=True))
+    first = asyncio.create_task(server.channel.unary(PUT, b""))
+    await settle()
+    blocking_call.set(BlockingCall(thread=1))
+    assert await server.channel.unary(PUT, b"", 5, read_only=read_only) == b"second"
+    assert (server.respond.times, server.calls[1].deadline) == ([0, sent_at], pytest.approx(START + 5))
+    await server.channel.wait_for_interrupted_writes()
+    assert (elapsed(), await first) == (2, b"first")
+
+
+@pytest.mark.parametrize("has_view", [False, True])
+@virtual
+async def test_forked_blocking_channel_resumes_its_views_only_on_the_background_loop(has_view, monkeypatch) -> None:
+    is_background, resume, post = Mock(return_value=True), Mock(), Mock()
+    hooks = []
+    monkeypatch.setattr(channel_module, "on_background_thread", is_background)
+    monkeypatch.setattr(channel_module, "after_fork_hooks", hooks.append)
+    monkeypatch.setattr(channel_module, "post_after_fork", post)
+    channel = (await Server().connected()).channel
+    channel.after_fork()
+    if has_view:
+        channel.resume_in_child(resume)
+    (hook,) = hooks
+    hook()
+    is_background.return_value = False
+    channel.wake()
+    assert (post.call_count, resume.call_count) == (has_view, 0)
+    is_background.return_value = True
+    for call in post.call_args_list:
+        call.args[0]()
+    assert resume.call_count == has_view
+
+
+@virtual
+async def test_drop_aborts_the_direct_connection_too() -> None:
+    server = await Server().connected()
+    server.channel.drop()
+    assert (server.direct.abort.call_count, server.connection.abort.call_count) == (1, 1)

@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import threading
+from contextlib import nullcontext
+from unittest.mock import Mock
 
 import pytest
 
+from recipes.client.event_loops import cross_thread
 from recipes.client.event_loops.background import background_loop
 from recipes.client.event_loops.cross_thread import run_blocking, run_on_loop
 from tests.support.waiting import eventually
@@ -52,3 +55,21 @@ async def test_coroutine_run_on_another_threads_loop_returns_its_result_and_can_
     with pytest.raises(asyncio.CancelledError):
         await waiting
     await eventually(ended.is_set)
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_wait_raises_if_the_loop_closed_before_the_call_ended(has_ended: bool, monkeypatch) -> None:
+    monkeypatch.setattr(cross_thread, "new_latch", lambda: Mock(acquire=Mock(side_effect=[False, True])))
+    call = cross_thread.BlockingRemoteCall(Mock(is_closed=lambda: True))
+    if has_ended:
+        call.execute(int)
+    with nullcontext() if has_ended else pytest.raises(RuntimeError, match="event loop has stopped"):
+        assert call.wait()
+
+
+def test_wait_polls_the_loop_until_exactly_its_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    waits = []
+    monkeypatch.setattr(cross_thread, "new_latch", lambda: Mock(acquire=lambda timeout: waits.append(timeout)))
+    monkeypatch.setattr(cross_thread, "now", lambda: 100 + sum(waits))
+    assert not cross_thread.BlockingRemoteCall(Mock(is_closed=lambda: False)).wait(2.5)
+    assert waits == [1, 1, 0.5]

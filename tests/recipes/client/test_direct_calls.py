@@ -17,9 +17,10 @@ from recipes.client.transport.direct_connection import (
     SHARED_CALLS,
     WAIT_SECONDS,
     DirectCalls,
+    DirectWrite,
 )
 from tests.support.platforms import needs_fork
-from tests.support.virtual_time import in_virtual_time
+from tests.support.virtual_time import in_virtual_time, settle
 
 pytestmark = needs_fork  # The systems without fork have no poll either, and so no direct connections.
 
@@ -161,3 +162,62 @@ async def test_slow_call_moves_to_the_loop_and_ends_with_the_channel(end: str) -
     assert (connection.abort.called, connection.is_closed) == (end != "fork", end == "fork")
     if end != "fork":
         assert {caller.call() for _ in range(2 * BUSY_CALLS)} == {None}
+
+
+def interrupt_write(caller: Caller, *, is_sent: bool) -> tuple[Connection, DirectWrite]:
+    connection = caller.connection()
+
+    def interrupt() -> None:
+        connection.wire.record.is_sent = is_sent
+        raise KeyboardInterrupt
+
+    connection.meanwhile = interrupt
+    write = DirectWrite()
+    with pytest.raises(KeyboardInterrupt):
+        caller.calls.unary(caller.parent, b"/path", b"", 5, (), write)
+    assert not connection.is_closed
+    return connection, write
+
+
+@virtual
+async def test_write_that_was_interrupted_before_it_was_sent_needs_no_wait() -> None:
+    caller = Caller()
+    connection, write = interrupt_write(caller, is_sent=False)
+    assert (caller.calls.recover(write, 5), connection.is_closed) == (None, True)
+    assert caller.connection() is not connection
+
+
+@pytest.mark.parametrize("has_ended", [False, True])
+@virtual
+async def test_wait_for_an_interrupted_write_is_closed_with_the_channel_unless_it_has_ended(has_ended, monkeypatch):
+    wait = Mock(ended=asyncio.Future())
+    monkeypatch.setattr(direct_connection, "ResponseWait", Mock(return_value=wait))
+    caller = Caller()
+    connection, write = interrupt_write(caller, is_sent=True)
+    connection.last_call = 1
+    assert [caller.calls.recover(write, 5) for _ in range(2)] == [wait.ended, None]
+    if has_ended:
+        wait.ended.set_result(None)
+    await settle()
+    caller.calls.abandon()
+    caller.calls.abort()
+    assert (connection.is_closed, wait.close.called) == (not has_ended, not has_ended)
+
+
+@virtual
+async def test_write_that_has_ended_needs_no_wait_and_its_connection_is_reused() -> None:
+    caller = Caller()
+    connection = caller.connection()
+    write = DirectWrite()
+    caller.calls.unary(caller.parent, b"/path", b"", 5, (), write)
+    assert (caller.calls.recover(write, 5), caller.call().connection) == (None, connection)
+
+
+@virtual
+async def test_interrupted_read_closes_its_connection() -> None:
+    caller = Caller()
+    connection = caller.connection()
+    connection.meanwhile = Mock(side_effect=KeyboardInterrupt)
+    with pytest.raises(KeyboardInterrupt):
+        caller.call()
+    assert connection.is_closed
