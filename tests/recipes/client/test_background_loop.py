@@ -9,6 +9,7 @@ import threading
 from collections.abc import Iterator
 from queue import SimpleQueue
 from types import SimpleNamespace
+from unittest import mock
 from unittest.mock import Mock
 
 import pytest
@@ -187,3 +188,35 @@ def test_function_posted_after_a_fork_runs_on_the_loop_but_under_gevent_only_fro
             call.args[0]()
     stop(loop_thread)
     assert (ran_on.get_nowait(), ran_on.empty()) == ("test-loop", True)
+
+
+@pytest.mark.parametrize(("is_in_use", "responds"), [(False, True), (True, True), (False, False)])
+def test_exit_runs_its_hooks_once_and_then_stops_the_lease_loop_last(
+    loop_thread, is_in_use: bool, responds: bool, monkeypatch, caplog
+) -> None:
+    loops = Mock()
+    loops.leases.started = loop_thread.started
+    hook = Mock(end=script(None if responds else asyncio.Future))
+    seconds = SECONDS if responds else 0.001
+    replaced = {"_leases": loops.leases, "_background": loops.background, "_exit_hooks": [hook], "_exiting": False}
+    with monkeypatch.context() as patch:
+        for name, value in (replaced | {"STOP_SECONDS_MAX": seconds, "keys_in_use": lambda: is_in_use}).items():
+            patch.setattr(background, name, value)
+        for _ in range(2):
+            background._stop()
+        assert background.is_process_exiting()
+        stop(loop_thread)
+    seconds = background.STUCK_STOP_SECONDS if is_in_use else seconds
+    assert loops.mock_calls == [mock.call.background.stop(seconds), mock.call.leases.stop()]
+    assert ("did not respond at process exit" in caplog.text) is not responds
+    assert hook.end.await_count == 1 or not responds
+
+
+def test_application_code_runs_beside_the_background_loop_and_its_error_is_raised(loop_thread, monkeypatch) -> None:
+    loop = loop_thread.loop()
+    with monkeypatch.context() as patch:
+        patch.setattr(background, "_background", loop_thread)
+        assert (background.is_background_loop(loop), background.is_background_loop(None)) == (True, False)
+        assert run_blocking(background.call_user_code(asyncio._get_running_loop), loop, SECONDS) is None
+        with pytest.raises(ZeroDivisionError):
+            run_blocking(background.call_user_code(divmod, 1, 0), loop, SECONDS)

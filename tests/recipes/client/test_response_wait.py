@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,8 +14,9 @@ from kvserver.wire.frames import DATA, HEAD, HEADERS
 from recipes.client.transport import _interrupted_write
 from recipes.client.transport._interrupted_write import RECEIVE_BYTES, ResponseWait, WriteRecord
 from tests.support.clock import NEVER, Clock
+from tests.support.platforms import needs_fork
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.asyncio, needs_fork]  # The systems without fork have no direct connections either.
 
 STREAM = 7
 
@@ -81,3 +84,16 @@ async def test_closed_connection_without_a_response_is_waited_out(sockets, respo
     assert (wait.ended.done(), clock.pending) == (responds, not responds)
     clock.advance(61)
     await wait.ended
+
+
+@pytest.mark.parametrize(
+    ("error", "is_closed"),
+    [(BlockingIOError(), False), (ssl.SSLWantReadError(), False), (ConnectionResetError(), True)],
+)
+async def test_only_a_broken_connection_is_closed_after_a_failed_read(sockets, error, is_closed: bool) -> None:
+    client, server = sockets
+    wait = wait_on(Mock(wraps=client, recv=Mock(side_effect=[error, RESPONSE])))
+    server.sendall(b"readable")
+    while client.fileno() >= 0:  # noqa: ASYNC110, a socket signals its closing to no event
+        await asyncio.sleep(0)
+    assert wait.ended.done() is not is_closed
