@@ -2,7 +2,8 @@
 
 Leases are renewed on their own thread, so such a process keeps its leaderships, shards and jobs. Its timeouts and its
 problem record need the blocked loop. The watchdog therefore runs on the lease loop, and stores the problem through a
-connection and a lease of its own. It only reports: the blocking call may still return, and rely on those rights.
+thread, a connection and a lease of its own. It only reports: the blocking call may still return, and rely on those
+rights.
 
 It counts checks instead of measuring time. While the process is suspended it makes none, so that raises no alarm.
 """
@@ -24,9 +25,9 @@ from recipes._base.loggers import get_logger
 from recipes._base.problem import Problem
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client, client_for
-from recipes.client.event_loops.background import lease_loop
+from recipes.client.event_loops.background import lease_loop, temporary_loop
 from recipes.client.event_loops.concurrency import start_os_thread
-from recipes.client.event_loops.cross_thread import post_unless_closed
+from recipes.client.event_loops.cross_thread import post_unless_closed, run_on_loop
 from recipes.service.problem_record import keep_stored
 
 logger = get_logger("recipes.service.watchdog")
@@ -110,6 +111,12 @@ class LoopWatchdog:
         report = partial(self._problem.report, cause, _REMEDY, error=_as_error(stack))
         start_os_thread(report, "recipes-watchdog", daemon=True)
         problem = Problem(_KIND, self._subject, cause, _REMEDY, datetime.now(UTC))
+        with temporary_loop("recipes-watchdog") as loop:  # for the same reason: a failed request is logged
+            await run_on_loop(self._store(problem), loop)
+
+    # on the temporary loop
+
+    async def _store(self, problem: Problem) -> None:
         async with self._connect() as client:
             await keep_stored(client, self._service, self._ttl, problem)
 

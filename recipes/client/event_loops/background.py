@@ -15,8 +15,9 @@ import asyncio
 import atexit
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager
 from contextvars import copy_context
 from typing import ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
@@ -172,6 +173,20 @@ def background_loop() -> asyncio.AbstractEventLoop:
         return started[0]
     _leases.loop()  # now, because an atexit handler that takes the first lock may no longer start a thread
     return _background.loop()
+
+
+@contextmanager
+def temporary_loop(name: str) -> Iterator[asyncio.AbstractEventLoop]:
+    """Run a loop on a thread of its own. After the block it ends with its last task, and nothing waits for that."""
+    loop = _LoopThread(name).loop()
+
+    def stop_when_idle() -> None:
+        asyncio.gather(*asyncio.all_tasks(loop), return_exceptions=True).add_done_callback(lambda _: loop.stop())
+
+    try:
+        yield loop
+    finally:
+        loop.call_soon_threadsafe(stop_when_idle)
 
 
 def post_after_fork(function: Callable[[], object]) -> None:

@@ -10,15 +10,18 @@ from collections.abc import Iterator
 import pytest
 from tornado.ioloop import PeriodicCallback
 
+from kvserver.errors import Code
 from recipes import Client, Service, Session, sync
 from recipes.client.event_loops.background import lease_loop
 from recipes.client.event_loops.cross_thread import run_blocking
+from recipes.errors import client_error
 from recipes.inventory.problems import read_problems
-from recipes.service import _loop_watchdog
+from recipes.service import _loop_watchdog, problem_record
 from recipes.service._loop_watchdog import BLOCKED_SECONDS, CHECKS
 from recipes.service.problem_record import decode_problems
 from recipes.testing import EmbeddedNode
 from tests.support.clock import Clock
+from tests.support.interceptor import Request, intercept
 from tests.support.waiting import SECONDS_MAX, eventually, until
 
 
@@ -152,6 +155,29 @@ async def test_loop_that_is_blocked_in_a_log_handler_does_not_block_the_renewals
             checks.make(CHECKS + 1)
             until(lambda: stored_causes(operator))
         until(lambda: reports(caplog))
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize("code", [Code.PERMISSION_DENIED, Code.UNAVAILABLE])
+async def test_failure_to_store_the_report_is_not_logged_on_the_thread_that_renews(
+    svc: Service, checks: Checks, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, code: Code
+) -> None:
+    """The blocked loop may hold the log handler's lock."""
+    caplog.set_level(logging.INFO, problem_record.logger.name)
+
+    async def fail(request: Request) -> bytes:
+        raise client_error(code, "failed")
+
+    def threads() -> set[str | None]:
+        return {record.threadName for record in caplog.records if record.name == problem_record.logger.name}
+
+    async with svc:
+        with monkeypatch.context() as patch:
+            intercept(patch, None, fail)
+            checks.make(CHECKS + 1)
+            until(threads)
+            assert "recipes-leases" not in threads()
+    await eventually(lambda: all(thread.name != "recipes-watchdog" for thread in threading.enumerate()))
 
 
 @pytest.mark.slow
