@@ -37,20 +37,24 @@ class RejectedWatch:
     ) -> None:
         self.problem = ProblemReporter(client, logger, "watch_denied", subject, inherited=inherited)
         self._effect = effect
-        self._doublings = 0
+        self._earlier_rejections = 0
 
     def report(self, error: ClientError, key: bytes, end: bytes = b"") -> float:
         """Report a rejection for the absolute range [key, end), and return the seconds until the next attempt."""
         if error.code == Code.PERMISSION_DENIED:
-            self._doublings = 0
             action = f"grant read access with `{grant_command([Need('read', key, end)])}`"
         else:
-            self._doublings = min(self._doublings + 1, DOUBLINGS_MAX) if self.problem.is_active else 0
             action = "correct the cause, such as a deleted user or a changed password"
+        self._earlier_rejections = self._earlier_rejections + 1 if self.problem.is_active else 0
         self.problem.report(f"{self._effect} ({error})", f"{action}, and it resumes by itself")
-        return retry_seconds(self._doublings)
+        return retry_seconds(error, self._earlier_rejections)
 
 
-def retry_seconds(doublings: int = 0) -> float:
-    """Return a delay after a rejection, with jitter because a whole fleet is rejected at the same time."""
+def retry_seconds(error: ClientError, earlier_rejections: int) -> float:
+    """Return a delay after a rejection, with jitter because a whole fleet is rejected at the same time.
+
+    Args:
+        earlier_rejections: How many came before this one since the watch last started.
+    """
+    doublings = 0 if error.code == Code.PERMISSION_DENIED else min(earlier_rejections, DOUBLINGS_MAX)
     return RETRY_SECONDS * (1 << doublings) * (0.5 + random.random())

@@ -65,6 +65,7 @@ class LeasedKey:
         self._own: Subscription | None = None
         self._on_deleted: Callable[[], None] | None = None
         self._checking: asyncio.Task[None] | None = None
+        self._earlier_rejections = 0
         self.key = prefix + f"{self._lease_id:x}-{os.urandom(UNIQUE_BYTES).hex()}{suffix}".encode()
         self.token = 0
         self.deleted = False
@@ -142,7 +143,11 @@ class LeasedKey:
             if self._checking is None:
                 self._checking = start_detached(self._check_own_key())
         elif self._own is not None and self._session.state is not SessionState.LOST:
-            self._timer = start_later(retry_seconds(), partial(self._watch, self._own.next_revision - 1))
+            if self._own.created_revision:  # This watch had started.
+                self._earlier_rejections = 0
+            seconds = retry_seconds(error, self._earlier_rejections)
+            self._earlier_rejections += 1
+            self._timer = start_later(seconds, partial(self._watch, self._own.next_revision - 1))
 
     async def _check_own_key(self) -> None:
         """Read the key and restart its watch, which failed because of a compaction."""

@@ -70,6 +70,7 @@ class Source:
         self._isolation_opened = asyncio.Event()
         self._pauses: Subscription | None = None
         self._notices: Mirror | None = None
+        self._earlier_rejections = 0  # of that mirror, since its watch last started
 
     # finding items
 
@@ -177,6 +178,7 @@ class Source:
                 prefix,
                 on_change=self.stop_cancelled,
                 on_failed=self._watch_failed,
+                on_watching=self._watch_started,
                 resumes=False,
                 recipe="jobs",
             )
@@ -191,12 +193,16 @@ class Source:
                 logger.info("job %s of queue %r was cancelled", job.id, store.name, extra=attempt.trace.fields)
                 attempt.cancel(StopReason.CANCEL)
 
+    def _watch_started(self) -> None:
+        self._earlier_rejections = 0
+
     def _watch_failed(self, error: ClientError) -> None:
         """Watch again after a delay. Leave the report to the claims, which need the same permission."""
         name = self._store.name
         logger.info("queue %r: cannot watch for cancellations: %s", name, error, extra={"queue": name})
         if self._notices is not None and not self._store.client._core.watches.closed:
-            self._notices.relist(retry_seconds())
+            self._notices.relist(retry_seconds(error, self._earlier_rejections))
+            self._earlier_rejections += 1
 
     async def stop_claiming(self) -> None:
         """Leave the wait list."""

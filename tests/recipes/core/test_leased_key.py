@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from types import SimpleNamespace
 
 import pytest
 import pytest_asyncio
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, Session
-from recipes._core import leased_key
+from recipes._core import _rejected_watch, leased_key
 from recipes._core.leased_key import LeasedKey
 from recipes.client.tracked_lease_id import PendingPuts, TrackedLeaseId
 from recipes.client.txn import Put
@@ -209,6 +210,24 @@ async def test_rejected_watch_is_not_taken_for_a_deletion(watched: OwnedKey) -> 
     fail_watches(watched.client, ClientError(Code.PERMISSION_DENIED, "permission denied"))
     assert not tasks_in(leased_key.__name__)
     assert not watched.deleted
+
+
+async def test_backoff_grows_with_each_rejection_until_the_watch_has_started(
+    watched: OwnedKey, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delays = []
+
+    def start_now(seconds: float, start: Callable[[], None]) -> None:
+        delays.append(seconds)
+        start()
+
+    monkeypatch.setattr(leased_key, "start_later", start_now)
+    monkeypatch.setattr(_rejected_watch, "random", SimpleNamespace(random=lambda: 0.5))
+    for _ in range(2):
+        await watching(watched.client)
+        for _ in range(4):
+            fail_watches(watched.client, ClientError(Code.INVALID_ARGUMENT, "authentication failed"))
+    assert delays == [4, 8, 16, 16] * 2
 
 
 async def test_stop_following_cancels_the_read_after_a_compaction(

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 
@@ -14,6 +15,7 @@ from recipes import Client, ClientError, Leadership, Lock, Registry, Service, St
 from recipes._core import _rejected_watch, leased_key
 from recipes.client import retry
 from recipes.client.transport.channel import Channel
+from recipes.client.transport.watch import Subscription
 from recipes.errors import client_error
 from recipes.jobs.queue.keys import CANCELLED
 from recipes.operations.instance_status import set_status
@@ -213,6 +215,34 @@ async def test_unreleased_lock_does_not_reconnect_the_closed_client_of_a_service
     finally:
         await lock.release()
         await svc.client.close()
+
+
+async def test_backoff_of_the_watch_for_cancellations_grows_until_it_has_started(
+    svc: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    finish = asyncio.Event()
+    delays: list[float] = []
+
+    @svc.task
+    async def render() -> None:
+        await finish.wait()
+
+    def started_watches() -> list[Subscription]:
+        return [one for one in watches(svc.client) if CANCELLED.encode() in one.spec.key and one.created_revision]
+
+    monkeypatch.setattr(_rejected_watch, "RETRY_SECONDS", 1)
+    monkeypatch.setattr(_rejected_watch, "random", SimpleNamespace(random=lambda: 0.5))
+    async with svc:
+        await render.enqueue()
+        await eventually(started_watches)
+        mirror = started_watches()[0].sink
+        monkeypatch.setattr(mirror, "relist", delays.append)
+        for _ in range(2):
+            for _ in range(4):
+                mirror.on_failed(ClientError(Code.INVALID_ARGUMENT, "authentication failed"))
+            mirror.on_started(mirror.revision)
+        finish.set()
+    assert delays == [1, 2, 4, 4] * 2
 
 
 async def test_running_job_can_be_cancelled_after_its_watch_was_rejected(svc: Service) -> None:
