@@ -14,6 +14,7 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from types import TracebackType
 from typing import Unpack
+from weakref import WeakKeyDictionary, ref
 
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import check_client
@@ -201,6 +202,7 @@ class Election:
         self._session = session
         self._on_lost = on_lost
         self._runs = Stoppable(recipe="locks")
+        self._last_won: WeakKeyDictionary[object, ref[Leadership]] = WeakKeyDictionary()  # by caller of campaign()
         self._candidacy()  # validates the arguments early
 
     def _candidacy(
@@ -229,7 +231,13 @@ class Election:
             SessionLostError: the session was lost, which ends the candidacy.
             ClientError: the server rejected the request.
         """
-        return await self._candidacy(value).acquire(timeout=timeout)
+        who = current_caller()
+        previous = self._last_won[who]() if who in self._last_won else None
+        if previous is not None and previous.lost.is_set():
+            previous._detector.mark_unused()  # A process that is exiting need not wait for a resignation.
+        leadership = await self._candidacy(value).acquire(timeout=timeout)
+        self._last_won[who] = ref(leadership)
+        return leadership
 
     def lead(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> LeadContext:
         """Return a context manager that campaigns, runs its body while leader, and resigns.

@@ -82,6 +82,10 @@ class LossDetector:
         """Record that the current caller holds the resource, which a background task has acquired."""
         self._caller = caller.get()
 
+    def mark_unused(self) -> None:
+        """Record that the holder has stopped working under the resource, although it has not released it."""
+        rights.discard(self._reference)
+
     def key_in_use(self) -> bytes | None:
         """See :class:`recipes.client.event_loops._rights.Right`."""
         if is_background_loop(self._loop):
@@ -102,7 +106,7 @@ class LossDetector:
 
     def close(self) -> None:
         """Stop listening to the session, because the resource is being released."""
-        rights.discard(self._reference)
+        self.mark_unused()
         self._session.remove_listener(self._session_changed)
 
     def _session_changed(self, state: SessionState) -> None:

@@ -131,6 +131,19 @@ def test_exit_hands_over_the_unused_rights_of_a_shared_lease(client: Client, end
         assert [key.partition("/")[0] for key in leased_keys(client)] == ["stuck"]
 
 
+def test_exit_hands_over_a_leadership_whose_thread_campaigns_again_without_resigning(client: Client, endpoint: str):
+    program = """
+        def lead(election):
+            while True:
+                leadership = election.campaign()
+                work(leadership)
+
+        start(lead, Election(kv, "leader", ttl=600))
+    """
+    with exiting(endpoint, client, program, "stops"):
+        assert leased_keys(client) == []
+
+
 @needs_signals
 def test_exit_keeps_a_lock_while_a_write_that_was_interrupted_under_it_is_in_flight(client: Client, endpoint: str):
     program = """
