@@ -52,7 +52,10 @@ class ClientCertificate:
     @property
     def remedy(self) -> str:
         """How to renew it."""
-        return f"renew it with '{self.command}' or with your own CA, and replace the files; no restart is needed"
+        return (
+            f"renew it with '{self.command}' or with your own CA, and replace the files; no restart is needed; "
+            "for a static cluster, put the CA directory before the name in that command"
+        )
 
     def warn_if_due(self) -> None:
         """Log a warning, once."""

@@ -106,12 +106,11 @@ class ReloadingContext(ssl.SSLContext):
         cert: str | None = None,
     ) -> None:
         self._load = load
-        self._cert = cert
         named = [path for path in paths if path]
         self._paths = named if all(map(os.path.isfile, named)) else []  # a pipe can be read only once
         self._protocols: list[str] = []
         self._loaded = self._stamps(), load()  # one attribute, since several threads connect
-        self._certificate = read_certificate(cert) if cert else None
+        self.monitor(cert)
         self.check_hostname = self._loaded[1].check_hostname  # for libraries that inspect it
         self.verify_mode = self._loaded[1].verify_mode
 
@@ -133,6 +132,11 @@ class ReloadingContext(ssl.SSLContext):
                     context.set_alpn_protocols(self._protocols)
             self._loaded = stamps, context
         return context
+
+    def monitor(self, cert: str | None) -> None:
+        """Set the file of the client certificate whose expiry is reported. A pipe is ignored."""
+        self._cert = cert if cert and os.path.isfile(cert) else None
+        self._certificate = read_certificate(self._cert) if self._cert else None
 
     def certificate(self) -> ClientCertificate | None:
         """Return the client certificate that the next connection will present, if it is known."""

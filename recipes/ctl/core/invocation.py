@@ -91,14 +91,20 @@ class Invocation:
 
     @contextmanager
     def background_log(self) -> Iterator[None]:
-        """Make :meth:`eprint`, logging and warnings non-blocking in the block. For all long-running commands."""
+        """Make :meth:`eprint`, logging and warnings non-blocking in the block. For all long-running commands.
+
+        The log also warns when the client certificate is due for renewal.
+        """
+        from recipes.ctl.core._certificate_expiry import warning_of_expiry
         from recipes.ctl.core.log import BackgroundLog
 
+        self.read_environment()
         is_own = self.stderr is getattr(sys.stderr, "buffer", None)
         with BackgroundLog(self.stderr) as log, redirect_stderr(log) if is_own else nullcontext():
             self._log = log
             try:
-                yield
+                with warning_of_expiry(self.flags.text("cert")):
+                    yield
             finally:
                 self._log = None
 

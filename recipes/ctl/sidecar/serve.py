@@ -14,6 +14,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from recipes._base.environment import split_endpoints
+from recipes.client.transport.tls import ReloadingContext
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import RecipeError
@@ -48,6 +49,8 @@ def run(invocation: Invocation) -> None:
     invocation.read_environment(allow_shadowing=True)
     connection = runtime.connection
     connection.override(invocation.settings().channel_config(split_endpoints(connection.endpoints or "")))
+    if isinstance(tls := invocation.settings().tls, ReloadingContext):
+        tls.monitor(flags.text("cert"))  # Short commands do not spend the time to parse it.
     register = flags.on("register") if "register" in flags.given else None
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     try:

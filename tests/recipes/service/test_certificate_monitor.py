@@ -49,6 +49,7 @@ def test_remedy_repeats_the_command_that_issued_the_certificate(tmp_path: Path, 
     assert cert_command.main(["client", f"{tmp_path}/certs", "shop", *options]) == 0
     certificate = read_certificate(f"{tmp_path}/certs/clients/shop/client.crt")
     assert shlex.split(certificate.command) == ["kvserver", "cert", "client", "shop", *options]
+    assert "CA directory" in certificate.remedy
 
 
 @pytest.mark.filterwarnings("error")
