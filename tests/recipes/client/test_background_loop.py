@@ -220,3 +220,9 @@ def test_application_code_runs_beside_the_background_loop_and_its_error_is_raise
         assert run_blocking(background.call_user_code(asyncio._get_running_loop), loop, SECONDS) is None
         with pytest.raises(ZeroDivisionError):
             run_blocking(background.call_user_code(divmod, 1, 0), loop, SECONDS)
+
+
+def test_executor_of_a_gevent_loop_runs_its_jobs_on_a_thread_that_delays_the_exit() -> None:
+    thread = background._NoIdleThreads(runs_greenlets=True).submit(threading.current_thread).result(SECONDS)
+    thread.join(SECONDS)
+    assert (thread.name, thread.daemon) == ("recipes-blocking", False)

@@ -199,3 +199,17 @@ def test_request_above_the_limit_fails_without_being_sent(monkeypatch, size: int
     completion = Mock()
     connection.start_unary(completion, b"/path", bytes(size))
     assert (send.called, completion.set_exception.called) == (is_sent, not is_sent)
+
+
+@pytest.mark.parametrize(("hosts", "immediate"), [("a", 5), ("ab", 1)])
+@virtual
+async def test_later_redials_without_a_leader_back_off_from_the_minimum(network: Network, hosts: str, immediate: int):
+    network.outcomes = {"b": OSError()}
+    pool = network.pool(hosts)
+    step = connection_pool.REDIAL_SECONDS_MIN
+    redialed_at = []
+    for steps in [0] * immediate + [0.9, 0.2, 1.8, 0.3]:
+        await asyncio.sleep(steps * step)
+        if pool.leave(await pool.connect(), silent=False, has_no_leader=True):
+            redialed_at.append(elapsed() / step)
+    assert redialed_at == pytest.approx([0] * immediate + [1.1, 3.2])

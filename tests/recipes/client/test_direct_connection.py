@@ -6,6 +6,7 @@ import asyncio
 import socket
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import pytest_asyncio
@@ -55,3 +56,12 @@ async def test_connection_is_closed_if_the_server_does_not_read(ends) -> None:
     direct, _ = ends
     direct.wire.write(bytes(1 << 24))
     assert (direct.closed, direct.wire.is_closing()) == (True, True)
+
+
+async def test_thread_polls_for_a_response_no_longer_than_its_limit(ends, monkeypatch: pytest.MonkeyPatch) -> None:
+    direct, _ = ends
+    poll = Mock(return_value=[])
+    monkeypatch.setattr(direct, "_poller", Mock(poll=poll))
+    monkeypatch.setattr(direct_connection, "now", Mock(side_effect=[100, 110]))
+    direct.send_and_wait(asyncio.Future())
+    poll.assert_called_once_with(50_000)

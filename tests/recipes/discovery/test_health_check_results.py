@@ -228,3 +228,11 @@ async def test_checks_back_off_only_while_consecutive_calls_hang(one_returns: bo
     checked = await Checked(True, STUCK, STUCK, *[True] * one_returns, STUCK, failures=1).run(125)
     checked.health.stop()
     assert checked.called_at == ([0, 10, 30, 55, 65, 85, 110] if one_returns else [0, 10, 30, 55, 87.5])
+
+
+@pytest.mark.parametrize("passes", [False, True])
+@virtual
+async def test_only_a_failed_first_check_logs_that_registration_waits(passes: bool, caplog) -> None:
+    with caplog.at_level(logging.INFO, health_check.logger.name):
+        await Checked(passes).health.check_first()
+    assert ("waiting for the health check to pass" in caplog.text) is not passes
