@@ -69,7 +69,7 @@ ifeq ($(shell uname),Darwin)
 export TMPDIR := /tmp
 endif
 
-PYTEST := $(BIN)/python -m pytest -q -n 5 --dist loadfile --no-loadscope-reorder
+PYTEST := $(BIN)/python -m pytest -q -n 5 --dist loadfile --no-loadscope-reorder $(PYTEST_FLAGS)
 OLD_ETCD_TESTS := tests/recipes/client/test_pagination.py \
 	$(patsubst %,tests/recipes/%.py,config/test_config locks/test_election locks/test_lock discovery/test_registry \
 	locks/test_semaphore client/test_session pubsub/test_topic jobs/test_work)

@@ -1,8 +1,9 @@
 """A pytest plugin that closes what a test file has opened, and fails if a task or thread of the library remains.
 
 A service's client and an outbox's background work have no end but that of the process. Left open, they would keep
-dialling the file's stopped server, and log and back off during the tests of later files. The plugin closes those two.
-Anything else that still runs is a fault of the test or of the library.
+dialling the file's stopped server, and log and back off during the tests of later files. The plugin closes those two,
+and the keep-alive hubs that still retry a revocation. Anything else that still runs is a fault of the test or of the
+library.
 """
 
 from __future__ import annotations
@@ -17,10 +18,11 @@ import pytest
 
 from recipes.client.core import Core
 from recipes.client.event_loops import background, forking, thread_pool
+from recipes.client.transport.keepalive import KeepaliveHub
 from recipes.integrations._outbox.background import BackgroundWork
 from tests.support.waiting import SECONDS_MAX, until
 
-THREAD_PREFIXES = ("recipes-", "embedded-node")
+Closable = Core | BackgroundWork | KeepaliveHub
 
 PERMANENT_THREADS = frozenset({"recipes-leases", "recipes-background", "recipes-exit"})
 """A process has one of each until it exits."""
@@ -39,26 +41,24 @@ def running() -> WeakSet[asyncio.Task[object] | threading.Thread]:
     """Return the tasks on the library's two loops, and its other threads that are at work."""
     found = WeakSet(task for loop in _library_loops() for task in asyncio.all_tasks(loop))
     for thread in threading.enumerate():
-        is_temporary = thread.name.startswith(THREAD_PREFIXES) and thread.name not in PERMANENT_THREADS
+        is_temporary = thread.name.startswith("recipes-") and thread.name not in PERMANENT_THREADS
         if is_temporary and not _is_idle_in_pool(thread):
             found.add(thread)
     return found
 
 
-def _opened() -> WeakSet[Core | BackgroundWork]:
-    things = (reference() for reference in list(forking._registered))
-    return WeakSet(thing for thing in things if isinstance(thing, Core | BackgroundWork))
+def _opened() -> WeakSet[Closable]:
+    things = [*(reference() for reference in list(forking._registered)), *background._exit_hooks]
+    return WeakSet(thing for thing in things if isinstance(thing, Closable))
 
 
-def _close(thing: Core | BackgroundWork) -> None:
+def _close(thing: Closable) -> None:
+    """Close what runs on the library's loops. A test's own loop has ended, and its tasks with it."""
     if isinstance(thing, BackgroundWork):
-        loops = list(thing._running)
-    elif thing.open_on in _library_loops():
-        loops = [thing.open_on]
+        loops = set(thing._running)
     else:
-        thing.abandon()
-        return
-    for loop in set(loops).intersection(_library_loops()):
+        loops = {thing.open_on if isinstance(thing, Core) else thing._loop}
+    for loop in loops.intersection(_library_loops()):
         asyncio.run_coroutine_threadsafe(thing.close(), loop).result(SECONDS_MAX)
 
 
@@ -67,8 +67,11 @@ def _no_leaks() -> Iterator[None]:
     """Ends after the file's other fixtures."""
     opened_before, running_before = _opened(), running()
     yield
-    for thing in _opened() - opened_before:
-        _close(thing)
+    # The hubs come last, because closing a client can create one.
+    for kind in (BackgroundWork, Core, KeepaliveHub):
+        for thing in _opened() - opened_before:
+            if isinstance(thing, kind):
+                _close(thing)
     until(
         lambda: not running() - running_before,
         lambda: "this file leaves running:\n" + "\n".join(map(repr, running() - running_before)),
