@@ -48,6 +48,7 @@ from recipes.config._documents.rollout import StagedRelease, decode_staged
 from recipes.config._reports.reports import ConfigRefusal, read_last_good, read_refusal
 from recipes.config._reports.status import ReaderStatus, reader_statuses
 from recipes.config._reports.stored_schema import decode_schema
+from recipes.config._schema.field_type import FrozenSchema
 from recipes.config._schema.redaction import Redactor
 from recipes.config._schema.schema import Schema, SchemaReport, examine
 from recipes.config._schema.secret_fields import secret_paths
@@ -472,7 +473,7 @@ class ConfigReader:
         """Return a stored schema. It changes only with a deploy, so the last one is kept."""
         stored = b"" if item is None else item.value
         if stored != self._last_schema.stored:
-            rules = decode_schema(item)
+            rules = FrozenSchema(decode_schema(item))
             self._last_schema = _DecodedSchema(stored, rules, secret_paths(rules))
         return self._last_schema
 

@@ -143,11 +143,12 @@ class SchemaEditor:
     def _mistyped_numbers(self, named: Mapping[Path, Json]) -> Iterator[str]:
         """Refuse text for a number, unless the field itself has a validator. That of a model rarely converts it."""
         for path, value in named.items():
+            if not isinstance(value, str) or has_type(value, {"type": "number"}):
+                continue
             kind = FieldType.of(self.schema).at(path)
             is_number = {rules.get("type") for rules in kind.rules} <= {"integer", "number", "null"}
             is_field_of_raw_model = kind.is_raw and properties_at(self.schema, path[:-1])
-            is_text = isinstance(value, str) and not has_type(value, {"type": "number"})
-            if is_text and is_number and is_field_of_raw_model and not kind.has_mark(PARSED_MARK):
+            if is_number and is_field_of_raw_model and not kind.has_mark(PARSED_MARK):
                 yield from map(str, kind.findings(value, path))
 
     def _check_bases(self, stored: Json, named: Collection[Path]) -> None:

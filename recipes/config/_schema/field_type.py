@@ -9,6 +9,7 @@ from __future__ import annotations
 import difflib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from dataclasses import field as dataclass_field
 from functools import cached_property
 from typing import NamedTuple
 
@@ -107,7 +108,7 @@ class _Variant:
         """Whether a group may have names that are not declared, as in a mapping or an untyped field."""
         return bool(self.rules.get("additionalProperties")) if self.is_model else "enum" not in self.rules
 
-    @property
+    @cached_property
     def properties(self) -> dict[str, Json]:
         return as_object(self.rules.get("properties"))
 
@@ -175,19 +176,35 @@ class FieldType:
     variants: Sequence[_Variant] = ()
     discriminators: Sequence[Json] = ()
 
+    # The types of declared fields are kept. Those of a mapping's entries are not, since their names are unbounded.
+    _field_types: dict[str, FieldType] = dataclass_field(default_factory=dict, init=False, repr=False, compare=False)
+    _main_field_types: dict[str, FieldType] = dataclass_field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
+
     @classmethod
     def of(cls, schema: Schema) -> FieldType:
         """Return the type of a whole document."""
+        if isinstance(schema, FrozenSchema):
+            return schema.root_type
         return cls(schema).inner([dict(schema)])
 
     def field(self, name: str) -> FieldType:
         """Return the type of a field under any of its names, or of a mapping's entry."""
-        return self.inner([rules for group in self._groups for rules in group.rules_of(name)])
+        if (kind := self._field_types.get(name)) is None:
+            kind = self.inner([rules for group in self._groups for rules in group.rules_of(name)])
+            if name in self._main_names:
+                self._field_types[name] = kind
+        return kind
 
     def main_field(self, name: str) -> FieldType:
         """Like :meth:`field`, but an alias has no type."""
-        groups = [one for one in self._groups if name in one.properties or one.allows_other_names]
-        return self.inner([group.rules_of_main_name(name) for group in groups])
+        if (kind := self._main_field_types.get(name)) is None:
+            groups = [one for one in self._groups if name in one.properties or one.allows_other_names]
+            kind = self.inner([group.rules_of_main_name(name) for group in groups])
+            if name in self._main_names:
+                self._main_field_types[name] = kind
+        return kind
 
     def item(self, index: int) -> FieldType:
         """Return the type of a list's item."""
@@ -318,11 +335,9 @@ class FieldType:
                 if isinstance(item, dict | list):
                     yield from self.item(index).unknown_fields(item, (*path, str(index)))
         elif isinstance(plain, dict) and self._groups:
-            is_closed = not any(one.allows_other_names for one in self._groups)
-            known = {name for one in self._groups for name in one.properties}
             for name, value in plain.items():
-                if is_closed and name not in known:
-                    yield (*path, name), _closest(name, known)
+                if self._is_closed and name not in self._main_names:
+                    yield (*path, name), _closest(name, self._main_names)
                 elif isinstance(value, dict | list):
                     yield from self.main_field(name).unknown_fields(value, (*path, name))
 
@@ -335,7 +350,8 @@ class FieldType:
         kind = self.narrowed(value) if self.discriminators and isinstance(value, dict) else self
         outcomes = []
         for variant in kind.variants:
-            found = list(FieldType(self.root, [variant])._findings(variant, value, path))
+            alone = kind if len(kind.variants) == 1 else FieldType(self.root, [variant])
+            found = list(alone._findings(variant, value, path))
             if not found:
                 return []
             rank = any(one.is_certain for one in found), not has_type(value, variant.rules), len(found)
@@ -461,6 +477,14 @@ class FieldType:
     def _groups(self) -> list[_Variant]:
         return [one for one in self.variants if one.is_group]
 
+    @cached_property
+    def _main_names(self) -> set[str]:
+        return {name for one in self._groups for name in one.properties}
+
+    @cached_property
+    def _is_closed(self) -> bool:
+        return not any(one.allows_other_names for one in self._groups)
+
     # references
 
     def inner(self, schemas: Sequence[Json]) -> FieldType:
@@ -481,10 +505,19 @@ class FieldType:
                 yield from self._resolved(as_object(branch), (*via, rules), is_below_parser)
 
 
+class FrozenSchema(dict[str, Json]):
+    """A schema that no caller modifies, so that the types of its fields are worked out only once."""
+
+    @cached_property
+    def root_type(self) -> FieldType:
+        """The type of a whole document."""
+        return FieldType.of(dict(self))
+
+
 def has_marks(schema: Schema, *marks: str) -> bool:
     """Return whether any part of a schema may have one of these keywords. This is far quicker than a walk."""
     text = repr(schema)
-    return any(mark in text for mark in marks)
+    return any(map(text.__contains__, marks))
 
 
 def no_such_field(meant: str) -> str:
