@@ -108,6 +108,7 @@ def test_every_module_logs_through_the_librarys_logger_factory():
                     found.add(path)
                 case ast.Call(func=ast.Attribute(attr="Logger")):
                     found.add(path)
+    found.remove(root / "discovery" / "network_check.py")  # It adds a filter to a logger of Tornado's.
     assert found == {root / "_base" / "loggers.py"}, "use recipes._base.loggers.get_logger"
 
 

@@ -31,7 +31,7 @@ RUN_ELSEWHERE = {
     "_lock_grant: role grant-permission": "client/test_permission_advice.py",
     "undelete: undelete": "ctl/test_undelete.py",
     "job_attempt: queue cancel": "ctl/test_problems.py",
-    "_delivery: topics skip": "ctl/test_problems.py",
+    "delivery: topics skip": "ctl/test_problems.py",
     "loss_report: topics resume": "ctl/test_problems.py",
     "problems: problems": "ctl/test_problems.py",
     "recipe_alerts: *": "console/test_alerts_in_browser.py",
@@ -58,6 +58,7 @@ MENTIONS = {
     "readiness: run",
     "reader_record: config status",
     "variables: template",
+    "model_editor: config",
     "model_editor: config publish",
     "secret_mask: config history",
     # The parser of documents knows neither the key nor the namespace.

@@ -146,7 +146,7 @@ async def crontab_with_mail(kv: Client, operator: Operator) -> None:
     assert "web-1" in await operator.follow(note, "cron", JOB="backup")
 
 
-@covers("_steering: topics", "layout: topics", "loss_report: topics")
+@covers("steering: topics", "layout: topics", "loss_report: topics")
 async def group_listings(kv: Client, operator: Operator) -> None:
     topic = Topic(kv, NAME)
     await topic.publish("a")
