@@ -106,14 +106,18 @@ def examine(document: Json, schema: Schema, *, is_yaml: bool = False) -> SchemaR
         document = root.with_main_names(document)
     notes = ScalarNotes(errors=_binary_problems(document, schema))
     meant = _coerced(document, root, (), notes) if is_yaml else document
-    ambiguous = tuple(note.partition(": ")[0] + ": " for note in notes.errors)
-    findings = [one for one in root.findings(meant) if not str(one).startswith(ambiguous)]
+    findings = root.findings(meant)
+    if notes.errors:
+        ambiguous = tuple(note.partition(": ")[0] + ": " for note in notes.errors)
+        findings = [one for one in findings if not str(one).startswith(ambiguous)]
     unknown = {}
     for path, closest in root.unknown_fields(document):
         if root.at(path[:-1]).is_raw:
             findings.append(Finding(path, no_such_field(closest), is_certain=False))
         else:
             unknown[".".join(path)] = closest
+    if not findings:
+        return SchemaReport(True, tuple(notes.errors), unknown)
     errors = (*notes.errors, *(str(one) for one in findings if one.is_certain))
     advice = dict.fromkeys(str(one) for one in findings if not one.is_certain)
     return SchemaReport(True, errors, unknown, advice=tuple(advice))
