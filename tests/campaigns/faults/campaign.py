@@ -34,6 +34,7 @@ from tests.campaigns.faults.checker import (
 )
 from tests.campaigns.faults.client import Api, Watcher, perform, read_log, record
 from tests.support.processes import NodeProcess
+from tests.support.waiting import SECONDS_MAX
 
 LEASE_SECONDS = 3600
 KEYS = [b"key/%02d" % number for number in range(16)]
@@ -197,6 +198,9 @@ class Campaign:
         self.watchers = [Watcher(self.node.endpoint) for _ in range(2)]
         for watcher in self.watchers:
             watcher.start()
+        # A stream of grpcio that opens while the server is stopping can hang, even after it is cancelled.
+        for watcher in self.watchers:
+            assert watcher.has_begun.wait(SECONDS_MAX), f"a watcher did not begin: {watcher.failure!r}"
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -116,6 +116,7 @@ class Watcher(threading.Thread):
         responses: (header revision, events) of each response with events.
         resumptions: how often it had to begin again.
         failure: what ended it against its will.
+        has_begun: set once a server has confirmed its first watch.
     """
 
     def __init__(self, *endpoints: str, start: int = 1, key: bytes = b"\0", end: bytes = b"\0") -> None:
@@ -123,6 +124,7 @@ class Watcher(threading.Thread):
         self.responses: list[tuple[int, list[Event]]] = []
         self.resumptions = -1
         self.failure: BaseException | None = None
+        self.has_begun = threading.Event()
         self.seen = start - 1
         self._range = (key, end)
         self._endpoints = cycle(endpoints)
@@ -161,6 +163,7 @@ class Watcher(threading.Thread):
         self._call = call = api.watch(iter(requests.get, None))
         try:
             for response in call:
+                self.has_begun.set()
                 if response.canceled:
                     raise AssertionError(f"cancelled: {response}")
                 if response.events:

@@ -22,6 +22,15 @@ jobs_view = for_recipe(get_logger(SHARED), "jobs")
 pubsub_view = for_recipe(get_logger(SHARED), "pubsub")
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _restore_lock_loggers():
+    """These tests create the logger ``recipes._parts``, which takes two of the locks' loggers from their package."""
+    yield
+    logging.getLogger("recipes._parts").parent = logging.getLogger("recipes")
+    for name in ("acquisition", "contender"):
+        logging.getLogger(f"recipes._parts.{name}").parent = logging.getLogger("recipes.locks")
+
+
 @pytest.fixture
 def collect(monkeypatch):
     """Adds one handler to some loggers, and returns its records."""
