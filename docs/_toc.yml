@@ -28,6 +28,7 @@ subtrees:
             title: Examples of bare recipes
           - file: reference/client
           - file: reference/testing
+          - file: reference/timeouts
           - file: reference/errors
           - file: reference/messages
           - file: reference/limits
