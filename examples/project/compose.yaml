@@ -28,11 +28,17 @@ services:
   worker:
     <<: *app
     command: [kvctl, serve, "shop.service:svc"]
+  prices:
+    <<: *app
+    command: [kvctl, config, publish, config/pricing-git, prices.json, --if-changed]
+    restart: "no"
   pricing:
     <<: *app
     command: [uvicorn, "pricing:app", --host=0.0.0.0, --port=8000]
     environment:
       KVCTL_ENDPOINTS: store:2379
+    depends_on:
+      prices: {condition: service_completed_successfully}
     healthcheck:
       test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', 8000))"]
       interval: 5s

@@ -28,6 +28,11 @@ spec:
           image: registry.example.com/shop:1
           command: [alembic, upgrade, head]
           envFrom: [{secretRef: {name: shop-database}}]
+        - name: prices
+          image: registry.example.com/shop:1
+          command: [kvctl, config, publish, config/pricing-git, prices.json, --if-changed]
+          envFrom: [{configMapRef: {name: shop}}]
+          volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
       containers:
         - name: plan
           image: registry.example.com/shop:1
@@ -54,13 +59,17 @@ spec:
           image: registry.example.com/shop:1
           command: [uvicorn, "shop.web:app", --host=0.0.0.0, --port=8000]
           envFrom: [{configMapRef: {name: shop}}, {secretRef: {name: shop-database}}]
-          volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
+          volumeMounts:
+            - {name: certificate, mountPath: /certificate, readOnly: true}
+            - {name: cache, mountPath: /app/cache}
           readinessProbe:
             httpGet: {path: /ready, port: 8000}
           lifecycle: # keep serving until a Service or an Ingress has stopped sending requests
             preStop:
               exec: {command: [sleep, "5"]}
-      volumes: [{name: certificate, secret: {secretName: shop-kvserver}}]
+      volumes:
+        - {name: certificate, secret: {secretName: shop-kvserver}}
+        - {name: cache, emptyDir: {}} # outlasts a restart of the container
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -80,8 +89,12 @@ spec:
           image: registry.example.com/shop:1
           command: [kvctl, serve, "shop.service:svc"]
           envFrom: [{configMapRef: {name: shop}}, {secretRef: {name: shop-database}}]
-          volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
-      volumes: [{name: certificate, secret: {secretName: shop-kvserver}}]
+          volumeMounts:
+            - {name: certificate, mountPath: /certificate, readOnly: true}
+            - {name: cache, mountPath: /app/cache}
+      volumes:
+        - {name: certificate, secret: {secretName: shop-kvserver}}
+        - {name: cache, emptyDir: {}} # outlasts a restart of the container
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -101,7 +114,11 @@ spec:
           image: registry.example.com/shop:1
           command: [uvicorn, "pricing:app", --host=0.0.0.0, --port=8000]
           envFrom: [{configMapRef: {name: shop}}]
-          volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
+          volumeMounts:
+            - {name: certificate, mountPath: /certificate, readOnly: true}
+            - {name: cache, mountPath: /app/cache}
           readinessProbe:
             tcpSocket: {port: 8000}
-      volumes: [{name: certificate, secret: {secretName: shop-kvserver}}]
+      volumes:
+        - {name: certificate, secret: {secretName: shop-kvserver}}
+        - {name: cache, emptyDir: {}} # outlasts a restart of the container

@@ -1,6 +1,9 @@
-"""A second service, which the shop calls by name. Its prices change without a restart:
+"""A second service, which the shop calls by name.
 
-kvctl config set config/pricing cents='{"book": 1500, "pen": 300}'
+Each deploy publishes ``prices.json`` as the base of its settings. An operator can override a price
+without a restart, and the next deploy keeps that change:
+
+    kvctl config set config/pricing cents.book=1500
 """
 
 import os
@@ -12,12 +15,15 @@ from recipes import Service
 
 
 class Settings(BaseModel):
-    cents: dict[str, PositiveInt] = {"book": 1200, "pen": 300}
+    cents: dict[str, PositiveInt]
 
 
 svc = Service("pricing", namespace=os.environ.get("KVCTL_NAMESPACE", ""))
-svc.register(port=int(os.environ.get("PORT", 8000)))
-settings = svc.config("config/pricing", Settings, default=Settings())
+svc.register(port=int(os.environ.get("PORT", 8000)), check="/healthz")
+# There is no default, because failing to start is better than selling at a wrong price.
+settings = svc.config(
+    "config/pricing", Settings, base="config/pricing-git", cache="cache/pricing-settings.json"
+)
 app = FastAPI(lifespan=svc.lifespan)
 
 
@@ -27,3 +33,8 @@ async def get_price(item: str) -> int:
     if cents is None:
         raise HTTPException(404, "no such item")
     return cents
+
+
+@app.get("/healthz")
+async def healthz() -> str:
+    return "ok"

@@ -1,6 +1,7 @@
-"""Migrates the database, and runs the whole application for development, until Ctrl-C.
+"""Migrates the database, publishes the prices, and runs the application until Ctrl-C.
 
-It uses SQLite and the embedded store, unless you set DATABASE_URL and KVCTL_ENDPOINTS.
+It is meant for development, and uses SQLite and the embedded store, unless you set DATABASE_URL
+and KVCTL_ENDPOINTS.
 """
 
 import os
@@ -20,10 +21,13 @@ def start(*command: str, **variables: str) -> subprocess.Popen[bytes]:
 def main() -> None:
     if start("alembic", "upgrade", "head").wait() != 0:
         sys.exit("The migration failed.")
+    publish = ["config", "publish", "config/pricing-git", "prices.json", "--if-changed"]
+    if start("recipes.ctl", *publish).wait() != 0:
+        sys.exit("The prices were not published.")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     processes = [
-        start("uvicorn", "shop.web:app", "--port=8000", PORT="8000"),
-        start("uvicorn", "pricing:app", "--port=8001", PORT="8001"),
+        start("uvicorn", "shop.web:app", "--port=8000", "--no-access-log", PORT="8000"),
+        start("uvicorn", "pricing:app", "--port=8001", "--no-access-log", PORT="8001"),
         start("recipes.ctl", "serve", "shop.service:svc"),  # the same as `kvctl serve`
     ]
     try:

@@ -21,7 +21,7 @@ SECONDS_MAX = 200
 
 def copy_project(directory: Path) -> None:
     """Copy the project, without what a run in the checkout may have left."""
-    leftovers = shutil.ignore_patterns(".*", "__pycache__", "data", "shop.db*", "wheels")
+    leftovers = shutil.ignore_patterns(".*", "__pycache__", "cache", "data", "shop.db*", "wheels")
     shutil.copytree(PROJECT, directory, ignore=leftovers, dirs_exist_ok=True)
 
 

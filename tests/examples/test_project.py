@@ -29,4 +29,4 @@ def test_kubernetes_manifest_runs_the_plan_and_the_commands_of_the_compose_file(
     containers = [each for pod in pods for each in pod.get("initContainers", []) + pod["containers"]]
     commands = {each["name"]: each["command"] for each in containers}
     assert commands.pop("plan") == ["kvctl", "plan", "shop.web:svc"]
-    assert commands == {name: SERVICES[name]["command"] for name in ("migrate", "web", "worker", "pricing")}
+    assert commands == {name: SERVICES[name]["command"] for name in ("migrate", "prices", "web", "worker", "pricing")}

@@ -165,6 +165,7 @@ def test_deploy_under_traffic_loses_no_order_and_applies_none_twice(tmp_path: Pa
     containers.run(old, SERVICES["migrate"]["command"])
     kv = cleanup.enter_context(Client(containers.endpoint, timeout=SECONDS_MAX))
     assert not Topic(kv, "orders").messages()  # also waits for the store
+    containers.run(old, SERVICES["prices"]["command"])
     containers.start("pricing", old, port=free_port())
     old_web = containers.start("web", old, port=old_port)
     old_worker = containers.start("worker", old)

@@ -17,6 +17,6 @@ svc = Service(
     include=["shop.tasks"],  # the modules that declare handlers
     workers=False,  # only `kvctl serve` runs them
 )
-settings = svc.config("config/shop", Settings, default=Settings())
+settings = svc.config("config/shop", Settings, default=Settings(), cache="cache/shop-settings.json")
 svc.topic("orders", keep_messages=100_000)
 svc.topic("bestsellers", keep_messages=10)

@@ -23,7 +23,7 @@ def award_points(event: OrderPlaced, delivery: Delivery) -> None:
         account.points += event.cents // settings.current.cents_per_point
 
 
-@svc.task(concurrency=10, timeout=20)
+@svc.task(concurrency=10, timeout=20, max_items=100_000)
 async def send_receipt(order_id: str, customer: str) -> None:
     # A job can run twice, so give your mail provider the order's id as an idempotency key.
     print(f"receipt for order {order_id} sent to {customer}", flush=True)

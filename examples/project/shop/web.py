@@ -19,8 +19,9 @@ from shop.tasks import send_receipt
 
 logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")
 
-svc.register(port=int(os.environ.get("PORT", 8000)))
-http = svc.httpx(services=["pricing"])
+svc.register(port=int(os.environ.get("PORT", 8000)), check="/ready")
+pricing = svc.discover("pricing", cache="cache/pricing-instances.json")
+http = svc.httpx(services=[pricing])
 app = FastAPI(lifespan=svc.lifespan)
 add_error_responses(app)
 

@@ -19,7 +19,8 @@ from shop.models import Order
 from shop.service import settings, svc
 from shop.web import app
 
-ALEMBIC = Config(toml_file=Path(__file__).parents[1] / "pyproject.toml")
+PROJECT = Path(__file__).parents[1]
+ALEMBIC = Config(toml_file=PROJECT / "pyproject.toml")
 KVCTL = [sys.executable, "-m", "recipes.ctl"]  # it connects to the test's store
 BOOK = {"customer": "ada", "item": "book"}
 
@@ -45,8 +46,9 @@ def web(harness: ServiceHarness) -> Iterator[TestClient]:
 
 @pytest.fixture
 def pricing_service(
-    kv_service: Callable[..., ServiceHarness], monkeypatch: pytest.MonkeyPatch
+    kv_service: Callable[..., ServiceHarness], sync_kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[None]:
+    sync_kv.put("config/pricing-git", (PROJECT / "prices.json").read_text())
     kv_service(pricing.svc)
     http = httpx.AsyncClient(transport=httpx.ASGITransport(pricing.app))
     monkeypatch.setattr("shop.web.http", http)
