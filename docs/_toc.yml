@@ -16,6 +16,9 @@ subtrees:
           - file: reference/jobs
           - file: reference/locks
           - file: reference/config
+            entries:
+              - file: reference/config-documents
+                title: YAML, edits and bases
           - file: reference/discovery
           - file: reference/integrations
             entries:

@@ -780,7 +780,7 @@
     - messages:
         - … is still running, but its keys proceed because …
       fix: |
-        A consumer group [gave up on a call](pubsub.md#timeouts) that may still write. Check the data of its keys after it has
+        A consumer group [gave up on a call](timeouts.md#subscribers-that-keep-running) that may still write. Check the data of its keys after it has
         ended. Give the handler's own requests a timeout that is shorter than `timeout=`, or pass `max_tries=None` to wait for it.
         If you set `retry_on`, list `TimeoutError` there.
     - messages:
@@ -940,7 +940,7 @@
       fix: |
         If a validator is the cause, make it skip unknown
         fields and prefer the declared name to a legacy one. If a union is the cause, follow the message's advice.
-        See [how bases are merged](config.md#how-bases-are-merged).
+        See [how bases are merged](config-documents.md#how-bases-are-merged).
     - messages:
         - "configuration … uses an ambiguous value: …"
         - "…: … is … in YAML 1.1 and text in YAML 1.2"
@@ -948,7 +948,7 @@
         - "… is ambiguous: …"
       fix: |
         Drop the leading zero, quote the value, or
-        [give the field a type](config.md#yaml-values).
+        [give the field a type](config-documents.md#yaml-values).
     - messages:
         - "… was not updated: …"
         - "… cannot be parsed (…): publish a whole document"
@@ -962,7 +962,7 @@
         - … is not stored yet, so the rest of the program's default would be lost
         - … is not stored yet, so the value that the program gives … would be lost
       fix: |
-        Nothing was stored. [Name the other values too](config.md#defaults-that-set-cannot-keep).
+        Nothing was stored. [Name the other values too](config-documents.md#defaults-that-set-cannot-keep).
     - messages:
         - the readers of this base declare different values for …
       fix: |
@@ -984,7 +984,7 @@
         - … now has another variant than in the base
       fix: |
         The edit was stored, but it does less or more than it says. See the
-        [warnings about other layers](config.md#warnings-about-other-layers).
+        [warnings about other layers](config-documents.md#warnings-about-other-layers).
     - messages:
         - not fully applied, because …
         - "warning: … has not applied its settings: …"
@@ -1015,13 +1015,13 @@
         - a validator of the application sees it first, so the processes decide
         - the application's validator may let … override this change
       fix: |
-        [The schema only advises here](config.md#what-kvctl-checks-before-it-writes). Check the result with
+        [The schema only advises here](config-documents.md#what-kvctl-checks-before-it-writes). Check the result with
         `kvctl config status`, and unset an old name that your validator prefers.
     - messages:
         - …, so this change starts from …, which is in use
         - no process accepts version …, so this change also restores … from …
       fix: |
-        The [rejected version](config.md#changes-after-a-rejection) is in the history. Correct it, add this change, and
+        The [rejected version](config-documents.md#changes-after-a-rejection) is in the history. Correct it, add this change, and
         publish it again.
     - messages:
         - a canary rollout is running (…); its version gets this change too

@@ -17,6 +17,10 @@ later changes:
 
 The quick check is no proof. After a disk was rolled back, a surviving lease can write the same record at the same
 revision again. So a full comparison follows later (:meth:`MirrorProof.doubt_everything`).
+
+The full comparison waits for up to one second for every five keys, and the waits of one process's views add up. A fleet
+of 2,000 processes thus reads about 10,000 keys per second, as long as no view has more than 3,000. To keep that rate, a
+reconnect soon after a full comparison first waits out the rest of the earlier period.
 """
 
 from __future__ import annotations

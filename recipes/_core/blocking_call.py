@@ -6,6 +6,13 @@ the cluster is unreachable, the cleanup continues in the background. Handlers th
 they return or a second interrupt arrives.
 
 At process exit, daemon threads that are blocked in a call exit silently.
+
+Python discards an exception that is raised in a finalizer, and an HTTP library may wrap a ``TimeoutError`` in its own
+exception. If the client is closed before the cleanup ends, the keys are deleted when their lease expires.
+
+Under gevent, a signal handler raises its exception in whichever greenlet is running. If that greenlet is running a
+handler or a listener, the exception counts as a failure of that function. Only ``KeyboardInterrupt`` and ``SystemExit``
+also reach the main greenlet.
 """
 
 from __future__ import annotations

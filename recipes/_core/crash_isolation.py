@@ -6,6 +6,10 @@ jobs share a process with each other, and a suspect shares it with neither kind.
 
 A poison job is one of the two kinds from its first crash on. So it never runs beside another job's last attempt after
 a crash, and takes no neighbour with it to the dead letters.
+
+A job that may not start in one process stays unclaimed, so another worker can take it. A job that was prefetched but
+not yet acknowledged or released may also count as having been in the crash. For cron jobs, the retry of a crashed run
+is a suspect, and so is the next run after two crashed runs.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Revoking a lease voids the puts that are still in flight. Deleting their keys does not, so an owner whose lease outlives
 it has those keys watched for a while. Nothing waits for that, and it ends with the lease or the client.
+
+A put that arrives within 60 seconds has its key deleted, unless the next term uses that key.
 """
 
 from __future__ import annotations

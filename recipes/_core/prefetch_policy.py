@@ -1,4 +1,9 @@
-"""Decides how many items a worker claims beyond its free slots. No I/O."""
+"""Decides how many items a worker claims beyond its free slots. No I/O.
+
+By default a worker holds up to 200 ms of work, 64 jobs or 4 MiB, whichever is least. It prefetches nothing if a handler
+takes 200 ms or more, if at most 32 jobs are waiting, or if the task has ``max_tries=1``. It releases its prefetched
+jobs if none has started for 250 ms, or if one has waited for a second.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 A problem is logged when it begins and when it ends, and is counted in the gauge ``recipes.problems``. On a service's
 client it also appears in ``svc.health()`` and in the store (:mod:`recipes.service.problem_record`).
+
+A problem that keeps coming and going logs at most three warnings per minute.
 """
 
 from __future__ import annotations

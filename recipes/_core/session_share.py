@@ -5,6 +5,9 @@ lease, so a recipe or a handler may close its session as if it had a lease of it
 keys under its prefixes, and those that were put elsewhere with ``lease=share``.
 
 :class:`~recipes._core.session_source.SharedSession` decides when keys are deleted or moved to another lease.
+
+The server renews a lease only for a user who may write all of its keys. If one handler loses that permission, the other
+handlers move to a new lease and keep their fencing tokens.
 """
 
 from __future__ import annotations

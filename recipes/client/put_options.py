@@ -13,6 +13,9 @@ one. So creates use leases that only this client knows, and the key is the call'
 
 For that, the client runs one create per key at a time, and changes its leases when a create ends without an outcome.
 A key without ``ttl`` has no such mark: if it has the same value, the outcome stays unknown.
+
+The fence of a resent ``put(if_absent=True)`` expires after the ``ttl``, or after a week if there is none. The client
+checks for the permission to write it once, in its first such call.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 When a slow reader's queue fills up, the server-side watch is cancelled, and it resumes without a gap once the queue
 drains. This bounds memory and keeps one reader from slowing down the others. The total across a client's watchers is
 bounded too: above that limit, each watcher gets more events only after it has read all its buffered ones.
+
+A stream's receive window starts at 1 MiB, and grows to at most 16 MiB for large responses.
 """
 
 from __future__ import annotations

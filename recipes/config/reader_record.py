@@ -4,6 +4,10 @@ It is written at the start and once per change, and deleted at the stop. An idle
 lease of its own: it joins the lease of the process's handlers, if there are any. Otherwise it names the lease of the
 process's registration, and tools skip the record once that has expired. With neither, the record of a killed process
 shows as pending after the next change, until an operator or a later change deletes it.
+
+A process confirms a change with one small write. That takes about a second, or about 5 seconds if the configuration has
+300 readers. A later change deletes a record that has been pending for ten minutes. A process that may not write to
+``<key>@readers/`` is listed only while it rejects a version.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ for a single result, and the check is retried quickly until it first passes.
 
 A call that times out is cancelled, and the next one starts without it. A thread cannot be cancelled, so while calls
 keep hanging, checks back off exponentially: the number of threads grows only with the logarithm of the time.
+
+The interval between hung calls grows by 50 % each time. A failing check that keeps its instance unlisted is reported as
+a problem, except during the first 5 seconds of an instance that has not passed a check yet.
 """
 
 from __future__ import annotations

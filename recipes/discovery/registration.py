@@ -18,6 +18,10 @@ A registration belongs to the process that opened it. The record, key and lease 
 child must register separately.
 
 See :mod:`recipes.formats` for record formats and :mod:`recipes.discovery.discovery` for finding instances.
+
+A registration keeps its lease until a server says that the lease has ended. It counts as pending from its deadline
+until the next renewal. If the application has read ``Registration.session``, which may then hold locks, that lease is
+revoked at its deadline instead.
 """
 
 from __future__ import annotations

@@ -4,6 +4,11 @@ The outage may have cut off the instances too. Their leases have then expired al
 register again when they reconnect. A view that reconnects first must not drop them all in the meantime. Once most
 instances have a record again, the view stops listing the rest: they may have withdrawn, and their ports may be reused.
 Until their grace period ends they remain a last resort, for calls that no listed instance can take.
+
+The grace period does not apply to an instance that was draining, that had no lease, or whose address has been
+registered again. A view recognizes an outage by a broken or silent connection, or by its client's overdue lease
+renewals. If the client holds no lease, the view does not notice a stall that ends before a ping is overdue. It then
+removes the instances that expired during the stall without a grace period.
 """
 
 from __future__ import annotations

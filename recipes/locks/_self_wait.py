@@ -13,6 +13,9 @@ This is a warning and not an error, because such a wait can end:
 
 Only a ``with`` block of the waiter itself is a certain cause. The other warnings say that the library cannot tell, and
 appear once for each declaration.
+
+The library does not notice a wait in a thread that does not inherit the holder's context variables, or in a thread that
+was started under a lock class of ``recipes.sync``.
 """
 
 from __future__ import annotations

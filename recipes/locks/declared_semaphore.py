@@ -6,6 +6,11 @@ exceed the largest limit in use.
 
 A limit of 1 is a mutex, which waits for every older key under the name, permits included. In return, a permit waits for
 the older keys of the mutex.
+
+A bare ``Semaphore`` does not wait for the mutex, so the two together can have as many holders as its permits, plus one.
+
+Avoid naming a lock below one that has a ``limit``, such as ``exports/7`` below ``exports``. While the inner lock is
+held, acquiring a permit of the outer one can take five more requests.
 """
 
 from __future__ import annotations

@@ -13,6 +13,9 @@ A publisher that opens a bucket folds the expired ones into the floor:
 
 Topics that are declared by a prefix come and go. Unless one has a consumer group, its bookkeeping keys are attached to
 a second, longer lease, so that an abandoned topic leaves nothing behind.
+
+Those keys outlive the messages by another ``keep_seconds``, and by at least ten minutes. Each topic uses one lease for
+each tenth of ``keep_seconds`` in which it gets messages.
 """
 
 from __future__ import annotations

@@ -1,4 +1,15 @@
-"""What the HTTP adapters share: where an attempt goes, and which requests and statuses the policy treats specially."""
+"""What the HTTP adapters share: where an attempt goes, and which requests and statuses the policy treats specially.
+
+When the caller receives a response, after which the call cannot be retried, depends on the library:
+
+- httpx reads the whole body first if the response has a ``Content-Length`` of up to 1 MiB. Otherwise, and with
+  ``stream()`` or ``stream=True``, the caller receives the response as soon as its headers have arrived.
+- requests reads the whole body first, except with ``stream=True`` and for a redirect.
+- aiohttp reads the whole body first if it is uncompressed and has a ``Content-Length`` that fits the read buffer. It
+  waits at most half a second for such a body. The caller receives any other response as soon as its headers have
+  arrived.
+- Tornado reads the whole body first, unless the request has a ``streaming_callback`` or a ``header_callback``.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 The record is a JSON object of bounded size: ``host``, ``pid`` and ``problems``. It exists only while the process has a
 problem, and has its own lease: web processes have no other, and a healthy process should cost the cluster nothing.
+
+A process stores its 20 oldest problems in the key ``services.processes/SERVICE/problems/PROCESS.json``, and writes that
+key at most once in five seconds. ``event_loop_blocked`` has a second such key, which another thread writes.
 """
 
 from __future__ import annotations

@@ -19,6 +19,8 @@ A second signal ends the waiting, and a third is passed on immediately.
 
 The coordinator has no thread and takes no lock, because it runs in signal handlers. It posts each step to the services'
 event loops, and the last service to complete the step posts the next.
+
+If a handler forks, the child has the default signal handlers, and exits when it leaves the handler.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 The loop never waits for user code. Listeners run on threads, each in order and independently of the others
 (:mod:`recipes.sync.callbacks`). Each handler call gets its own thread. Only inline callbacks, such as conditions, run
 on the loop, and they must not call the recipes.
+
+A custom load-balancing strategy runs on the calling thread, one call at a time. Functions that do work, such as those
+of ``STM.run`` and ``Partitioner.run``, run on pooled threads. A ``threading.local`` value can therefore outlast the
+call that set it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The API reference gives every exported name a tier, and every method of ``Service`` one entry."""
+"""The API reference recommends a few names, and gives every method of ``Service`` one entry."""
 
 from __future__ import annotations
 
@@ -11,21 +11,15 @@ import recipes
 import recipes.sync
 from tests.docs.pages import REFERENCE, documented
 
-TIER = re.compile(r"^### Tier \d.*?(?=^#)", re.MULTILINE | re.DOTALL)
+MAIN_NAMES = re.compile(r"^## The names that most programs need$.*?(?=^#)", re.MULTILINE | re.DOTALL)
 LINKED_NAME = re.compile(r"\[`(\w+)`\]\(")
 
 
-def tiers() -> list[list[str]]:
-    return [LINKED_NAME.findall(section) for section in TIER.findall((REFERENCE / "index.md").read_text())]
-
-
-def test_every_exported_name_is_in_exactly_one_tier() -> None:
-    tiered = sorted(name for tier in tiers() for name in tier)
-    assert tiered == sorted({*recipes.__all__, *recipes.sync.__all__}), "update the tiers in docs/reference/index.md"
-
-
-def test_first_tier_has_at_most_twenty_names() -> None:
-    assert len(tiers()[0]) <= 20
+def test_index_recommends_at_most_twenty_exported_names() -> None:
+    (section,) = MAIN_NAMES.findall((REFERENCE / "index.md").read_text())
+    names = LINKED_NAME.findall(section)
+    assert 0 < len(names) <= 20
+    assert set(names) <= set(recipes.__all__)
 
 
 @pytest.mark.parametrize("name", ["recipes.Service", "recipes.sync.Service"])

@@ -3,6 +3,11 @@
 :mod:`recipes.client.event_loops._rights` lists those. Their holders have been notified by then. One that has not
 stopped after a short wait keeps its key until the lease expires, as after a kill. The lease's other keys are deleted,
 so nothing else waits for that.
+
+The holder is the thread that has acquired the right, or the handler that a ``run`` method has called. If that is the
+main thread, a thread that has ended or an event loop that has stopped, the handover is immediate, even on a shared
+session. A thread that iterates over a consumer group's deliveries is not waited for. While an interrupted write has had
+no response, nothing is handed over before its ``ttl``.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ connections, it would have to create all their watches again just as it recovers
 While a publish, an enqueue or a lock is waiting, the client asks its member for a leader every second, and resends the
 request after it has moved. kvserver acknowledges the progress of a large request every second, so a client does not
 mistake its own slow upload for a silent member.
+
+A server that merely stalls keeps its watches, unless a ping stays unanswered for 15 seconds. The client waits one
+second longer for every 50 kB of a large request, and does not hedge a read while a large response is arriving.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ one fails, and the first to succeed wins. A refused connection therefore costs n
 250 ms. The first endpoint is random, which spreads clients across the members.
 
 Calls, deadlines and retries belong in ``channel``.
+
+After a "no leader" response, the client opens new connections with a backoff of up to 16 seconds. With only one
+endpoint, that backoff begins after the fifth new connection.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 A ``!!set`` is read as a list, an ``!!omap`` as a mapping, and ``!!pairs`` as a list of pairs. A ``!!binary`` value
 gives a ``bytes`` field its bytes if they are valid UTF-8, and is rejected otherwise. For arbitrary bytes, omit the tag
 and declare ``pydantic.Base64Bytes``. The tags of other tools, such as ``!include``, are rejected.
+
+If ``010`` is already stored in a number field, a starting process reads it as 8 and sets ``last_error``, unless running
+processes have rejected that version.
+
+The ids in a flag's ``allow`` and ``deny`` lists keep their spelling. With ``tree=True``, both lists must be empty.
 """
 
 from __future__ import annotations

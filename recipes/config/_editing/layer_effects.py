@@ -2,6 +2,8 @@
 
 Every writer asks here before it writes. The layers are merged with the readers' own functions, once for each
 configuration that the edited key is a layer of.
+
+The warnings need the stored schemas, and permission to read the other documents.
 """
 
 from __future__ import annotations

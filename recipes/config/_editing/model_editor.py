@@ -2,6 +2,19 @@
 
 A writer edits the stored input. It dumps only what exists as nothing but an object, and refuses a document from which
 the model would not make that object again. It runs the application's validators, so call it through ``call_user_code``.
+
+If no document is stored yet, ``update`` starts from the values that the process is using. A constant default, including
+``default_factory=list``, ``dict`` or the class of a nested model, is stored by ``publish`` and the first ``update``,
+unless the configuration has bases or is a ``BaseSettings`` model. A process rejects a base if its ``default=`` sets a
+field that would not be read back, and no document sets it.
+
+If you change one field of a group such as ``db: Database = Database(host="main")``, the values in which that default
+differs from its class are stored too, since they would otherwise be lost. If one of them is a secret, the change is
+refused. If they come from a default factory, ``update`` logs a warning. To avoid both, set those fields in the same
+``update``.
+
+``model_copy`` runs no validator, so the copy keeps a value that was derived from the old fields. ``publish`` stores
+that value with a warning, or refuses it if it might contain a secret. Use ``update`` for such a change.
 """
 
 from __future__ import annotations

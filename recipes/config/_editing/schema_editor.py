@@ -1,6 +1,16 @@
 """Sets and removes fields for an editor that has only the stored schema, such as ``kvctl``. No I/O.
 
 An edit is rejected for the errors that it adds, never for those of fields that it leaves alone.
+
+The schema only advises where your own code sees a value before pydantic does. That includes a validator with the mode
+``before``, ``wrap`` or ``plain``, an enum's ``_missing_`` and a model's ``__init__``. ``kvctl`` then prints its doubt,
+stores the change, and fails if a process rejects it. Below a model's validator, ``set`` still refuses two likely
+mistakes unless you pass ``--unchecked``: a new name that resembles a declared one, and text for a number field that has
+no validator of its own.
+
+An edit that the processes will not take up is stored with a warning. That happens if they read a tree and you omit
+``--tree``, or the reverse. It also happens if the document has another spelling of the field that wins, such as an
+alias, or ``PORT`` for the field ``port`` of a ``BaseSettings`` model.
 """
 
 from __future__ import annotations

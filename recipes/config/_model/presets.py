@@ -13,6 +13,11 @@ A mark is a list with one description for each running model:
 The keys of such a dictionary may be secret too, so editors get short digests of them. Earlier releases compare the last
 description for equality, so the digests stand beside it: as ``{"entries": digests}`` in the mark's list, or as
 ``"field_entries": {name: digests}`` in the description of the group.
+
+When a user first edits a nested model or a flag that no base contains, the other values that the program declares for
+it are stored too, such as ``enabled`` for ``Flag(enabled=True)``. From then on, those stored values override the bases.
+If the programs that read a base declare different values for such a field, ``kvctl config set`` refuses to edit that
+field in the base unless the command names those values too.
 """
 
 from __future__ import annotations

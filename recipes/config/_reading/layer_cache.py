@@ -1,4 +1,8 @@
-"""The cache file of a configuration, which stays usable when a deploy changes the bases."""
+"""The cache file of a configuration, which stays usable when a deploy changes the bases.
+
+If a deploy changes ``base=``, the cache file still supplies the documents that it has. During an outage, a new base
+counts as empty if you pass ``default=``. Without a default, the start fails.
+"""
 
 from __future__ import annotations
 

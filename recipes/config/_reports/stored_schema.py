@@ -2,6 +2,8 @@
 
 The rules of the process that started last apply, and fields that only other models have stay as optional ones. A
 service also stores a copy of its own schema. When no process refers to a copy any more, its fields and rules retire.
+
+Running processes store their schema again if the document is deleted, or if the store is wiped or restored.
 """
 
 from __future__ import annotations

@@ -4,6 +4,22 @@ From weakest to strongest, the layers are the bases in order and then the own do
 stood in the own document, so groups and mappings merge by key. All other values replace, and so does a group that
 chooses another variant of a union, except for the fields that the weaker variant does not declare. Tools that lack the
 model learn of the bases from two marks in the stored schemas.
+
+Unions and aliases follow these rules:
+
+- A field that the weaker variant does not declare still applies: a base can choose the memory cache and already hold
+  the URL for Redis.
+- A field that both variants declare is inherited only if it has no default. The process logs a warning if only the base
+  sets such a field, and the field either has no default or is declared identically in both, as with a common base
+  class.
+- A document chooses a variant by its discriminator. In a union without one, it chooses by its ``Literal`` fields, and
+  by the fields that only some variants declare. The process logs a warning if a base's group is replaced only because
+  of such field names.
+- The documents may use different aliases for one field, and the stronger document wins. A base may also use the
+  attribute's name of an aliased field, even without ``populate_by_name``.
+
+The schema of a base combines the schemas of the programs that read it. If two of them declare the same field, ``kvctl``
+checks the rules of the one that started last. A field that is secret for any of them is redacted in the base.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ it hides:
 - values that contain a secret of the same document, such as a URL with the password;
 - comments and overridden duplicates, because the document is serialized again;
 - all of a document that cannot be parsed.
+
+A copy of a secret is recognised only if the secret has at least six characters. A field stays redacted after the model
+stops declaring it as secret.
 """
 
 from __future__ import annotations

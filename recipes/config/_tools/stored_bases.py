@@ -1,4 +1,9 @@
-"""Shows a configuration merged over its bases, for tools, which know the bases from the stored schemas."""
+"""Shows a configuration merged over its bases, for tools, which know the bases from the stored schemas.
+
+``--merged`` and the console show the active versions of the documents. They know a configuration's bases once a process
+has started with them, and they do not know a process's defaults or environment. A note names the fields that processes
+ignore, the undeclared fields that only a validator can interpret, and a layer that is rejected or has a canary version.
+"""
 
 from __future__ import annotations
 

@@ -13,6 +13,9 @@ The list only saves requests; the claiming txn alone decides who runs a time. A 
 time, like a worker of 0.4.0, whose key is ``fires.workers/<job>/<process>``.
 
 The processes that serve stored schedules form such lists too (:mod:`recipes.jobs.schedules.scheduler`).
+
+If all of the workers that check a time are down, another one starts the run when their leases expire, provided that
+this is still within ``late=``.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 A delayed item's key has its due time, but the key of any other has only a revision. A generated id tells when it was
 enqueued, on the producer's clock. The consumer's own scans bound that time, for custom ids, retried dead letters
 and clocks that are ahead: an item was ready when a scan first saw its revision.
+
+- The order between a delayed and an undelayed job is only as accurate as the producer's clock. If the job has a custom
+  id or was requeued, the order is only as accurate as the interval between the worker's scans of the queue.
+- For up to 250 ms, a worker can overlook a job that another process has released or that has just become due. After a
+  step of the clock, that can last for a minute.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""The state of a job by its id, and a queue's counts by state."""
+"""The state of a job by its id, and a queue's counts by state.
+
+``status()``, ``cancel()`` and ``stats()`` do not download the queue's backlog, although etcd visits each key in order
+to count it.
+
+When the store is full, a failed job may be kept without the record of its attempt. ``status()`` and ``cancel()`` do not
+find such a job until its next attempt.
+"""
 
 from __future__ import annotations
 

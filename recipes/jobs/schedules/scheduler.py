@@ -12,6 +12,10 @@ again once an hour.
 
 After you correct the clock of the process that serves the stored schedules, they recover within a minute. They need up
 to ten minutes if the wrong clock was the servers', and up to an hour if it was another process's.
+
+If the process that should enqueue a job dies or hangs, the next one takes over after 2 seconds. A time that was
+enqueued too early, because a clock was ahead, is enqueued again when it really arrives. If a schedule's record is
+damaged, or the worker does not know its time zone, the worker logs an error and ignores only that schedule.
 """
 
 from __future__ import annotations

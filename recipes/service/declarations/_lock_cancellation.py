@@ -5,6 +5,18 @@ every such thread. So either the function is shielded and finishes under its loc
 
 ``asyncio.run`` ends by cancelling every task, including that of a shielded function. Its lock then stays until the
 calls that it has passed to an executor have returned.
+
+That covers the threads of ``concurrent.futures``. Others, such as AnyIO's, continue without the lock. The shield has
+these limits too:
+
+- A call that is still waiting for the lock is cancelled immediately.
+- A handler that outlasts its ``timeout`` or the drain period may be retried, even if it then finishes.
+- The function runs in a task of its own. It reenters its caller's ``svc.lock`` and ``@svc.locked`` locks, but not a
+  ``Lock(reentrant=True)``, and its caller does not see the context variables that it sets.
+
+A handler's timeout causes the warning too, because the library cannot tell whether a thread is involved. While the
+service stops, it warns only if it finds an executor call. The lock classes, such as ``Lock``, are released in the same
+way, but log no warning.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A plain hook runs wherever the handler does: on its thread, or in its task. An async hook needs an event loop, which a
 plain handler's thread lacks, so a service may not have both. Whichever is declared second is rejected.
+
+If a plain handler of an async service returns a coroutine, the hooks run twice: around the call on its thread, and then
+around the coroutine on the event loop.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Lock names that are built from a template: by ``@svc.locked`` from a call's arguments, or by ``svc.lock``."""
+"""Lock names that are built from a template: by ``@svc.locked`` from a call's arguments, or by ``svc.lock``.
+
+If it gets no values, ``svc.lock`` uses the name unchanged, and warns if that has a placeholder. Its placeholders cannot
+be called ``name``, ``timeout`` or ``limit``, because the method has parameters with those names. Renaming a placeholder
+is safe, because only its value is part of the lock's name.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 An item is a JSON object of the call's arguments by name, so ``kvctl queue push`` can enqueue a call too. Defaults are
 not stored: the worker applies its own. ``bytes`` are stored as base64. Extra positional arguments are a list under
 ``"*args"``. Extra keywords are stored like named arguments, so one release's ``**kwargs`` can be another's parameter.
+
+A parameter always accepts its own default value, even if that does not match its annotation. The names that the
+annotations use must be defined by the time of the first ``enqueue``, and by the time the worker starts.
 """
 
 from __future__ import annotations

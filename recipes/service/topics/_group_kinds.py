@@ -5,6 +5,10 @@ Nothing watches these records. A member reads them at its start, before it ignor
 regularly while it has deferred some.
 
 For a second, a member reuses such a read for all messages that were published before it.
+
+The first member with a new kind waits briefly in ``start()`` until it has joined the group. If the cluster is
+unreachable, it starts anyway and joins later. A subscription without ``match=`` counts as declaring every kind. A
+member from ``Topic.consume`` declares none.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 With aliases, a field has up to three names: the one that its model reads, its serialization alias, and its name in
 Python. A publish uses the serialization alias if the value can be read back that way, and otherwise the name in Python.
+
+If an alias makes a model read the field under one name and publish it under another, ``match`` accepts either name,
+provided that each such handler has only one kind. For several kinds, use ``Field(alias=...)``.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 They maintain a process's own state, such as a cache, so they are not work that instances divide. They run with
 ``workers=False`` and in every pool, take no slot of the dispatcher, and go on until the other handlers have finished.
 The position is kept in memory: a restart of the service and a forked child continue from it.
+
+If the handler failed on a message, the ``Resync`` for ``on_gap`` has the last offset before that message as ``after``,
+and the message's offset as ``trimmed``. If the subscription began after the service had started, because the cluster
+was unreachable or the handler was declared late, ``after`` is 0, and ``trimmed`` is the revision at which it began.
 """
 
 from __future__ import annotations

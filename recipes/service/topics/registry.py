@@ -1,4 +1,4 @@
-"""A service's topic declarations, and the publishers that it has used recently."""
+"""A service's topic declarations, and the publishers of the 1,024 topics that it has used most recently."""
 
 from __future__ import annotations
 

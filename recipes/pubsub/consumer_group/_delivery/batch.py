@@ -6,6 +6,10 @@ Its outcome is applied to each message when the call ends:
 - after a failure, all are requeued for batches of half the size. Only a message that fails alone uses an attempt;
 - after the failure of a probe, both go last, and nothing is split;
 - after a drain has stopped the call, each has used an attempt, as a single message would have.
+
+After a crash, the messages are delivered again in batches, and each further crash halves the batch that was running. An
+``@svc.around`` hook gets the list of deliveries as ``call.context``. The call's span links to the trace of each
+message.
 """
 
 from __future__ import annotations

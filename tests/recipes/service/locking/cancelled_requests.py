@@ -103,8 +103,8 @@ def django_app(svc: Service, blocking: sync.Service):
         "how-to/use-with-django.md", svc=blocking, sync_to_async=sync_to_async, HttpResponse=HttpResponse
     )
     urlpatterns.append(path("deposit/<account>", guide["deposit_view"]))
-    urlpatterns.append(path("shielded-deposit/<account>", svc.locked("accounts/{account}", shield=True)(view)))
-    urlpatterns.append(path("unsafe-deposit/<account>", svc.locked("accounts/{account}")(view)))
+    urlpatterns.append(path("shielded-deposit/<account>", svc.locked("locks/accounts/{account}", shield=True)(view)))
+    urlpatterns.append(path("unsafe-deposit/<account>", svc.locked("locks/accounts/{account}")(view)))
     return get_asgi_application()
 
 
@@ -133,7 +133,7 @@ async def deposit_twice(svc: Service, app, form: str, cause: str) -> tuple[int, 
     if form == "unsafe-deposit":
         await eventually(lambda: account.writes)
     else:
-        await eventually(Lock(svc.client, f"accounts/{name}").waiters)
+        await eventually(Lock(svc.client, f"locks/accounts/{name}").waiters)
     account.first_may_write.set()
     assert b"200" in await response.readline()
     await eventually(lambda: account.writes == 2)
