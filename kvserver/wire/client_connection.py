@@ -253,6 +253,7 @@ class ClientConnection(Http2Connection):
         "_goaway_reason",
         "_got_response",
         "_keepalive_sent_at",
+        "_last_message_at",
         "_last_ping_at",
         "_last_received_at",
         "_next_stream_id",
@@ -302,6 +303,7 @@ class ClientConnection(Http2Connection):
         self._goaway_reason = ""
         self._keepalive_sent_at: float | None = None
         self._last_received_at = clock()
+        self._last_message_at = float("-inf")
         self._got_response = False  # whether the server responded to any call since the last ping
         self._last_ping_at = -1e18
         self._ping_strikes = 0
@@ -670,6 +672,7 @@ class ClientConnection(Http2Connection):
         self._buffer = data[position:] if position < size else b""
         if consumed:
             self._got_response = True
+            self._last_message_at = self._last_received_at
             self._take_data(consumed)
 
     def _update_fast_path(self) -> None:
@@ -745,6 +748,7 @@ class ClientConnection(Http2Connection):
 
     def _on_data(self, stream_id: int, payload: bytes, size: int, end_stream: bool) -> None:
         self._got_response = True
+        self._last_message_at = self._last_received_at
         stream = self._as_stream(stream_id)
         if stream is None:
             return
@@ -875,6 +879,11 @@ class ClientConnection(Http2Connection):
     def quiet_seconds(self) -> float:
         """The time since the server's last bytes."""
         return self._clock() - self._last_received_at
+
+    @property
+    def seconds_since_message(self) -> float:
+        """The time since any call last received message data. Pings and errors do not count."""
+        return self._clock() - self._last_message_at
 
     @property
     def silent_seconds(self) -> float:

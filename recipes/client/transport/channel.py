@@ -53,6 +53,7 @@ from recipes.client.event_loops.loop_shutdown import sweep_at_end
 from recipes.client.event_loops.write_order import WriteOrder
 from recipes.client.lease_clock import now
 from recipes.client.retry import BACKOFF_SECONDS_MAX, AttemptTimeout, StreamBackoff, backoff_seconds
+from recipes.client.transport._hold_down import HoldDown
 from recipes.client.transport._repeat_log import RepeatLog
 from recipes.client.transport._silence import find_replacement
 from recipes.client.transport.connection_pool import Pool
@@ -123,6 +124,7 @@ class Channel:
         "_direct",
         "_has_short_call",
         "_health_check",
+        "_hold_down",
         "_in_background",
         "_last_failure",
         "_local_metadata",
@@ -185,12 +187,15 @@ class Channel:
         self._pool = Pool(self.config, self._rng, self._prepare)
         self._direct = DirectCalls()
         self._write_order = WriteOrder()
+        self._hold_down = HoldDown(self._rng)
         self._health_check = self._new_health_check()
         self._set_token(self.config.token)
 
     def _new_health_check(self) -> HealthCheck:
         if self._several:
-            return ServerHealthCheck(self._elsewhere, lambda: self._metadata, self._leave, self._on_ping_overdue)
+            return ServerHealthCheck(
+                self._elsewhere, self._hold_down, lambda: self._metadata, self._leave, self._on_ping_overdue
+            )
         return OneEndpointCheck(lambda: self._metadata, self._leave, self._on_ping_overdue)
 
     def after_fork(self) -> None:
@@ -475,10 +480,10 @@ class Channel:
                     return
         if code == Code.DEADLINE_EXCEEDED:
             if waited >= FAILOVER_TIMEOUT_SECONDS_MIN:
-                if self._several:
-                    self._leave(connection, message, silent=True)
-                else:
+                if not self._several:
                     connection.probe()
+                elif not self._hold_down.tolerates_slowness(connection):
+                    self._leave(connection, message, silent=True)
             raise self._error_of(error, read_only)
         if read_only and is_overload(message):
             return
@@ -601,6 +606,8 @@ class Channel:
             self._rounds_failed = 0
             self._last_failure = ""
             self._connection = connection
+            if self._was_connected:
+                self._hold_down.start()
             self._was_connected = True
             self._has_short_call.clear()
             has_default_pings = self.config.keepalive is None  # Otherwise the caller's ping timeout applies.
@@ -672,7 +679,10 @@ class Channel:
             self._health_check.suspect()
 
     def _on_ping_overdue(self, connection: GrpcConnection) -> None:
-        if self._several or connection is not self._connection:
+        if connection is self._connection and self._hold_down.tolerates_silence():
+            if self.config.keepalive is None:
+                connection.on_silence(SILENCE_SECONDS, self._on_ping_overdue)
+        elif self._several or connection is not self._connection:
             self._on_unresponsive(connection)
         elif connection not in self._replacing:
             self._replacing[connection] = start_detached(self._replace_if_dead(connection, connection.next_activity()))

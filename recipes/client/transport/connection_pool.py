@@ -182,20 +182,23 @@ class Pool:
         Raises:
             UnavailableError: every endpoint failed.
         """
-        now = lease_clock.now()
-        candidates = [server for server in self.order(now) if avoiding is None or server.connection is not avoiding]
-        for server in candidates:
-            if server.avoid_until <= now and server.open_connection is not None:
-                break
-        else:
-            server = await self._dial(candidates)
-        connection = server.connection
-        assert connection is not None
+        connection = None
+        while connection is None:  # A call that fails on the chosen connection may discard it before _dial returns.
+            server = await self._choose(avoiding)
+            connection = server.connection
         if avoiding is None:
             self.in_use = server
         elif server is not self.in_use:
             self._spare(connection)
         return connection
+
+    async def _choose(self, avoiding: GrpcConnection | None) -> Server:
+        now = lease_clock.now()
+        candidates = [server for server in self.order(now) if avoiding is None or server.connection is not avoiding]
+        for server in candidates:
+            if server.avoid_until <= now and server.open_connection is not None:
+                return server
+        return await self._dial(candidates)
 
     async def _dial(self, candidates: Sequence[Server]) -> Server:
         waiting = deque(candidates)

@@ -9,6 +9,9 @@ time, so it adds no cost to them.
 - If the second server responds first, or the first misses a ping, the client fails over and later calls go to another
   server. Reads in flight are hedged. A write that its caller can resend is given up. Other writes keep waiting on the
   old connection, since they must not be sent twice.
+- Soon after a reconnect, the client stays with a server that is merely busy
+  (:mod:`recipes.client.transport._hold_down`). Its reads are still hedged, but once a copy has proved useless, only one
+  per check until a copy wins again.
 - Neither a write nor a watch can be hedged, and a partitioned server still answers pings. So the check sends a test
   read for them: if a write that can be resent is overdue, or if the server is suspected.
 - The server is suspected when lease renewals have left it, and once when it falls silent after a call while a watch is
@@ -32,6 +35,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.wire.client import GrpcConnection, GrpcError, UnaryFuture
 from recipes._base.error_classification import needs_failover
 from recipes._base.loggers import get_logger
+from recipes.client.transport._hold_down import HoldDown
 from recipes.errors import ClientError
 
 logger = get_logger("recipes.client.healthcheck")
@@ -259,19 +263,27 @@ class ServerHealthCheck(HealthCheck):
 
     Args:
         connect_elsewhere: Returns a connection to a server other than the given connection's.
+        hold_down: Is told about late deliveries, and decides whether a slow server is left.
     """
 
     def __init__(
         self,
         connect_elsewhere: Callable[[GrpcConnection], Awaitable[GrpcConnection]],
+        hold_down: HoldDown,
         metadata: Callable[[], Sequence[tuple[bytes, bytes]]],
         leave: Callable[[GrpcConnection, str], None],
         leave_silent: Callable[[GrpcConnection], None],
     ) -> None:
         super().__init__(metadata, leave, leave_silent)
         self._connect_elsewhere = connect_elsewhere
+        self._hold_down = hold_down
+        self._is_hedging_futile = False
         self._hedges: dict[UnaryFuture, UnaryFuture] = {}  # each hedged read's copy
         self._hedged_reads: set[asyncio.Task[None]] = set()
+
+    def stop(self) -> None:
+        super().stop()
+        self._is_hedging_futile = False
 
     async def close(self) -> None:
         await super().close()
@@ -282,6 +294,8 @@ class ServerHealthCheck(HealthCheck):
             await asyncio.wait(tasks)
 
     def _examine(self, connection: GrpcConnection, overdue: Sequence[UnaryFuture], *, is_silent: bool) -> None:
+        if self._response_bytes and connection.seconds_since_message < CHECK_SECONDS:  # overdue at the last check
+            self._hold_down.record_late_delivery()
         awaits_event = is_silent and self._is_suspected
         if is_silent and (overdue or awaits_event):
             self._ping(connection)
@@ -297,7 +311,8 @@ class ServerHealthCheck(HealthCheck):
     def _move_reads(self, slow: GrpcConnection, calls: Sequence[UnaryFuture]) -> None:
         reads = [call for call in calls if self._can_hedge(call)]
         if reads:
-            task = asyncio.get_running_loop().create_task(self._hedge(slow, reads[:HEDGED_READS_MAX]))
+            limit = 1 if self._is_hedging_futile else HEDGED_READS_MAX
+            task = asyncio.get_running_loop().create_task(self._hedge(slow, reads[:limit]))
             self._hedged_reads.add(task)
             task.add_done_callback(self._hedged_reads.discard)
 
@@ -323,6 +338,8 @@ class ServerHealthCheck(HealthCheck):
     def _end_hedge(self, read: UnaryFuture, slow: GrpcConnection, second: asyncio.Future[bytes]) -> None:
         """Complete a read with the hedged response, if that has arrived first."""
         del self._hedges[read]
+        if slow is self._connection:
+            self._is_hedging_futile = read.done()
         if second.cancelled():
             return
         if second.exception() is not None:
@@ -330,7 +347,8 @@ class ServerHealthCheck(HealthCheck):
                 read.give_up(_FAILED_OVER)
         elif not read.done():
             read.answer(second.result())
-            self._leave(slow, "another server responded first")
+            if not self._hold_down.tolerates_slowness(slow):
+                self._leave(slow, "another server responded first")
 
 
 def _is_pending_read(call: UnaryFuture) -> bool:

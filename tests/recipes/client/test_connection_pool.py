@@ -71,6 +71,22 @@ async def test_loser_of_two_simultaneous_dials_is_closed_later(network: Network)
 
 
 @virtual
+async def test_connection_that_is_discarded_while_it_is_being_chosen_is_replaced(network: Network) -> None:
+    network.outcomes = {"b": OSError()}
+    pool = network.pool("ab")
+    first = await pool.connect()
+    pool.leave(first, silent=False)
+    open_connection = pool._open
+
+    async def open_and_discard(server: Server) -> None:
+        await open_connection(server)
+        asyncio.get_running_loop().call_soon(lambda: pool.leave(first, silent=True))  # a call on it times out
+
+    pool._open = open_and_discard
+    assert await pool.connect() is network.connections[1]
+
+
+@virtual
 async def test_error_names_the_reason_of_each_endpoint(network: Network) -> None:
     network.outcomes = {
         "a": GrpcError(Code.UNAVAILABLE, "connecting to a:1: refused"),

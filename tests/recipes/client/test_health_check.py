@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from unittest.mock import Mock
 
 import pytest
@@ -12,9 +13,10 @@ from kvserver.proto import rpc_pb2
 from kvserver.wire.client import GrpcError, UnaryFuture
 from recipes._base.error_classification import NO_LEADER_TEXT
 from recipes.client.transport import health_check
+from recipes.client.transport._hold_down import HoldDown
 from recipes.client.transport.health_check import OneEndpointCheck, ServerHealthCheck
 from recipes.errors import UnavailableError
-from tests.recipes.client.scripted import after, script
+from tests.recipes.client.scripted import after, fixed_random, script
 from tests.support.virtual_time import elapsed, in_virtual_time, now, settle
 
 virtual = in_virtual_time()
@@ -29,6 +31,7 @@ class Connection:
     stream_count = 0
     bytes_received = 100
     quiet_seconds = 0.0
+    seconds_since_message = math.inf
 
     def __init__(self, *, answers_pings: bool = False) -> None:
         self.calls: list[UnaryFuture] = []
@@ -86,7 +89,7 @@ class Checked:
         self.left: list[tuple[float, str]] = []
         callbacks = (tuple, self._leave, lambda connection: self._leave(connection, "silent"))
         if has_others:
-            self.health = ServerHealthCheck(lambda slow: self.elsewhere(), *callbacks)
+            self.health = ServerHealthCheck(lambda slow: self.elsewhere(), HoldDown(fixed_random()), *callbacks)
         else:
             self.health = OneEndpointCheck(*callbacks)
         self.health.follow(self.first)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import random
 from collections.abc import AsyncIterator
 from unittest.mock import Mock
 
@@ -13,6 +15,7 @@ from hpack import Encoder
 from kvserver.wire.client import GrpcConnection, GrpcError, UnaryFuture
 from kvserver.wire.limits import WireLimits
 from recipes.client.transport import health_check
+from recipes.client.transport._hold_down import HoldDown
 from recipes.client.transport.health_check import ServerHealthCheck
 from tests.support.waiting import eventually
 from tests.wire.raw import DATA, HEADERS, PING, frame, message, settings
@@ -59,7 +62,7 @@ class Cluster:
         self.first = Member()
         self.second = Member()
         self.leave = Mock()
-        self.health = ServerHealthCheck(self._elsewhere, tuple, self.leave, self.leave)
+        self.health = ServerHealthCheck(self._elsewhere, HoldDown(random.Random()), tuple, self.leave, self.leave)
         self.health.follow(self.first.connection)
         self.read = self.start_read()
 
@@ -93,6 +96,17 @@ async def test_nothing_is_hedged_while_a_response_is_arriving(cluster: Cluster) 
         cluster.first.send(1000)
         assert await cluster.check() == 0
     cluster.leave.assert_not_called()
+
+
+@pytest.mark.parametrize("size", [1000, len(RESPONSE)], ids=["in parts", "whole"])
+async def test_only_message_data_counts_as_a_delivery(cluster: Cluster, size: int) -> None:
+    rejected = cluster.start_read()
+    cluster.first.acknowledge_ping()
+    cluster.first.fail(rejected.stream_id)
+    assert rejected.exception()
+    assert cluster.first.connection.seconds_since_message == math.inf
+    cluster.first.send(size)
+    assert cluster.first.connection.seconds_since_message < math.inf
 
 
 async def test_read_is_hedged_when_its_response_stalls(cluster: Cluster) -> None:
