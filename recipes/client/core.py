@@ -47,6 +47,7 @@ class Core:
         self._loop_keepalives: KeepaliveHub | None = None
         self._thread_keepalives: KeepaliveHub | None = None
         self._spare_leases: SpareLeases | None = None
+        self._is_closing = False
         register_after_fork(self)
         if closes_with_loop:
             close_with_loop(self)
@@ -65,6 +66,7 @@ class Core:
         self._loop_keepalives = None
         self._thread_keepalives = None
         self._spare_leases = None
+        self._is_closing = False
 
     def resume_in_child(self, resume: Callable[[], None]) -> None:
         """Schedule ``resume()`` on the client's new loop in a forked child. For use in a view's ``after_fork()``.
@@ -82,12 +84,17 @@ class Core:
         if own_thread:
             if self._thread_keepalives is None:
                 self._thread_keepalives = background_hub(self._keepalive_channel())
-                self.channel.redial_after(self._thread_keepalives.is_redialing)
+                self._adopt(self._thread_keepalives)
             return self._thread_keepalives
         if self._loop_keepalives is None:
             self._loop_keepalives = KeepaliveHub(self._keepalive_channel())
-            self.channel.redial_after(self._loop_keepalives.is_redialing)
+            self._adopt(self._loop_keepalives)
         return self._loop_keepalives
+
+    def _adopt(self, hub: KeepaliveHub) -> None:
+        self.channel.redial_after(hub.is_redialing)
+        if self._is_closing:  # The client's first grant was in flight, so ``_close`` has not seen this hub.
+            _close_on(hub.loop, [hub])
 
     def _keepalive_channel(self) -> Channel:
         calls = self.channel  # the lease loop must not keep a dropped client alive
@@ -146,6 +153,7 @@ class Core:
 
     async def _close(self) -> None:
         """Close everything. If the loop is shutting down, each cancellation skips one wait."""
+        self._is_closing = True
         if self._spare_leases is not None:
             self._spare_leases.close()
         hubs = self.keepalive_hubs()

@@ -1,9 +1,8 @@
 """A pytest plugin that closes what a test file has opened, and fails if a task or thread of the library remains.
 
 A service's client and an outbox's background work have no end but that of the process. Left open, they would keep
-dialling the file's stopped server, and log and back off during the tests of later files. The plugin closes those two,
-and the keep-alive hubs that still retry a revocation. Anything else that still runs is a fault of the test or of the
-library.
+dialling the file's stopped server, and log and back off during the tests of later files. The plugin closes those two.
+Anything else that still runs is a fault of the test or of the library.
 """
 
 from __future__ import annotations
@@ -18,11 +17,10 @@ import pytest
 
 from recipes.client.core import Core
 from recipes.client.event_loops import background, forking, thread_pool
-from recipes.client.transport.keepalive import KeepaliveHub
 from recipes.integrations._outbox.background import BackgroundWork
 from tests.support.waiting import SECONDS_MAX, until
 
-Closable = Core | BackgroundWork | KeepaliveHub
+Closable = Core | BackgroundWork
 
 PERMANENT_THREADS = frozenset({"recipes-leases", "recipes-background", "recipes-exit"})
 """A process has one of each until it exits."""
@@ -48,16 +46,15 @@ def running() -> WeakSet[asyncio.Task[object] | threading.Thread]:
 
 
 def _opened() -> WeakSet[Closable]:
-    things = [*(reference() for reference in list(forking._registered)), *background._exit_hooks]
+    things = (reference() for reference in list(forking._registered))
     return WeakSet(thing for thing in things if isinstance(thing, Closable))
 
 
 def _close(thing: Closable) -> None:
     """Close what runs on the library's loops. A test's own loop has ended, and its tasks with it."""
-    if isinstance(thing, BackgroundWork):
-        loops = set(thing._running)
-    else:
-        loops = {thing.open_on if isinstance(thing, Core) else thing._loop}
+    loops = set(thing._running) if isinstance(thing, BackgroundWork) else {thing.open_on}
+    if isinstance(thing, Core) and thing.open_on is not None and thing.open_on.is_closed():
+        thing.abandon()
     for loop in loops.intersection(_library_loops()):
         asyncio.run_coroutine_threadsafe(thing.close(), loop).result(SECONDS_MAX)
 
@@ -67,8 +64,7 @@ def _no_leaks() -> Iterator[None]:
     """Ends after the file's other fixtures."""
     opened_before, running_before = _opened(), running()
     yield
-    # The hubs come last, because closing a client can create one.
-    for kind in (BackgroundWork, Core, KeepaliveHub):
+    for kind in (BackgroundWork, Core):
         for thing in _opened() - opened_before:
             if isinstance(thing, kind):
                 _close(thing)

@@ -152,8 +152,14 @@ class KeepaliveHub:
         self._stalled_until = -inf
         self._rejected_at = -inf  # when a server last answered renewals with an error
         self._exit_deadline: float | None = None  # until when an exiting process waits for holders to stop
+        self._is_closed = False
 
     # from any thread
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The hub's loop."""
+        return self._loop
 
     def add(self, keeper: LeaseKeeper) -> None:
         """Start renewing a lease."""
@@ -221,6 +227,8 @@ class KeepaliveHub:
     def _add(self, keeper: LeaseKeeper) -> None:
         if self._exit_deadline is not None:
             self._end_at_exit(keeper)
+            return
+        if self._is_closed:  # The lease expires, like those that were open when the client closed.
             return
         self._end_stall()  # a server has granted the lease
         self._keepers[keeper.lease_id] = keeper
@@ -444,6 +452,7 @@ class KeepaliveHub:
         self._begin_revoke(keeper.lease_id, keeper.clock.ttl, lambda: keeper.notify(SessionState.LOST))
 
     async def _close(self) -> None:
+        self._is_closed = True
         for keeper in list(self._keepers.values()):
             self._remove(keeper)
         if self._revoking:

@@ -14,13 +14,14 @@ from recipes.client.cancellation import closing, opening, past_deadline, wait_fo
 from recipes.client.core import Core
 from recipes.client.event_loops import forking
 from recipes.client.event_loops.background_cleanup import BackgroundTasks
+from recipes.client.lease_clock import LeaseClock, now
 from recipes.client.lease_reuse import SpareLeases
 from recipes.client.multi_loop import CorePerLoop, MultiLoopClient
 from recipes.client.transport.channel import Channel
-from recipes.client.transport.keepalive import KeepaliveHub
+from recipes.client.transport.keepalive import KeepaliveHub, LeaseKeeper
 from recipes.client.transport.settings import ChannelConfig
 from recipes.client.transport.watch import WatchHub
-from tests.recipes.client.scripted import after, offline_client, script
+from tests.recipes.client.scripted import after, offline_client, script, scripted_channel
 from tests.support.virtual_time import elapsed, in_virtual_time, settle
 
 virtual = in_virtual_time()
@@ -106,6 +107,24 @@ async def test_close_ends_the_leases_before_the_connection_even_after_a_failure(
         await core.close()
     order = ["spare_leases", "loop_keepalives", "thread_keepalives", "watches", "channel"]
     assert called(parts) == [f"{name}.close" for name in order]
+
+
+@pytest.mark.parametrize("own_thread", [False, True])
+@pytest.mark.parametrize("is_closed", [False, True], ids=["closing", "closed"])
+@virtual
+async def test_hub_that_a_late_grant_creates_is_closed_and_renews_nothing(own_thread, is_closed, monkeypatch) -> None:
+    monkeypatch.setattr(core_module, "background_hub", KeepaliveHub)
+    core, channel = offline_client()._core, scripted_channel()
+    monkeypatch.setattr(core, "_keepalive_channel", lambda: channel)
+    core.unfinished.adopt(asyncio.create_task(asyncio.sleep(0.5)))
+    closed = asyncio.create_task(core.close())
+    await (closed if is_closed else settle())
+    hub = core.keepalives(own_thread=own_thread)
+    await settle()
+    hub.add(LeaseKeeper(7, LeaseClock(600, now()), Mock()))
+    await closed
+    await settle()
+    assert (channel.close.await_count, channel.streams) == (1, [])
 
 
 @pytest.mark.parametrize(("seconds", "waited"), [(1.1, 1.1), (2, 1.3)])
