@@ -31,7 +31,7 @@ from recipes._base.lifecycle import Openable, any_thread
 from recipes._base.loggers import get_logger
 from recipes.client.cancellation import closing, opening
 from recipes.client.client import Client
-from recipes.client.event_loops.background import STOP_SECONDS_MAX, is_process_exiting, on_background_thread
+from recipes.client.event_loops.background import is_process_exiting, stop_daemon_at_exit
 from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.idempotent_writes import shielded
 from recipes.client.lease_clock import LeaseClock, SessionState, now
@@ -262,6 +262,7 @@ class Session(Openable):
         """
         if self._lease_id:
             raise RuntimeError("a session can be opened only once: create a new Session")
+        await stop_daemon_at_exit()
         self._loop = asyncio.get_running_loop()
         self.lost.belongs_here()
         self._lease_id = new_lease_id()
@@ -282,8 +283,6 @@ class Session(Openable):
 
     async def _grant(self, timeout: float) -> None:
         """Grant the lease with a client-chosen ID, so that a retry can adopt or revoke an earlier attempt's lease."""
-        if is_process_exiting() and on_background_thread():
-            await asyncio.sleep(STOP_SECONDS_MAX)  # until the loop ends, so that no recipe starts again after its loss
         deadline = now() + timeout
         retry = Retry(logger, "lease grant", seconds=timeout)
         first_sent_at = 0.0

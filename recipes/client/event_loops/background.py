@@ -18,7 +18,7 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from typing import ParamSpec, Protocol, TypeVar
 from weakref import WeakSet
 
@@ -156,6 +156,9 @@ _leases = _LoopThread("recipes-leases")
 _background = _LoopThread("recipes-background")
 _exit_hooks: WeakSet[ExitHook] = WeakSet()
 _exiting = False
+_follows_exit_hook: ContextVar[bool] = ContextVar("recipes_follows_exit_hook", default=False)
+"""True in the application's later exit hooks, and in the tasks that they start on any loop."""
+_suspended_at_exit: list[asyncio.Future[None]] = []  # keeps their tasks from being garbage-collected
 _child_hooks_installed = False
 _origin = Origin()
 
@@ -271,6 +274,23 @@ def is_process_exiting() -> bool:
     return _exiting
 
 
+async def stop_daemon_at_exit() -> None:
+    """Return unless the exit has begun and the caller runs on a daemon thread. Call this before granting a lease.
+
+    The exit takes each right from its holder. A recipe would otherwise acquire it again, with a lease that nothing
+    revokes. A blocking call is cancelled, which ends its thread. A task on the application's loop stays suspended
+    until the process ends, because its cancellation would end that thread with a traceback.
+    """
+    if not _exiting or _follows_exit_hook.get():
+        return
+    if on_background_thread():
+        raise asyncio.CancelledError("the process is exiting")
+    if threading.current_thread().daemon:
+        never: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        _suspended_at_exit.append(never)
+        await never
+
+
 def close_at_exit(thing: ExitHook) -> None:
     """Register ``thing.end()`` to run at process exit. Keeps only a weak reference."""
     _exit_hooks.add(thing)
@@ -340,6 +360,7 @@ def _stop() -> None:
     if _exiting:
         return
     _exiting = True
+    _follows_exit_hook.set(True)
     if _leases.started is None or _leases.started[0].is_closed() or is_fork_unnoticed():
         return
     try:

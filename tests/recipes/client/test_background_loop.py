@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import socket
 import sys
 import threading
@@ -203,13 +204,44 @@ def test_exit_runs_its_hooks_once_and_then_stops_the_lease_loop_last(
         for name, value in (replaced | {"STOP_SECONDS_MAX": seconds, "keys_in_use": lambda: is_in_use}).items():
             patch.setattr(background, name, value)
         for _ in range(2):
-            background._stop()
+            contextvars.copy_context().run(background._stop)
         assert background.is_process_exiting()
         stop(loop_thread)
     seconds = background.STUCK_STOP_SECONDS if is_in_use else seconds
     assert loops.mock_calls == [mock.call.background.stop(seconds), mock.call.leases.stop()]
     assert ("did not respond at process exit" in caplog.text) is not responds
     assert hook.end.await_count == 1 or not responds
+
+
+@pytest.mark.parametrize(
+    ("caller", "outcome"),
+    [
+        ("blocking call", "cancelled"),
+        ("daemon thread", "suspended"),
+        ("later exit hook", "granted"),
+        ("main thread", "granted"),
+    ],
+)
+def test_exit_grants_no_lease_to_a_daemon_thread(loop_thread, caller: str, outcome: str, monkeypatch) -> None:
+    async def grant() -> str:
+        task = asyncio.create_task(background.stop_daemon_at_exit())
+        await asyncio.sleep(0)
+        if task.cancel():
+            await asyncio.wait({task})
+            return "suspended"
+        return "cancelled" if task.cancelled() else "granted"
+
+    loop, exit_context = loop_thread.loop(), contextvars.copy_context()
+    with monkeypatch.context() as patch:
+        patch.setattr(background, "_exiting", False)
+        patch.setattr(background, "_leases", Mock(started=None))
+        patch.setattr(background, "on_background_thread", lambda: caller == "blocking call")
+        exit_context.run(background._stop)
+        if caller == "main thread":
+            assert asyncio.run(grant()) == outcome
+        else:
+            context = exit_context if caller == "later exit hook" else contextvars.Context()
+            assert context.run(asyncio.run_coroutine_threadsafe, grant(), loop).result(SECONDS) == outcome
 
 
 def test_application_code_runs_beside_the_background_loop_and_its_error_is_raised(loop_thread, monkeypatch) -> None:

@@ -26,7 +26,7 @@ def last_hook():  # It runs after the library's own, and keeps the daemon thread
 
 atexit.register(last_hook)
 
-import recipes.client.session
+import recipes
 from recipes.client.transport import _handover, keepalive
 from recipes.client.event_loops import _rights, background
 from recipes.sync import *
@@ -38,7 +38,7 @@ kv = Client(endpoint, namespace=namespace, timeout=60)
 holds = []
 if ending == "stops":  # so that a slow machine does not make it look stuck
     _handover.WAIT_SECONDS = 60
-background.STOP_SECONDS_MAX = recipes.client.session.STOP_SECONDS_MAX = keepalive.CLOSE_SECONDS_MAX = 60
+background.STOP_SECONDS_MAX = keepalive.CLOSE_SECONDS_MAX = 60
 
 def work(held):
     holds.append(held)
@@ -139,6 +139,18 @@ def test_exit_hands_over_a_leadership_whose_thread_campaigns_again_without_resig
                 work(leadership)
 
         start(lead, Election(kv, "leader", ttl=600))
+    """
+    with exiting(endpoint, client, program, "stops"):
+        assert leased_keys(client) == []
+
+
+def test_exit_hands_over_the_lock_of_a_thread_that_goes_on_to_take_another(client: Client, endpoint: str):
+    program = """
+        def take_turns():
+            while True:
+                work(Lock(kv, "turn", ttl=600).acquire())
+
+        start(take_turns)
     """
     with exiting(endpoint, client, program, "stops"):
         assert leased_keys(client) == []
