@@ -43,7 +43,7 @@ class RWLock:
 
     ::
 
-        table = RWLock(kv, "tables/users")
+        table = RWLock(kv, "locks/users")
         async with table.read_lock():
             users = await kv.range("users/", prefix=True)
         async with table.write_lock() as held:

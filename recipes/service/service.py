@@ -71,10 +71,10 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
         svc.register(port=8000)
         app = FastAPI(lifespan=svc.lifespan)
 
-        @svc.task(max_tries=5)
+        @svc.task(max_tries=5, timeout=30)
         async def send_receipt(order_id: int) -> None: ...
 
-        @svc.cron("0 3 * * *")
+        @svc.cron("0 3 * * *", timeout=600)
         async def nightly_report() -> None: ...
     """
 
@@ -143,7 +143,7 @@ class Service(BaseService[Coroutine[Any, Any, str]]):
             name: The lock's name, or a template for ``values``. Lock ``a`` also waits for lock ``a/b``.
             timeout: Seconds to wait for the lock. 0 makes a single attempt. By default, the block waits forever.
             limit: How many blocks may run concurrently in the cluster; see :meth:`locked`.
-            values: The values of the template's placeholders, as in ``svc.lock("repos/{repo}", repo=repo)``. A ``/``
+            values: The values of the template's placeholders, as in ``svc.lock("locks/{repo}", repo=repo)``. A ``/``
                 or ``%`` in a value is percent-encoded.
 
         Returns:

@@ -56,7 +56,7 @@ class Service(BaseService[str]):
 
         svc = Service("billing")
 
-        @svc.task(max_tries=5)
+        @svc.task(max_tries=5, timeout=30)
         def charge(order_id: int) -> None: ...
 
         svc.start()    # in wsgi.py; or `with svc:`, or `kvctl serve billing:svc`

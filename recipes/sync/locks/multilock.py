@@ -88,7 +88,7 @@ class MultiLock(Acquirable[HeldLocks]):
 
     ::
 
-        with MultiLock(kv, ["accounts/ada", "accounts/bob"]) as held:
+        with MultiLock(kv, ["locks/accounts/ada", "locks/accounts/bob"]) as held:
             kv.txn(when=held.guards(), then=[Put("balances/ada", "5"), Put("balances/bob", "7")])
     """
 

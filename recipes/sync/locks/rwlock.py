@@ -36,7 +36,7 @@ class RWLock(BlockingProxy):
 
     ::
 
-        table = RWLock(kv, "tables/users")
+        table = RWLock(kv, "locks/users")
         with table.read_lock():
             users = kv.range("users/", prefix=True)
         with table.write_lock() as held:
