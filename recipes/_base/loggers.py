@@ -23,7 +23,6 @@ _RELEASED_NAMES = {
     "client": ("session", "embedded"),
     "discovery": ("registration",),
     "jobs": ("cron", "once", "queue", "schedules", "work"),
-    "locks": ("_parts.acquisition", "_parts.contender"),
     "primitives": ("partitioner", "ratelimiter"),
     "pubsub": ("groupsubscriber", "subscriber", "topic"),
 }

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TypeAlias
 
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.cancellation import CLEANUP_SECONDS, closing, is_past_deadline, past_deadline
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
@@ -23,7 +23,7 @@ from recipes.errors import SessionLostError
 from recipes.locks._blocked_loop import record_contender
 from recipes.locks.contender import Contender
 
-logger = get_logger("recipes._parts.acquisition")
+logger = for_recipe(get_logger("recipes._parts.acquisition"), "locks")
 
 LONG_WAIT_SECONDS = 1.0
 """How long a contender waits in its queue before ``on_long_wait`` is called."""

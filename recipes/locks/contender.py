@@ -35,7 +35,7 @@ from typing import Any, TypeVar
 
 from kvserver.proto import rpc_pb2
 from recipes._base.lifecycle import result_of
-from recipes._base.loggers import get_logger
+from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.late_puts import delete_if_put_late
 from recipes._core.leased_key import LeasedKey, WakeSink
 from recipes._core.session_share import lease_of
@@ -68,7 +68,7 @@ from recipes.locks.wait_rules import UNKNOWN, Before, Blocker, Exclusive, Standb
 
 T = TypeVar("T")
 
-logger = get_logger("recipes._parts.contender")
+logger = for_recipe(get_logger("recipes._parts.contender"), "locks")
 
 
 HOLDERS_SECONDS = 0.1

@@ -13,6 +13,7 @@ import recipes
 from recipes import Service
 from recipes._base.callables import call_listener
 from recipes._base.loggers import for_recipe, get_logger
+from recipes.locks import contender
 from recipes.sync._user_functions import as_listener
 from tests.support.waiting import eventually
 
@@ -20,15 +21,6 @@ SHARED = "recipes._parts.handling"
 
 jobs_view = for_recipe(get_logger(SHARED), "jobs")
 pubsub_view = for_recipe(get_logger(SHARED), "pubsub")
-
-
-@pytest.fixture(scope="module", autouse=True)
-def _restore_lock_loggers():
-    """These tests create the logger ``recipes._parts``, which takes two of the locks' loggers from their package."""
-    yield
-    logging.getLogger("recipes._parts").parent = logging.getLogger("recipes")
-    for name in ("acquisition", "contender"):
-        logging.getLogger(f"recipes._parts.{name}").parent = logging.getLogger("recipes.locks")
 
 
 @pytest.fixture
@@ -84,6 +76,14 @@ def test_shared_record_keeps_its_name_and_reaches_each_handler_once(collect):
     jobs_view.error("job %s", "a\n")
     for (record,) in received:
         assert (record.name, record.pathname, record.getMessage()) == (SHARED, __file__, r"job a\n")
+
+
+def test_configuring_the_shared_parts_logger_leaves_each_record_with_its_own_recipe(collect):
+    parts, locks = collect("recipes._parts"), collect("recipes.locks")
+    contender.logger.error("lock")
+    jobs_view.error("job")
+    assert [record.msg for record in parts] == ["lock", "job"]
+    assert [record.msg for record in locks] == ["lock"]
 
 
 @pytest.mark.parametrize("released", [SHARED, "recipes._parts"])
