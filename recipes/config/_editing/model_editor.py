@@ -321,21 +321,21 @@ class ModelEditor(Generic[Model]):
         self, plain: Json, stored: Json, before: Model | None, named: _Assignment
     ) -> tuple[Json, Path]:
         """Move a new value to a stored name that the schema lacks, if a validator prefers that. Return its path too."""
-        rivals = [one for one in self._extra_paths(stored) if _is_inside(named.path[:-1], [one[:-1]])]
-        if not rivals or not (self._read_back(plain) is None or self._gives(plain, before, named.names)):
+        old_paths = [one for one in self._extra_paths(stored) if _is_inside(named.path[:-1], [one[:-1]])]
+        if not old_paths or not (self._read_back(plain) is None or self._gives(plain, before, named.names)):
             return plain, named.path
-        for rival in rivals:
-            field = named.path[: len(rival)]
-            wanted = self._read_back(with_field(plain, rival, None))
-            if field == rival or wanted is None or self._gives(plain, wanted, named.names):
+        for old_path in old_paths:
+            field = named.path[: len(old_path)]
+            wanted = self._read_back(with_field(plain, old_path, None))
+            if field == old_path or wanted is None or self._gives(plain, wanted, named.names):
                 continue
-            moved = assign(with_field(plain, field, stored), {rival: field_at(plain, field)})
+            moved = assign(with_field(plain, field, stored), {old_path: field_at(plain, field)})
             if self._gives(moved, wanted):
-                return moved, (*rival, *named.path[len(rival) :])
+                return moved, (*old_path, *named.path[len(old_path) :])
             if self._read_back(plain) is not None:
                 raise ValueError(
-                    f"{'.'.join(named.path)} would not change, because the model prefers the stored {'.'.join(rival)}: "
-                    "change or unset that with `kvctl config`"
+                    f"{'.'.join(named.path)} would not change, because the model prefers the stored "
+                    f"{'.'.join(old_path)}: change or unset that with `kvctl config`"
                 )
         return plain, named.path
 

@@ -177,8 +177,7 @@ class FieldType:
     discriminators: Sequence[Json] = ()
 
     # The types of declared fields are kept. Those of a mapping's entries are not, since their names are unbounded.
-    _field_types: dict[str, FieldType] = dataclass_field(default_factory=dict, init=False, repr=False, compare=False)
-    _main_field_types: dict[str, FieldType] = dataclass_field(
+    _field_types: dict[tuple[str, bool], FieldType] = dataclass_field(
         default_factory=dict, init=False, repr=False, compare=False
     )
 
@@ -189,21 +188,17 @@ class FieldType:
             return schema.root_type
         return cls(schema).inner([dict(schema)])
 
-    def field(self, name: str) -> FieldType:
-        """Return the type of a field under any of its names, or of a mapping's entry."""
-        if (kind := self._field_types.get(name)) is None:
+    def field(self, name: str, *, by_alias: bool = True) -> FieldType:
+        """Return the type of a field or of a mapping's entry. Without ``by_alias``, only a main name has a type."""
+        if (kind := self._field_types.get((name, by_alias))) is not None:
+            return kind
+        if by_alias:
             kind = self.inner([rules for group in self._groups for rules in group.rules_of(name)])
-            if name in self._main_names:
-                self._field_types[name] = kind
-        return kind
-
-    def main_field(self, name: str) -> FieldType:
-        """Like :meth:`field`, but an alias has no type."""
-        if (kind := self._main_field_types.get(name)) is None:
+        else:
             groups = [one for one in self._groups if name in one.properties or one.allows_other_names]
             kind = self.inner([group.rules_of_main_name(name) for group in groups])
-            if name in self._main_names:
-                self._main_field_types[name] = kind
+        if name in self._main_names:
+            self._field_types[name, by_alias] = kind
         return kind
 
     def item(self, index: int) -> FieldType:
@@ -315,7 +310,7 @@ class FieldType:
             if not any(path[0] in variant.properties for variant in kind._groups):
                 group[field.name] = field_at(plain, path)
                 group.pop(path[0], None)
-        return {name: kind.main_field(name).with_main_names(value) for name, value in group.items()}
+        return {name: kind.field(name, by_alias=False).with_main_names(value) for name, value in group.items()}
 
     def _fields_in(self, group: dict[str, Json]) -> Iterator[tuple[Field, Path]]:
         """Yield the fields that a group sets, with the paths from which the model reads them."""
@@ -339,7 +334,7 @@ class FieldType:
                 if self._is_closed and name not in self._main_names:
                     yield (*path, name), _closest(name, self._main_names)
                 elif isinstance(value, dict | list):
-                    yield from self.main_field(name).unknown_fields(value, (*path, name))
+                    yield from self.field(name, by_alias=False).unknown_fields(value, (*path, name))
 
     # validation
 
@@ -377,7 +372,7 @@ class FieldType:
                         (*path, name), no_such_field(_closest(name, variant.properties)), is_certain=not self.is_raw
                     )
                 else:
-                    yield from self.main_field(name).findings(inner, (*path, name))
+                    yield from self.field(name, by_alias=False).findings(inner, (*path, name))
 
     # unions
 
@@ -401,14 +396,14 @@ class FieldType:
     def fields_for_other_variants(self, weak: dict[str, Json], strong: dict[str, Json]) -> dict[str, Json]:
         """Return the fields of the weaker group that its own variant does not declare, so they outlast that variant."""
         chosen = self._chosen_by(strong)
-        rivals = self._chosen_by(weak) or [one for one in self._groups if one not in chosen]
+        replaced = self._chosen_by(weak) or [one for one in self._groups if one not in chosen]
         # Unless tags choose the variant, the fields of a third one could change that choice.
         heirs = self._groups if len(self._matching_tags(strong)) == 1 else chosen
         return {
             name: value
             for name, value in weak.items()
             if any(one.declares(name) for one in heirs)
-            and all(one.is_model and not one.declares(name) for one in rivals)
+            and all(one.is_model and not one.declares(name) for one in replaced)
         }
 
     def shared_fields(self, weak: dict[str, Json], strong: dict[str, Json]) -> dict[Path, bool]:

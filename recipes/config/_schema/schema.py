@@ -240,7 +240,7 @@ def _coerced(value: Json, kind: FieldType, path: Path, notes: ScalarNotes) -> Js
     """Return a value with all its unquoted scalars resolved."""
     if isinstance(value, dict):
         return {
-            str(name): _coerced(inner, _flag_ids(kind, name) or kind.main_field(name), (*path, name), notes)
+            str(name): _coerced(inner, _flag_ids(kind, name) or kind.field(name, by_alias=False), (*path, name), notes)
             for name, inner in value.items()
         }
     if isinstance(value, list):
