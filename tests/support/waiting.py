@@ -13,6 +13,9 @@ from collections.abc import Callable
 
 SECONDS_MAX = 60.0
 
+ITERATIONS = 40
+"""More loop iterations than any chain of tasks needs that waits for neither I/O nor a timer."""
+
 
 def until(condition: Callable[[], object], what: str | Callable[[], str] = "it never came true") -> None:
     """Block until ``condition`` returns something true; ``what`` is the text of the failure, or returns it."""
@@ -37,3 +40,9 @@ async def eventually(condition: Callable[[], object]) -> None:
         if is_last:
             raise AssertionError("it never came true")
         await asyncio.sleep(0.005)
+
+
+async def run_ready_tasks() -> None:
+    """Run the loop until every task waits for I/O, a timer or the test."""
+    for _ in range(ITERATIONS):
+        await asyncio.sleep(0)

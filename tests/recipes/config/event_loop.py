@@ -1,4 +1,4 @@
-"""Control over the running event loop: its ready tasks, its clock, and the tasks that a test leaves behind."""
+"""Control over the running event loop: its clock, and the tasks that a test leaves behind."""
 
 from __future__ import annotations
 
@@ -6,14 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-ITERATIONS = 40
-"""More loop iterations than any chain of tasks needs that waits for neither I/O nor a timer."""
-
-
-async def run_ready_tasks() -> None:
-    """Run the loop until every task waits for I/O, a timer or the test."""
-    for _ in range(ITERATIONS):
-        await asyncio.sleep(0)
+from tests.support.waiting import run_ready_tasks
 
 
 class Clock:

@@ -17,8 +17,7 @@ from recipes._core.prefix_mirror import Mirror
 from recipes.client.lease_clock import now
 from recipes.client.pagination import list_range
 from recipes.client.transport.channel import Channel
-from tests.recipes.config.event_loop import run_ready_tasks
-from tests.support.waiting import SECONDS_MAX, eventually
+from tests.support.waiting import SECONDS_MAX, eventually, run_ready_tasks
 
 
 class Network:

@@ -18,9 +18,9 @@ import pytest_asyncio
 from recipes import Client
 from recipes.config._reading.callbacks import Callbacks, field_of
 from recipes.testing import EmbeddedNode
-from tests.recipes.config.event_loop import Clock, no_task_left, run_ready_tasks
+from tests.recipes.config.event_loop import Clock, no_task_left
 from tests.recipes.config.network import problems_of
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, run_ready_tasks
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 

@@ -23,10 +23,10 @@ from recipes._core.function_monitor import FAILURES
 from recipes.client.lease_clock import now
 from recipes.config.internals import hold_initial_callbacks, run_initial_callbacks
 from recipes.testing import EmbeddedNode
-from tests.recipes.config.event_loop import no_task_left, run_ready_tasks, tasks_since
+from tests.recipes.config.event_loop import no_task_left, tasks_since
 from tests.recipes.config.network import Network, problems_of
 from tests.recipes.config.pool import CANARY, DEFAULT_SIZE, OTHERS, Pool, fork, in_use, pool_config, record_sizes
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, run_ready_tasks
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 

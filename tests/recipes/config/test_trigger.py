@@ -9,8 +9,8 @@ import weakref
 import pytest
 
 from recipes.config._reading.trigger import ReloadTrigger
-from tests.recipes.config.event_loop import Clock, no_task_left, run_ready_tasks
-from tests.support.waiting import SECONDS_MAX
+from tests.recipes.config.event_loop import Clock, no_task_left
+from tests.support.waiting import SECONDS_MAX, run_ready_tasks
 
 pytestmark = pytest.mark.asyncio
 

@@ -9,10 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from recipes import Client, sync
-from tests.recipes.config.event_loop import run_ready_tasks
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import Pool, pool_config
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, run_ready_tasks
 
 pytestmark = pytest.mark.one_server_suffices
 

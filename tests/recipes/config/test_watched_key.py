@@ -14,10 +14,10 @@ from kvserver.errors import Code
 from recipes import Client, ClientError, CompactedError, ConfigStore, StoreReplacedError
 from recipes.client.retry import Retry
 from recipes.config._reading.watched_key import WatchedKey
-from tests.recipes.config.event_loop import no_task_left, run_ready_tasks, tasks_since
+from tests.recipes.config.event_loop import no_task_left, tasks_since
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import CANARY
-from tests.support.waiting import SECONDS_MAX, eventually
+from tests.support.waiting import SECONDS_MAX, eventually, run_ready_tasks
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import warnings
 
 import pytest
@@ -14,6 +13,7 @@ from recipes.sync.bridge import run
 from tests.recipes.client.test_forking import in_child
 from tests.recipes.outbox.manual_clock import ManualClock
 from tests.support.platforms import needs_fork
+from tests.support.waiting import run_ready_tasks
 
 pytestmark = pytest.mark.usefixtures("no_checks")
 
@@ -41,26 +41,16 @@ def wakeups(monkeypatch) -> list[str]:
     return keys
 
 
-def run_ready_callbacks() -> None:
-    """Let the background loop do what needs no I/O."""
-
-    async def iterate() -> None:
-        for _ in range(20):
-            await asyncio.sleep(0)
-
-    run(iterate())
-
-
 def test_commits_within_the_interval_share_one_wakeup_even_after_a_failure(shop, clock, wakeups):
     key = shop.keys().wake
     shop.publish("1")
     assert clock.next_timer().seconds == outbox.WAKE_INTERVAL_SECONDS
     shop.publish("2")
     shop.publish("3")
-    run_ready_callbacks()
+    run(run_ready_tasks())
     assert wakeups == [key]
     clock.tick().expire()
-    run_ready_callbacks()
+    run(run_ready_tasks())
     assert wakeups == [key, key]
     assert shop.svc.client.get(key).version == 1
 
@@ -69,7 +59,7 @@ def test_rollback_sends_no_wakeup(shop, wakeups):
     shop.keys()
     with shop.engine.connect() as connection:
         shop.outbox.publish(connection, "events", "x")
-    run_ready_callbacks()
+    run(run_ready_tasks())
     assert wakeups == []
 
 
@@ -77,7 +67,7 @@ def test_writer_sends_wakeups_only_once_a_relay_has_run(shop, clock, wakeups, mo
     checks = ManualClock(monkeypatch, monitor)
     shop.publish("1")
     checks.next_timer()
-    run_ready_callbacks()
+    run(run_ready_tasks())
     assert wakeups == []
     checks.tick()  # The monitor gives the table its identity, as a relay would.
     shop.publish("2")

@@ -20,9 +20,9 @@ from recipes.pubsub.consumer_group._backlog.batch_room import BatchRoom
 from recipes.pubsub.consumer_group._delivery.batch import Batch, BatchAttempt
 from recipes.pubsub.consumer_group._delivery.batch_pacing import BatchPacing
 from recipes.pubsub.consumer_group._delivery.delivery import DeliveryAttempt, GroupAttempt, fail_delivery
-from tests.recipes.pubsub.shards import Owner, denied, logged_levels, owning, put_messages, run_ready_callbacks, soon
+from tests.recipes.pubsub.shards import Owner, denied, logged_levels, owning, put_messages, soon
 from tests.support.telemetry import reset_providers
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, run_ready_tasks
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
@@ -263,7 +263,7 @@ class Call:
             self.attempt = DeliveryAttempt(self.runner, Handler(handle), delivery, delivery)
         assert self.runner.lane.reserve()
         self.runner.lane.start(self.attempt)
-        await run_ready_callbacks()
+        await run_ready_tasks()
 
     async def end(self) -> None:
         await eventually(lambda: not self.runner.lane.is_full())

@@ -15,10 +15,9 @@ from tests.recipes.pubsub.shards import (
     logged_levels,
     put_messages,
     put_revived,
-    run_ready_callbacks,
     soon,
 )
-from tests.support.waiting import eventually
+from tests.support.waiting import eventually, run_ready_tasks
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
@@ -151,7 +150,7 @@ async def test_failed_read_is_not_repeated_without_a_backoff(owner, monkeypatch,
     monkeypatch.setattr("recipes.client.retry.backoff_seconds", lambda *_, **__: 3600)
     owner.network.fail("range", error)
     await owner.start()
-    await run_ready_callbacks()
+    await run_ready_tasks()
     assert len(owner.network.requests("range")) == 1
 
 
