@@ -66,6 +66,7 @@ async def test_asyncio_task_started_by_a_lock_holder_waits_for_the_lock_and_warn
     make, kv: Client, caplog, monkeypatch
 ):
     monkeypatch.setattr("recipes.locks.acquisition.LONG_WAIT_SECONDS", 0)
+    monkeypatch.setattr("recipes.locks.acquisition.OVERDUE_SECONDS", 0)
     svc, events = make(), []
 
     @svc.locked("orders/7")
