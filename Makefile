@@ -81,7 +81,7 @@ test: $(VENV)/.test ## the main test suite, on real kvserver nodes
 test-slow: test-old-etcd ## the longer tests: on genuine etcd, with earlier releases, in a browser, and short campaigns
 	$(PYTEST) --suite=slow
 
-test-release: $(VENV)/.dev ## further variants of the slow tests, which a release requires
+test-release: $(VENV)/.dev ## further variants of the slow tests, and checks of the test tools; a release requires them
 	$(PYTEST) --suite=release
 
 # A test that is skipped halfway may leave files open.

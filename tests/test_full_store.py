@@ -17,6 +17,7 @@ from kvserver.config import Config
 from kvserver.server import Server
 from recipes import Client, ClientError, Delete, Election, Lock, Put, Queue, Registry, RWLock, Semaphore, Topic, Work
 from tests.support.processes import NodeProcess
+from tests.support.suites import in_release
 
 pytestmark = pytest.mark.asyncio
 
@@ -83,7 +84,7 @@ async def test_locks_are_still_granted_after_their_holders_write_many_times_the_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("producer", ["queue", "topic", "expiring topic", "plain keys"])
+@pytest.mark.parametrize("producer", ["queue", "topic", in_release("expiring topic"), in_release("plain keys")])
 async def test_locks_and_elections_still_work_after_a_runaway_producer_fills_the_store(
     tmp_path: Path, producer: str
 ) -> None:

@@ -17,7 +17,7 @@ from tests.bench.servers import BenchServer
 from tests.bench.test_pages import FACTS
 from tests.bench.workloads import latency, programs, rates, reads
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 
 @pytest.fixture

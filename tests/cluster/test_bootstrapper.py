@@ -95,6 +95,7 @@ class CrashError(Exception):
 
 @pytest.mark.slow
 @pytest.mark.asyncio
+@pytest.mark.release
 async def test_bootstrap_forms_one_cluster_despite_crashes_around_every_write(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

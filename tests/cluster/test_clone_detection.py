@@ -20,6 +20,7 @@ from kvserver.storage import IncompleteDataError
 from kvserver.storage.wal import FENCED_NAME
 from tests.cluster.machines import Machines
 from tests.support.processes import free_port
+from tests.support.suites import in_release
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.slow]
@@ -125,7 +126,9 @@ async def test_archived_data_of_a_fenced_member_can_be_moved_back_and_started_wi
                 assert server.service.member_id == member_id
 
 
-@pytest.mark.parametrize("size", [None, 600, 0, -1], ids=["missing", "cut short", "empty", "overwritten"])
+@pytest.mark.parametrize(
+    "size", [None, 600, in_release(0), in_release(-1)], ids=["missing", "cut short", "empty", "overwritten"]
+)
 async def test_member_with_an_incomplete_log_rejoins_as_a_new_member(tmp_path: Path, size: int | None) -> None:
     with Machines(tmp_path, start=False) as machines:
         async with starting(*(machine.config() for machine in machines)) as ((victim, *_), started):

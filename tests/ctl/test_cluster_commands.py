@@ -18,6 +18,7 @@ from tests.differential.clusters import ClusterSide
 from tests.differential.harness import comparable_table
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import OLD, newest
+from tests.support.suites import in_release
 
 pytestmark = pytest.mark.slow
 
@@ -58,7 +59,9 @@ class Kind:
 
 
 @pytest.fixture(
-    scope="module", params=[(1, "kvctl"), (3, "kvctl"), (3, "etcdctl")], ids=lambda one: f"{one[1]}, {one[0]}"
+    scope="module",
+    params=[in_release((1, "kvctl")), (3, "kvctl"), in_release((3, "etcdctl"))],
+    ids=lambda one: f"{one[1]}, {one[0]}",
 )
 def kind(request: pytest.FixtureRequest) -> Iterator[Kind]:
     shared = Kind(*request.param)

@@ -45,6 +45,7 @@ def test_kvctl_help_begins_with_application_commands() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.release
 def test_source_contains_no_description_from_etcd_help() -> None:
     release = newest()
     if release == OLD:

@@ -11,10 +11,14 @@ from contextlib import contextmanager
 import pytest
 
 from tests.ctl.genuine import Running, Server
+from tests.support.suites import in_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PROGRAMS = ("etcdctl", "kvctl")
+EITHER_PROGRAM = (in_release("etcdctl"), "kvctl")
+"""The variant with etcdctl only confirms a test's expectations."""
+
 PAIRS = [(a, b) for a in PROGRAMS for b in PROGRAMS if "kvctl" in (a, b)]
 
 
@@ -38,7 +42,7 @@ def history(server: Server) -> int:
     return revision
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", EITHER_PROGRAM)
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
@@ -68,13 +72,13 @@ def test_watch_command_prints_events_like_etcdctl_in_non_default_output_formats(
     assert len(seen[0]) == count
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", EITHER_PROGRAM)
 def test_watch_command_fails_on_an_unsupported_output_format(server: Server, history: int, program: str) -> None:
     outcome = server.run(program, "watch", "w/a", f"--rev={history}", "-w", "table").end()
     assert (outcome.code, outcome.stderr) == (4, b"Error: table not supported as output format\n")
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", EITHER_PROGRAM)
 def test_watch_command_runs_the_given_program_for_each_event(server: Server, history: int, program: str) -> None:
     script = 'echo "$ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE"'
     running = server.run(program, "watch", "w/a", f"--rev={history}", "--", "sh", "-c", script)
@@ -88,7 +92,7 @@ def test_watch_command_runs_the_given_program_for_each_event(server: Server, his
     running.interrupt()
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", EITHER_PROGRAM)
 def test_watch_command_reads_its_key_range_from_environment_variables(
     server: Server, history: int, program: str
 ) -> None:
@@ -98,7 +102,7 @@ def test_watch_command_reads_its_key_range_from_environment_variables(
     running.interrupt()
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", EITHER_PROGRAM)
 def test_watch_command_exits_with_an_error_when_its_event_handler_program_fails(
     server: Server, history: int, program: str
 ) -> None:
@@ -108,7 +112,7 @@ def test_watch_command_exits_with_an_error_when_its_event_handler_program_fails(
     assert outcome.stderr == b'command ["sh" "-c" "echo out; exit 3"] error (exit status 3)\n'
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", EITHER_PROGRAM)
 def test_interactive_watch_reads_commands_from_stdin(server: Server, history: int, program: str) -> None:
     running = server.run(program, "watch", "-i")
     running.say(f"watch w/b --rev={history}\n")
@@ -142,7 +146,7 @@ def test_watch_resumes_after_a_restart_of_the_server(tmp_path_factory: pytest.Te
 # locks
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", EITHER_PROGRAM)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_lock_command_holds_the_lock_until_a_signal(server: Server, program: str, number: signal.Signals) -> None:
     running = server.run(program, "lock", "held")
@@ -155,7 +159,7 @@ def test_lock_command_holds_the_lock_until_a_signal(server: Server, program: str
     assert server.kvctl(["get", "held/", "--prefix"]).stdout == b""
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", EITHER_PROGRAM)
 @pytest.mark.parametrize(
     ("command", "code", "stderr"),
     [
@@ -174,7 +178,7 @@ def test_lock_command_exits_with_the_exit_code_of_the_program_it_ran(
     assert server.kvctl(["get", "around/", "--prefix"]).stdout == b"" or code
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", EITHER_PROGRAM)
 def test_lock_command_passes_the_lock_key_and_revision_to_its_program_as_environment_variables(
     server: Server, program: str
 ) -> None:
@@ -223,7 +227,7 @@ def test_interrupting_a_waiting_lock_command_exits_with_an_error_and_deletes_its
     first.interrupt()
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", EITHER_PROGRAM)
 def test_lock_command_fails_when_its_session_expires(server: Server, program: str) -> None:
     running = server.run(program, "lock", "lost", "--ttl=2")
     lease = running.lines(2)[0].partition("/")[2]
@@ -332,7 +336,7 @@ def renewed(server: Server, lease: str) -> Iterator[None]:
         renewing.result()
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", EITHER_PROGRAM)
 def test_lease_keep_alive_renews_until_the_lease_is_revoked(server: Server, program: str) -> None:
     lease = server.kvctl(["lease", "grant", "2"]).stdout.decode().split()[1]
     with renewed(server, lease):  # the program may need longer than the TTL to start

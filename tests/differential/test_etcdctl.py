@@ -22,7 +22,7 @@ from tests.differential.harness import (
     type_in,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 LEASE_ID = r"[0-9a-f]{12,16}"
 

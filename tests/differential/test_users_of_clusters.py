@@ -8,7 +8,7 @@ from tests.differential.clusters import ClusterSide, Ctl, Do, Lead, Step, ask, c
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import newest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 ROOT, ANN, BOB = "--user=root:secret", "--user=ann:pw", "--user=bob:pw"
 MEMBERS = ("{c1}", "{c2}", "{c3}")

@@ -17,7 +17,7 @@ from recipes import Client
 from recipes.testing import EmbeddedNode
 from tests.support.processes import refusing_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.only_warnings]
+pytestmark = [pytest.mark.processes, pytest.mark.only_warnings, pytest.mark.one_server_suffices]
 
 SECONDS = 60
 PROGRAMS = sorted(

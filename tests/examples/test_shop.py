@@ -20,7 +20,7 @@ from recipes.testing import EmbeddedNode
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import free_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.only_warnings]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.only_warnings, pytest.mark.one_server_suffices]
 
 
 @pytest.fixture(params=["kvserver", "etcd"])

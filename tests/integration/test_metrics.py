@@ -101,6 +101,7 @@ def test_the_documentation_explains_every_alert() -> None:
     assert f"{len(alerts())} alerts" in page
 
 
+@pytest.mark.release
 def test_each_shipped_alert_fires_in_its_promtool_scenario() -> None:
     promtool = shutil.which("promtool")
     if promtool is None:

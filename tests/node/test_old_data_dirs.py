@@ -18,6 +18,7 @@ from kvserver.proto import rpc_pb2 as pb
 from tests.node.data_dirs import DIRECTORY, contents
 from tests.support.member import Member
 from tests.support.simfs import Image, SimFileSystem
+from tests.support.suites import in_release
 
 
 def unpack(path: Path) -> tuple[Image, dict[str, Any]]:
@@ -75,7 +76,9 @@ class Opened(Member):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("kept_entries", [0, 5000], ids=["applied before it begins", "applied by the member"])
+@pytest.mark.parametrize(
+    "kept_entries", [0, in_release(5000)], ids=["applied before it begins", "applied by the member"]
+)
 @pytest.mark.parametrize("with_snapshot", [True, False], ids=["snapshot and log", "log alone"])
 @pytest.mark.parametrize("path", sorted(DIRECTORY.glob("*.tar.xz")), ids=lambda path: path.name.removesuffix(".tar.xz"))
 def test_data_dir_of_an_earlier_release_opens_with_all_its_contents(

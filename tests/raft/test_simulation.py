@@ -60,6 +60,7 @@ def test_raft_invariants_hold_under_random_faults_and_the_cluster_recovers(group
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in MUTANTS if name not in NOT_BY_STORM])
+@pytest.mark.release
 def test_raft_simulation_detects_every_planted_bug(name: str) -> None:
     for seed in range(SEEDS_PER_MUTANT):
         simulation = Simulation(seed, make_node=MUTANTS[name])

@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.reruns import NESTED_OUTPUT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 TESTS = (
     "client/test_watch.py::test_watch_from_a_compacted_revision_raises_compacted_error",

@@ -199,6 +199,7 @@ in_both_directions = pytest.mark.parametrize("versions", [("old", "new"), ("new"
 
 
 @in_both_directions
+@pytest.mark.release
 def test_relay_moves_the_rows_of_the_other_version(deployment: Deployment, versions: tuple[str, str]) -> None:
     writer, relay = map(deployment.processes.get, versions)
     ids = [writer.call("publish", text) for text in "ab"]
@@ -218,6 +219,7 @@ def test_relay_moves_the_rows_of_the_other_version(deployment: Deployment, versi
 
 @in_both_directions
 @pytest.mark.parametrize("deployment", ["sqlite", "postgresql"], indirect=True)
+@pytest.mark.release
 def test_both_versions_share_one_election_and_hand_over(deployment: Deployment, versions: tuple[str, str]) -> None:
     leader, standby = map(deployment.processes.get, versions)
     sent: list[str] = []
@@ -244,6 +246,7 @@ def test_both_versions_share_one_election_and_hand_over(deployment: Deployment, 
 
 
 @in_both_directions
+@pytest.mark.release
 def test_claim_stops_a_redelivery_to_the_other_version(deployment: Deployment, versions: tuple[str, str]) -> None:
     first, second = map(deployment.processes.get, versions)
     first.call("publish", "a")

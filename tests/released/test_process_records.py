@@ -13,6 +13,7 @@ from pydantic import BaseModel
 from recipes.sync import Client, Leadership, Service
 from recipes.testing import EmbeddedNode
 from tests.released.checkout import LATEST, LATEST_VERSION, V0_7, checkout
+from tests.support.suites import in_release
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -29,7 +30,7 @@ class Settings(BaseModel):
     price: int = 1
 
 
-@pytest.mark.parametrize("release", [V0_7, LATEST], ids=["0.7.0", LATEST_VERSION])
+@pytest.mark.parametrize("release", [in_release(V0_7), LATEST], ids=["0.7.0", LATEST_VERSION])
 def test_old_role_and_old_kvctl_work_with_the_records_of_a_current_service(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,7 @@ from recipes.sync import Client
 from tests.released.checkout import LATEST, ROOT, V0_4, V0_6, V0_7, V0_8, checkout
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
+from tests.support.suites import in_release
 from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -160,9 +161,9 @@ def endpoint(request: pytest.FixtureRequest) -> Iterator[str]:
 @pytest.mark.parametrize(
     ("release", "endpoint", "has_auth"),
     [
-        (V0_4, "etcd", False),
-        *((release, "kvserver", True) for release in (V0_4, V0_6, V0_7, LATEST)),
-        pytest.param(V0_8, "kvserver", True, marks=pytest.mark.release),
+        (LATEST, "kvserver", True),
+        in_release(V0_4, "etcd", False),
+        *(in_release(release, "kvserver", True) for release in (V0_4, V0_6, V0_7, V0_8)),
     ],
     indirect=["endpoint"],
 )

@@ -16,6 +16,7 @@ from recipes.sync import Client, ConfigStore, Service
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_commands import kvctl
 from tests.released.checkout import LATEST, LATEST_VERSION, V0_7, checkout
+from tests.support.suites import in_release
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -53,7 +54,7 @@ class Settings(BaseModel):
 
 
 @pytest.mark.parametrize(
-    ("release", "failed_state"), [(V0_7, "rejected"), (LATEST, "failed")], ids=["0.7.0", LATEST_VERSION]
+    ("release", "failed_state"), [in_release(V0_7, "rejected"), (LATEST, "failed")], ids=["0.7.0", LATEST_VERSION]
 )
 def test_old_and_new_processes_share_a_key_and_each_kvctl_lists_both(release: str, failed_state: str) -> None:
     old = {**os.environ, "PYTHONPATH": str(checkout(release))}

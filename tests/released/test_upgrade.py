@@ -19,6 +19,7 @@ from tests.cluster.machines import JoiningProcess, Machines, context_of
 from tests.released.checkout import LATEST, LATEST_VERSION, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, server
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
 from tests.support.small_disk import small_disk
+from tests.support.suites import in_release
 from tests.support.waiting import SECONDS_MAX, until
 from tests.support.writing import writing
 
@@ -52,6 +53,7 @@ def assert_every_member_has(cluster: ClusterProcesses, acknowledged: list[int]) 
             assert {int(item.text) for item in kv.range("n/", prefix=True)} >= set(acknowledged)
 
 
+@pytest.mark.release
 def test_upgrade_from_0_1_0_keeps_writes_and_allows_rollback_until_complete() -> None:
     old = server(V0_1)
     with ClusterProcesses(old) as cluster:
@@ -75,7 +77,7 @@ def test_upgrade_from_0_1_0_keeps_writes_and_allows_rollback_until_complete() ->
         until(lambda: REFUSED.search(third.log_tail()), third.log_tail)
 
 
-@pytest.mark.parametrize("release", [V0_2, V0_3, V0_4], ids=["0.2.0", "0.3.0", "0.4.0"])
+@pytest.mark.parametrize("release", [in_release(V0_2), in_release(V0_3), V0_4], ids=["0.2.0", "0.3.0", "0.4.0"])
 def test_a_rolling_upgrade_loses_no_write_and_can_be_rolled_back_until_it_is_complete(release: str) -> None:
     old = server(release)
     with ClusterProcesses(old, args=["--snapshot-count=15"]) as cluster:
@@ -95,7 +97,9 @@ def test_a_rolling_upgrade_loses_no_write_and_can_be_rolled_back_until_it_is_com
         until(lambda: REFUSED.search(third.log_tail()), third.log_tail)
 
 
-@pytest.mark.parametrize("release", [V0_5, V0_7, LATEST], ids=["0.5.0", "0.7.0", LATEST_VERSION])
+@pytest.mark.parametrize(
+    "release", [in_release(V0_5), in_release(V0_7), LATEST], ids=["0.5.0", "0.7.0", LATEST_VERSION]
+)
 def test_every_member_renews_and_reads_during_a_rolling_upgrade_and_back(release: str) -> None:
     old = server(release)
     with ClusterProcesses(old) as cluster:
@@ -113,7 +117,7 @@ def test_every_member_renews_and_reads_during_a_rolling_upgrade_and_back(release
                     assert len(kv.range("n/", prefix=True)) == step + 1
 
 
-@pytest.mark.parametrize("release", [V0_6, LATEST], ids=["0.6.0", LATEST_VERSION])
+@pytest.mark.parametrize("release", [in_release(V0_6), LATEST], ids=["0.6.0", LATEST_VERSION])
 def test_rolling_upgrade_and_a_complete_rollback_lose_no_write(release: str) -> None:
     old = server(release)
     with ClusterProcesses(old, args=["--snapshot-count=15"]) as cluster:
@@ -139,6 +143,7 @@ def put_until_full(kv: Client, prefix: str) -> int:
 
 
 @pytest.mark.parametrize("leader", ["m1", "m3"], ids=["0.4.0 leads", "this release leads"])
+@pytest.mark.release
 def test_mixed_release_cluster_limits_writes_to_its_smallest_disk_and_does_not_diverge(leader: str) -> None:
     cluster = ClusterProcesses(server(V0_4))
     old, new, small = cluster.members.values()
@@ -191,6 +196,7 @@ def test_cluster_formed_with_a_join_token_keeps_members_and_writes_in_a_rolling_
                 assert {int(item.text) for item in kv.range("n/", prefix=True)} >= set(acknowledged)
 
 
+@pytest.mark.release
 def test_auth_needs_all_members_upgraded_and_a_downgraded_member_serves_no_protected_data() -> None:
     old = server(V0_1)
     with ClusterProcesses(old) as cluster:

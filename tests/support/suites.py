@@ -24,6 +24,11 @@ _ETCD_VARIANT = re.compile(r"(^|-)(old etcd|etcd|GenuineEtcd)(-|$)")
 _FOREIGN_PROGRAMS = frozenset({"go", "chromedriver", "etcd", "etcdctl", "etcdutl"})
 
 
+def in_release(*values: object) -> object:
+    """Return a test's parameters, marked so that this variant runs only in ``make test-release``."""
+    return pytest.param(*values, marks=pytest.mark.release)
+
+
 def needs_etcd(item: pytest.Item) -> bool:
     """Return whether a test uses the fixture ``etcd``, or is the variant of a parametrized test that runs on etcd."""
     is_etcd_variant = hasattr(item, "callspec") and _ETCD_VARIANT.search(item.callspec.id) is not None

@@ -15,13 +15,14 @@ from tests.campaigns.faults.checker import Put, Request
 from tests.campaigns.faults.member import Book, Bug, Compaction, Member, Snapshot, check_recovery, record_run, window
 from tests.campaigns.faults.power import try_crash_points
 from tests.support.simfs import Fault, Loss, PowerLossError, SimFileSystem
+from tests.support.suites import in_release
 
 pytestmark = pytest.mark.slow
 
 SAMPLE = 350
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, in_release(1)])
 def test_member_recovers_all_acknowledged_writes_at_every_crash_point(seed: int) -> None:
     tried = try_crash_points(seed, steps=60, sample=SAMPLE)
     assert tried.images >= SAMPLE
@@ -40,6 +41,7 @@ def test_power_loss_runs_of_one_seed_make_identical_disk_operations() -> None:
 
 
 @pytest.mark.parametrize("bug", Bug)
+@pytest.mark.release
 def test_power_loss_campaign_detects_planted_bugs(bug: Bug) -> None:
     with pytest.raises((AssertionError, StartupError)):
         for seed in range(4):

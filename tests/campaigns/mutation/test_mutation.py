@@ -136,6 +136,7 @@ def test_every_judgement_of_equivalence_names_a_module_of_an_area():
 
 @needs_linux("the supervisor adopts orphaned processes")
 @pytest.mark.processes
+@pytest.mark.release
 def test_campaign_reports_a_killed_mutant_and_a_survivor(tmp_path):
     tested = "outlier_ejection.py:Outliers.report:AddNot:1"
     untested = "transfer.py:Transfer._attempt:ExceptionReplacer:1"

@@ -111,6 +111,7 @@ def test_member_recovers_from_a_disk_failure_during_snapshot_install() -> None:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.release
 def test_cluster_simulation_is_independent_of_the_python_hash_seed() -> None:
     program = (
         "import logging; logging.disable(logging.CRITICAL)\n"

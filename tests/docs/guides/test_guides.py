@@ -266,6 +266,7 @@ def test_documented_steps_replace_add_and_readdress_cluster_members_without_data
 
 
 @long
+@pytest.mark.release
 @pytest.mark.parametrize("forced", [False, True])
 def test_documented_steps_recover_a_cluster_from_its_last_surviving_member(reader: Reader, forced: bool) -> None:
     secure_cluster(reader)

@@ -18,7 +18,7 @@ from recipes.config._schema.bases import leaves
 from recipes.ctl.cli import main
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 ALIASED = "site: &site {signup: 1, limit: 5}\nstaging: {<<: *site, limit: 6}\nbackup: *site\n"
 

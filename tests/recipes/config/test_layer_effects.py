@@ -15,7 +15,7 @@ from tests.recipes.ctl.test_admin import SECONDS, Kvctl
 
 __all__ = ["config"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 class Server(BaseModel):

@@ -24,7 +24,7 @@ from recipes.config._schema.schema import problems, rules_at
 from tests.recipes.ctl.test_admin import SECONDS, Kvctl, kvctl
 from tests.recipes.ctl.test_config import schema_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 __all__ = ["kvctl"]
 

@@ -30,7 +30,7 @@ from tests.recipes.jobs.test_queue_load import fill, working
 from tests.recipes.jobs.test_queue_prefetch import HEADERS, attempts, claimed
 from tests.support.waiting import eventually, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 SECONDS = 60
 ITEMS = 300

@@ -27,7 +27,7 @@ from recipes.jobs.queue.watcher import QueueWatcher
 from tests.recipes.conftest import Connect
 from tests.support.etcd import GenuineEtcd
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 SECONDS = 60
 

@@ -25,7 +25,7 @@ from tests.support.waiting import eventually
 
 __all__ = ["meter"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 SECONDS = 60
 HEADERS = pytest.mark.parametrize("headers", [None, {"trace": "1"}], ids=["plain", "headers"])

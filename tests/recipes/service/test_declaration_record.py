@@ -20,7 +20,7 @@ from recipes.service.handlers.workload import Workload
 from recipes.service.startup_report import report_start
 from recipes.service.worker_record import describe_handlers
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 KINDS = {
     "task": lambda svc: svc.task(name="a"),

@@ -18,6 +18,7 @@ from tests.campaigns.engine_model.permissions import Revoke
 from tests.campaigns.engine_model.pubsub.script import POISON, Burst, Downtime, Limits, Publish, Release
 from tests.campaigns.engine_model.script import ClockStep, Deploy, Kill, Outage, Script, shrink
 from tests.campaigns.engine_model.tasks.script import Lane, Send, TaskScript, generate
+from tests.support.suites import in_release
 
 ROOT = Path(__file__).parents[3]
 
@@ -55,9 +56,11 @@ def test_examples_and_first_seeds_break_no_rule(scenario: str) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_further_seeds_break_no_rule(scenario: str) -> None:
+@pytest.mark.parametrize("count", [8, in_release(20)])
+def test_further_seeds_break_no_rule(scenario: str, count: int) -> None:
     first = FIRST_SEEDS.stop if scenario in EXAMPLES else 0
-    assert run_model(scenario, f"--seed={first}", "--seeds=20", "--no-shrink").startswith("20 seeds, 0 failed")
+    output = run_model(scenario, f"--seed={first}", f"--seeds={count}", "--no-shrink")
+    assert output.startswith(f"{count} seeds, 0 failed")
 
 
 @needs_fork

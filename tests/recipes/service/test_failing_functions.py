@@ -18,7 +18,7 @@ from recipes._core.function_monitor import FunctionMonitor
 from tests.recipes.discovery.both_apis import both_apis, entered
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 _numbers = itertools.count()
 

@@ -16,7 +16,7 @@ from recipes._base.callables import function_name
 from recipes._core.threads import OnThread
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 def charge(item: str) -> None:

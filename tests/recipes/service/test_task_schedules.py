@@ -28,7 +28,7 @@ from tests.recipes.jobs.test_cron import Clock
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 __all__ = ["kv_env", "kv_service"]
 

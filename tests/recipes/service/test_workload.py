@@ -14,7 +14,7 @@ import pytest
 from recipes import Client, Queue, Service, sync
 from tests.support.waiting import eventually, until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 
 @pytest.fixture

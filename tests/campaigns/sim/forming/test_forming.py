@@ -43,5 +43,6 @@ def test_cluster_bootstrap_simulation_is_deterministic_for_a_seed() -> None:
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
+@pytest.mark.release
 def test_cluster_bootstrap_simulation_finds_each_injected_bug(bug: Bug) -> None:
     assert bug.hunt([bug.seed, *range(5000)]) is not None

@@ -25,6 +25,7 @@ def test_single_member_cluster_recovers_after_its_storage_quota_fills_up() -> No
     _soak(1, "plain-keys", "failing-jobs", "dead-letters", "topic-messages")
 
 
+@pytest.mark.release
 def test_three_members_recover_from_full_disks() -> None:
     if not can_mount():
         pytest.skip("a private mount namespace is not permitted")
