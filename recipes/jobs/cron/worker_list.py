@@ -9,8 +9,9 @@ position, and the workers directly behind that position check last. So a time co
 
 A worker watches only the few keys before its own, so a join or a departure notifies a constant number of others.
 
-The list only saves requests; the claiming txn alone decides who runs a time. A worker that is not listed checks every
-time, like a worker of 0.4.0, whose key is ``fires.workers/<job>/<process>``.
+The list only saves requests; the claiming txn alone decides who runs a time. A worker that cannot be listed checks
+every time, like a worker of 0.4.0, whose key is ``fires.workers/<job>/<process>``. But a worker that has lost its lease
+keeps its rank until it has rejoined. Otherwise an outage would put the whole fleet on duty.
 
 The processes that serve stored schedules form such lists too (:mod:`recipes.jobs.schedules.scheduler`).
 
@@ -29,6 +30,7 @@ from recipes._base.arguments import default_owner
 from recipes._base.lifecycle import Condition, first_of
 from recipes._base.loggers import get_logger
 from recipes._core.host import Host
+from recipes._core.redelivery import is_store_full
 from recipes._core.session_source import SessionSource
 from recipes.client.client import Client
 from recipes.client.retry import Retry, is_transient
@@ -79,7 +81,7 @@ class WorkerList:
         self._ttl = ttl
         self._host = host
         self._key = ""
-        self._ahead: list[str] = []  # the nearest predecessors, in order; empty while not listed
+        self._ahead: list[str] = []  # the nearest predecessors, in order, when it was last listed
 
     @property
     def rank(self) -> int:
@@ -90,6 +92,8 @@ class WorkerList:
         """Return how many turns this worker waits before it checks a scheduled time, or None if it does not check."""
         if self.rank < ON_DUTY:
             return self.rank
+        if not self.is_listed:
+            return None
         position = self._prefix + hashlib.sha256(time.encode()).digest()[:POSITION_BYTES].hex()
         return ON_DUTY if self._ahead[0] <= position < self._key else None
 
@@ -115,11 +119,16 @@ class WorkerList:
         """Create an entry, and keep its rank current until the entry is gone."""
         self._key = self._prefix + secrets.token_hex(POSITION_BYTES)
         source = self._host.session(self._client, self._ttl, self._key)
+        keeps_rank = False
         try:
             session = await source.live()
             await first_of(session.lost.wait(), self._enter_and_follow(source, session))
+            keeps_rank = True
+        except ClientError as error:
+            keeps_rank = _ends_soon(error)
+            raise
         finally:
-            self._unlist()
+            self._unlist(keeps_rank=keeps_rank)
             await source.close()
 
     async def _enter_and_follow(self, source: SessionSource, session: Session) -> None:
@@ -137,7 +146,7 @@ class WorkerList:
                 session.probe()
                 raise
             except ClientError as error:
-                self._unlist()
+                self._unlist(keeps_rank=_ends_soon(error))
                 if await source.recover(error):
                     await attempts.backoff(error)
                 else:
@@ -173,9 +182,9 @@ class WorkerList:
             events.close()
         return False
 
-    def _unlist(self) -> None:
+    def _unlist(self, *, keeps_rank: bool) -> None:
         self.is_listed = False
-        self._set_predecessors([])
+        self._set_predecessors(self._ahead if keeps_rank else [])
 
     def _set_predecessors(self, ahead: list[str]) -> None:
         if len(ahead) != self.rank:
@@ -186,6 +195,8 @@ class WorkerList:
 
     async def evict_unresponsive(self) -> None:
         """Evict the workers on duty before this one, which have left a scheduled time to it."""
+        if not self.is_listed:  # Its rank is from an earlier entry.
+            return
         try:
             first = await self._client.range(self._prefix, range_end=self._key, limit=ON_DUTY)
             if len(first) > 0:
@@ -196,3 +207,8 @@ class WorkerList:
         for item in first:
             owner = item.value.decode(errors="replace")
             logger.info("%s: worker %r was late and must rejoin", self._what, owner, extra=self._fields)
+
+
+def _ends_soon(error: ClientError) -> bool:
+    """Return whether an error keeps a worker off the list only as long as it would also prevent the claim of a run."""
+    return isinstance(error, LeaseNotFoundError) or (is_transient(error) and not is_store_full(error))

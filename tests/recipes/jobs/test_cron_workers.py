@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
@@ -18,6 +19,7 @@ from recipes._core.attempt import Handler
 from recipes._core.dispatcher import Dispatcher
 from recipes._core.host import Host
 from recipes._core.session_source import SharedSession
+from recipes.errors import NO_SPACE_TEXT
 from recipes.jobs.cron import worker_list, workers
 from recipes.jobs.cron.cron import run_on_host
 from recipes.jobs.cron.worker_list import ON_DUTY, WINDOW_KEYS, WorkerList
@@ -194,6 +196,33 @@ async def test_cron_worker_takes_over_from_hung_workers_and_evicts_them(
     await fleet.run_on(1)
     await fleet.has_workers(1 + max(0, hung - ON_DUTY))
     assert own in await fleet.keys()
+
+
+@pytest.mark.parametrize(
+    ("error", "rank"),
+    [
+        (OutcomeUnknownError(Code.DEADLINE_EXCEEDED, "late"), ON_DUTY),
+        (ClientError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests"), ON_DUTY),
+        (ClientError(Code.RESOURCE_EXHAUSTED, NO_SPACE_TEXT), 0),
+        (ClientError(Code.PERMISSION_DENIED, "etcdserver: permission denied"), 0),
+    ],
+)
+async def test_standby_that_cannot_rejoin_goes_on_duty_only_if_runs_can_be_claimed(
+    kv: Client, fleet: Fleet, monkeypatch: pytest.MonkeyPatch, error: ClientError, rank: int
+) -> None:
+    prefix = f"{WORKERS}list/"
+    await kv.txn(then=[Put(f"{prefix}{number:016x}", "another") for number in range(ON_DUTY)])
+    standby = WorkerList(kv, prefix, 600, fleet.host, what="report")
+    fleet.tasks.append(asyncio.create_task(standby.stay_listed()))
+    await eventually(lambda: standby.rank == ON_DUTY)
+    put = AsyncMock(side_effect=error)
+    monkeypatch.setattr(Client, "put", put)
+    await fleet.session.current.close()
+    await eventually(lambda: put.await_count)
+    assert (standby.is_listed, standby.rank) == (False, rank)
+    assert {standby.turn(str(time)) for time in range(50)} == {None if rank else 0}
+    await standby.evict_unresponsive()
+    assert len(await fleet.keys()) == ON_DUTY
 
 
 async def test_cron_worker_registers_again_after_its_key_is_deleted(kv: Client, fleet: Fleet) -> None:
