@@ -62,6 +62,9 @@ RESUMING_MAX = 32
 """How many watches are resumed concurrently. After a restart every client resumes all its watches. A batch shares its
 system calls; its limit protects the lease renewals on servers that do not let them go first."""
 
+CANCELS_MAX = 16
+"""Up to this many watches that were closed during a silence are always cancelled one by one."""
+
 LEARN_SECONDS = 1.0
 """The delay before fetching a record to identify the store, so that short-lived watches skip the request."""
 
@@ -202,6 +205,7 @@ class WatchHub:
         self._by_id: dict[int, Subscription] = {}
         self._creating: deque[tuple[int, Subscription]] = deque()
         self._unsent: dict[Subscription, None] = {}
+        self._unsent_cancels: list[int] = []
         self._last_id = WATCH_ID_FIRST
         self._one_at_a_time = False
         self._stream: ClientStream | None = None
@@ -331,7 +335,11 @@ class WatchHub:
         self._unsent.pop(subscription, None)
         watch_id = subscription.watch_id
         subscription.watch_id = 0
-        if self._by_id.pop(watch_id, None) is not None and self._stream is not None:
+        if self._by_id.pop(watch_id, None) is None or self._stream is None:
+            return
+        if self._catches_up_until == inf:  # The connection is silent; see ``_silence_changed``.
+            self._unsent_cancels.append(watch_id)
+        else:
             _send_cancel(self._stream, watch_id)
 
     def _remove(self, subscription: Subscription) -> None:
@@ -428,9 +436,19 @@ class WatchHub:
             self._stream.cancel()
 
     def _silence_changed(self, connection: GrpcConnection, is_silent: bool) -> None:
-        """Let views report their staleness while the watches stay on a silent connection."""
+        """Let views report their staleness while the watches stay on a silent connection.
+
+        A service that loses its lease meanwhile closes most of its watches. It is then cheaper for the server to create
+        the others on a new stream than to answer a request for each closed one.
+        """
         if self._stream is None or self._stream.machine is not connection:
             return
+        if not is_silent:
+            if len(self._unsent_cancels) > max(CANCELS_MAX, len(self._subscriptions)):
+                self._stream.cancel()
+                return
+            while self._unsent_cancels:
+                _send_cancel(self._stream, self._unsent_cancels.pop())
         self._catches_up_until = inf if is_silent else now() + CATCH_UP_SECONDS
         self.silent_seconds = connection.silent_seconds
         instruments()  # as in _interrupt
@@ -468,6 +486,7 @@ class WatchHub:
         self._by_id.clear()
         self._creating.clear()
         self._unsent.clear()
+        self._unsent_cancels.clear()
 
     def _fail_all(self, error: ClientError) -> None:
         for subscription in list(self._subscriptions):

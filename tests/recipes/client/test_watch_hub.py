@@ -427,3 +427,27 @@ async def test_closing_a_watch_that_waits_to_resume_does_not_cancel_the_one_that
     third.close()
     await server.respond(3, 11)
     assert (first.sink.take()[-1], second.closed, server.cancelled_ids) == ([11], False, [])
+
+
+@pytest.mark.parametrize(
+    ("closed", "kept", "is_reopened"),
+    [(watch.CANCELS_MAX, 1, False), (watch.CANCELS_MAX + 1, 1, True), (30, 30, False), (31, 30, True)],
+)
+@virtual
+async def test_stream_is_reopened_if_most_watches_were_closed_during_a_silence(
+    closed: int, kept: int, is_reopened: bool
+) -> None:
+    server = Server()
+    watches = [await server.started() for _ in range(closed + kept)]
+    closed_ids = {one.watch_id for one in watches[:closed]}
+    [on_silence] = server.channel.on_silence.call_args.args
+    on_silence(server.stream.machine, True)
+    for one in watches[:closed]:
+        one.close()
+    assert server.cancelled_ids == []
+    on_silence(server.stream.machine, False)
+    await settle()
+    assert len(server.channel.streams) == 1 + is_reopened
+    if is_reopened:
+        assert [create.start_revision for create in server.creates] == [REVISION + 1] * kept
+    assert set(server.cancelled_ids) == (set() if is_reopened else closed_ids)
