@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import random
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from functools import partial
@@ -36,9 +37,10 @@ logger = get_logger("recipes.session")
 RECOVERY_SECONDS = 5.0
 """For this long after a lease was replaced, a denied request may have been sent with the old one."""
 
-SHARES_PER_ROUND_TRIP = 3
-"""How many shares open before the next ones wait for a response from the server. At its start, or after an outage, a
-fleet would otherwise send the requests of all its handlers at once, and renewals would expire behind them."""
+JOIN_REQUESTS = 3
+"""What the pacer charges for a share. Three shares then open per round trip, or one if the cluster is slow."""
+
+_RANDOM = random.SystemRandom()  # Forked workers and programs that seed `random` must not join in the same order.
 
 _LeaseCheck = Callable[[Session], Awaitable[object]]
 """Sends requests that are denied if the lease has a forbidden key."""
@@ -108,8 +110,8 @@ class SharedSession(PrivateSession):
         self._released = Condition()
         self._check: asyncio.Task[None] | None = None
         self._replaced_at = -math.inf
-        self._pacing = asyncio.Lock()
-        self._unpaced = 0
+        self._joining = asyncio.Lock()
+        self._waiting_to_join = 0
         self._is_ending = False
         self._closing: set[asyncio.Task[None]] = set()
 
@@ -119,7 +121,8 @@ class SharedSession(PrivateSession):
 
     async def open_share(self, prefixes: tuple[str, ...]) -> SessionShare:
         """Return a new share, once the deletion of earlier keys under these prefixes cannot hit its keys."""
-        await self._pace()
+        if prefixes:  # Otherwise the user joins no list. It claims a cron run, which is due now.
+            await self._wait_to_join()
         while True:
             lease = await self.live()
             if not any(share.is_closed and set(share.prefixes).intersection(prefixes) for share in self._shares):
@@ -129,14 +132,22 @@ class SharedSession(PrivateSession):
         self._shares.add(share)
         return share
 
-    async def _pace(self) -> None:
-        """Wait for a turn. The probe queues behind the requests of earlier shares, so a busy server slows them down."""
-        async with self._pacing:
-            lease = await self.live()
-            if self._unpaced >= SHARES_PER_ROUND_TRIP:
-                await self.client.rpc.lease.time_to_live(LeaseTimeToLiveRequest(ID=lease.lease_id))
-                self._unpaced = 0
-            self._unpaced += 1
+    async def _wait_to_join(self) -> None:
+        """Wait for a turn (:mod:`recipes.client._pacer`). One user at a time competes with the client's retries."""
+        pacer = self.client._core.channel.pacer
+        self._waiting_to_join += 1
+        try:
+            while True:
+                async with self._joining:
+                    # A slow cluster takes long to admit all handlers. If every instance joined in the same order, the
+                    # last handler would run nowhere until then. So the next one is chosen at random.
+                    if pacer.is_slow and _RANDOM.randrange(self._waiting_to_join):
+                        continue
+                    await self.live()
+                    await pacer.admit(JOIN_REQUESTS)
+                    return
+        finally:
+            self._waiting_to_join -= 1
 
     async def _open(self) -> Session:
         lease = await super()._open()
@@ -213,6 +224,8 @@ class SharedSession(PrivateSession):
     def _lease_changed(self, state: SessionState) -> None:
         if state is SessionState.SUSPENDED:  # an outage, or the renewals are denied
             self._start_check(self.client.keep_lease_alive)
+        elif state is SessionState.LOST:
+            self.client._core.channel.pacer.require_probe()
 
     def _start_check(self, check: _LeaseCheck) -> asyncio.Task[None]:
         if self._check is None or self._check.done():

@@ -19,6 +19,9 @@ one and backs off::
 A loop that has to survive every error calls ``await retry.backoff(error)`` instead. To fail fast on a full store, pass
 ``on=is_outage``. :class:`recipes.client.session.Attempts` is a :class:`Retry` bounded by a session's lifetime.
 
+After a timeout, a loop without a deadline also waits for its turn among the client's other retries
+(:mod:`recipes.client._pacer`).
+
 The two predicates are defined beside the error tree, since applications use them too, and imported from here.
 
 Two kinds of loop share the formulas but not :class:`Retry`. The channel and its streams reconnect after gRPC failures,
@@ -41,6 +44,8 @@ from contextlib import suppress
 from typing import TypeVar
 
 from recipes._base.instruments import instruments
+from recipes._base.lifecycle import first_of
+from recipes.client._pacer import pacer_of
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError, is_outage, is_transient
 
@@ -195,7 +200,7 @@ class Retry:
                 return await attempt()
             except ClientError as error:
                 await self.after(error)
-                if self.remaining <= 0 or (self._stop is not None and self._stop.is_set()):
+                if self.remaining <= 0 or self._is_stopped():
                     raise
 
     async def after(self, error: Exception) -> None:
@@ -211,7 +216,20 @@ class Retry:
             if (metrics := instruments()) is not None:
                 metrics.client_retries.add(1, {"error.type": type(error).__qualname__})
         self._failures += 1
-        seconds = max(0.0, min(backoff_seconds(self._failures, most=self._max_backoff), self.remaining))
+        await self._sleep(max(0.0, min(backoff_seconds(self._failures, most=self._max_backoff), self.remaining)))
+        if self._deadline == math.inf and (pacer := pacer_of(error)) is not None:
+            with suppress(ClientError, RuntimeError):  # The next attempt reports an outage or a closed client.
+                await first_of(pacer.admit(1), self._wait_for_end())
+
+    async def _wait_for_end(self) -> None:
+        """Return when the loop has to end. A session's remaining time is polled, because renewals extend it."""
+        while self.remaining > 0 and not self._is_stopped():
+            await self._sleep(min(self.remaining, BACKOFF_SECONDS_MAX))
+
+    def _is_stopped(self) -> bool:
+        return self._stop is not None and self._stop.is_set()
+
+    async def _sleep(self, seconds: float) -> None:
         if self._stop is None:
             await asyncio.sleep(seconds)
             return

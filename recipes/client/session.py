@@ -395,6 +395,7 @@ class Attempts(Retry):
 
     Args:
         what: The subject of log messages; defaults to the session.
+        level: The log level of the first failure in a row.
         on: Selects the errors to retry.
         seconds: How long to keep retrying; defaults to the life of the session.
         extra: The fields of log records.
@@ -407,11 +408,12 @@ class Attempts(Retry):
         session: Session,
         what: object = None,
         *,
+        level: int = logging.INFO,
         on: Callable[[BaseException], bool] = is_transient,
         seconds: float | None = None,
         extra: Mapping[str, object] | None = None,
     ) -> None:
-        super().__init__(logger, session if what is None else what, on=on, seconds=seconds, extra=extra)
+        super().__init__(logger, session if what is None else what, level=level, on=on, seconds=seconds, extra=extra)
         self._session = session
 
     @property

@@ -46,6 +46,7 @@ from recipes._base.error_classification import (
 )
 from recipes._base.lifecycle import result_of, start_detached
 from recipes._base.loggers import get_logger
+from recipes.client._pacer import Pacer
 from recipes.client.event_loops.background import on_background_thread, post_after_fork
 from recipes.client.event_loops.forking import after_fork_hooks, keep, notice_fork, register_after_fork
 from recipes.client.event_loops.loop_bypass import on_error, running_loop, to_loop
@@ -95,6 +96,7 @@ OWN_PERMISSIONS_SECONDS = 5.0
 """How long a permission error may wait for the user's roles, which make its message exact."""
 
 _AUTHENTICATE = b"/etcdserverpb.Auth/Authenticate"
+_TIME_TO_LIVE = b"/etcdserverpb.Lease/LeaseTimeToLive"  # Without a lease, it is cheap and needs no permission.
 _TXN = b"/etcdserverpb.KV/Txn"
 
 Metadata = tuple[tuple[bytes, bytes], ...]
@@ -149,6 +151,7 @@ class Channel:
         "_write_order",
         "_yields_to",
         "config",
+        "pacer",
     )
 
     def __init__(
@@ -187,6 +190,7 @@ class Channel:
         self._pool = Pool(self.config, self._rng, self._prepare)
         self._direct = DirectCalls()
         self._write_order = WriteOrder()
+        self.pacer = Pacer(lambda: self.unary(_TIME_TO_LIVE, b"", read_only=True), self._rng)
         self._hold_down = HoldDown(self._rng)
         self._health_check = self._new_health_check()
         self._set_token(self.config.token)
@@ -484,7 +488,7 @@ class Channel:
                     connection.probe()
                 elif not self._hold_down.tolerates_slowness(connection):
                     self._leave(connection, message, silent=True)
-            raise self._error_of(error, read_only)
+            raise self.pacer.note_timeout(self._error_of(error, read_only))
         if read_only and is_overload(message):
             return
         refused = needs_failover(message) and not self._is_lone_learner(message)

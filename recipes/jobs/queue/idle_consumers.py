@@ -9,6 +9,7 @@ except for a rare check by the consumers further back, in case all of the first 
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, asynccontextmanager
@@ -16,9 +17,9 @@ from functools import partial
 
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
-from recipes.client.session import Session
+from recipes.client.session import Attempts, Session
 from recipes.client.txn import CreateRevision, Delete
-from recipes.errors import ClientError, SessionLostError
+from recipes.errors import ClientError, DeadlineExceededError, SessionLostError
 from recipes.jobs.queue.keys import HONOURS_PAUSE, IDLE_CONSUMERS
 from recipes.jobs.queue.scan import QueueLike, QueueScan
 from recipes.jobs.queue.watcher import QueueWatcher
@@ -84,7 +85,10 @@ class IdleConsumers:
     ) -> QueueScan:
         """Watch the queue until an item is free whose id is not ``hidden``."""
         scan = partial(self._scanner.scan, to_read, hidden=hidden)
-        return await QueueWatcher(self._store).until_free(scan, session, pause)
+        # After a timeout, the consumer keeps its place. Leaving and joining again would wake its successors too.
+        name = self._store.name
+        attempts = Attempts(session, f"queue {name!r}", level=logging.WARNING, on=_is_timeout, extra={"queue": name})
+        return await QueueWatcher(self._store).until_free(partial(attempts.call, scan), session, pause)
 
     async def _check_first(self, rule: Standby, session: Session) -> None:
         async with self._checking:
@@ -126,3 +130,7 @@ class IdleConsumers:
             extra={"queue": self._store.name},
         )
         return True
+
+
+def _is_timeout(error: BaseException) -> bool:
+    return isinstance(error, DeadlineExceededError)

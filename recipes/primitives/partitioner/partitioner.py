@@ -396,9 +396,10 @@ class Partitioner(Openable):
                 except SizeConflictError:
                     raise
                 except (RecipeError, OSError) as error:
-                    self._logger.info("%s: %s; joining again", self._subject, error)
+                    await retry.backoff(error)
+                else:
+                    await retry.backoff()
                 is_registered = False
-                await retry.backoff()
         except Exception as error:
             self._fail(error)
             await self._leave()

@@ -13,6 +13,7 @@ from kvserver.errors import Code
 from kvserver.proto import auth_pb2, rpc_pb2
 from kvserver.wire.client import GrpcConnection, GrpcError, UnaryFuture
 from recipes._base.error_classification import AUTH_DISABLED_TEXT, LEARNER_TEXT, NO_LEADER_TEXT
+from recipes.client._pacer import pacer_of
 from recipes.client.event_loops import write_order
 from recipes.client.event_loops.write_order import BlockingCall, blocking_call
 from recipes.client.retry import AttemptTimeout
@@ -487,3 +488,14 @@ async def test_drop_aborts_the_direct_connection_too() -> None:
     server = await Server().connected()
     server.channel.drop()
     assert (server.direct.abort.call_count, server.connection.abort.call_count) == (1, 1)
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+@virtual
+async def test_retry_of_a_timed_out_request_waits_for_the_channels_pacer(read_only: bool) -> None:
+    server = Server()
+    server.respond = script(GrpcError(Code.DEADLINE_EXCEEDED, "late"), GrpcError(Code.NOT_FOUND, "missing"))
+    for pacer in (server.channel.pacer, None):
+        with pytest.raises(ClientError) as caught:
+            await server.channel.unary(PUT, b"", read_only=read_only)
+        assert pacer_of(caught.value) is pacer
