@@ -239,6 +239,9 @@ bench-round-trips: $(VENV)/.dev ## the sequential round trips of a service's sta
 bench-fleet: $(VENV)/.dev ## what 1,000 services cost at their start and while idle, and how they recover from server failures, beside earlier releases; takes about two hours (ONLY=registered)
 	$(BIN)/python -m tests.bench.fleet$(if $(ONLY), --kinds $(ONLY))
 
+bench-rejoin: $(VENV)/.dev ## the requests with which 40 services recover from an outage, on one and three throttled members; takes 10 minutes
+	$(BIN)/python -m tests.bench.fleet.rejoin
+
 bench-diagnosis: $(VENV)/.dev ## the memory and time of kvctl's diagnostic commands, with 10,000 and 100,000 waiting jobs and messages
 	$(BIN)/python -m tests.bench.diagnosis
 
@@ -287,7 +290,7 @@ bench:
 	@$(call choose,$(BENCHMARKS),bench-)
 else
 
-bench: bench-cluster bench-coordination bench-peers bench-outbox bench-imports bench-transport bench-tasks bench-releases bench-reads bench-calls bench-flags bench-limits bench-recipes bench-round-trips bench-fleet bench-diagnosis bench-schedules bench-dns ## all benchmarks, for over an hour (ROUNDS=3); one of them: make bench NAME=peers; NAME=list shows all
+bench: bench-cluster bench-coordination bench-peers bench-outbox bench-imports bench-transport bench-tasks bench-releases bench-reads bench-calls bench-flags bench-limits bench-recipes bench-round-trips bench-fleet bench-rejoin bench-diagnosis bench-schedules bench-dns ## all benchmarks, for over an hour (ROUNDS=3); one of them: make bench NAME=peers; NAME=list shows all
 	$(BIN)/python -m tests.bench --rounds $(ROUNDS) --json bench-1.json
 	$(BIN)/python -m tests.bench --rounds $(ROUNDS) --members 3 --json bench-3.json
 
@@ -318,4 +321,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-mutation test-storage-soak test-ageing test-embedded test-calls test-frameworks test-outbox test-wagtail test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-cluster bench-coordination bench-peers bench-outbox bench-recipes bench-server-cpu bench-round-trips bench-fleet bench-embedded bench-imports bench-diagnosis bench-schedules bench-tasks bench-releases bench-reads bench-calls bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-mutation test-storage-soak test-ageing test-embedded test-calls test-frameworks test-outbox test-wagtail test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-cluster bench-coordination bench-peers bench-outbox bench-recipes bench-server-cpu bench-round-trips bench-fleet bench-rejoin bench-embedded bench-imports bench-diagnosis bench-schedules bench-tasks bench-releases bench-reads bench-calls bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces

@@ -9,7 +9,7 @@ import threading
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 
 from tests.bench.fleet.processes import WAIT_SECONDS_MAX
 from tests.bench.versions import cpu_seconds
@@ -20,10 +20,11 @@ Failure = Callable[[ClusterProcesses], AbstractContextManager[None]]
 """Causes a failure on entry. The fleet recovers inside the block, and all members run again after it."""
 
 THROTTLED_SHARE = 1 / 3
-THROTTLE_CHECK_SECONDS = 0.02
 
-THROTTLE_BURST_SECONDS = 0.1 * THROTTLED_SHARE
-"""The most unused CPU time that a throttled server may save up: the quota of a cgroup's default period."""
+THROTTLE_PERIOD_SECONDS = 0.1
+"""A throttled server gets its quota once in this time, which is a cgroup's default period."""
+
+THROTTLE_CHECK_SECONDS_MIN = 0.002
 
 THROTTLE_SECONDS_MAX = 60.0
 """A throttled server gets its whole core back after this long, so that a fleet that has collapsed still recovers."""
@@ -44,6 +45,10 @@ class Counters:
         slow_watchers = self._total("etcd_debugging_mvcc_slow_watcher_total")
         self.synced_watchers = self._total("etcd_debugging_mvcc_watcher_total") - slow_watchers
 
+    def received_by(self, method: str) -> float:
+        """Return the number of one method's request messages."""
+        return self._total("grpc_server_msg_received_total", f'grpc_method="{method}"')
+
     def _total(self, name: str, label: str = "") -> float:
         return sum(float(line.split()[-1]) for line in self._lines if line.startswith(name) and label in line)
 
@@ -59,20 +64,33 @@ def cluster_cpu_seconds(cluster: ClusterProcesses) -> float:
     return ended.ru_utime + ended.ru_stime + sum(cpu_seconds(member.pid) for member in running(cluster))
 
 
+def cpu_clock(pid: int) -> int:
+    """Return the clock of a process's CPU time, as Linux's ``clock_getcpuclockid`` does. ``/proc`` counts in 10 ms."""
+    return (~pid << 3) | 2
+
+
 @contextmanager
-def throttled(server: ServerProcess) -> Iterator[None]:
+def throttled(
+    server: ServerProcess, share: float = THROTTLED_SHARE, seconds: float = THROTTLE_SECONDS_MAX
+) -> Iterator[None]:
     """Limit a server to a share of one core, as a cgroup does: it is stopped whenever it has used its CPU quota."""
     ended = threading.Event()
-    until = time.monotonic() + THROTTLE_SECONDS_MAX
+    until = time.monotonic() + seconds
+    quota = share * THROTTLE_PERIOD_SECONDS
+    clock = cpu_clock(server.pid)
 
     def throttle() -> None:
-        checked_at, used = time.monotonic(), cpu_seconds(server.pid)
-        credit = 0.0
-        while not ended.wait(THROTTLE_CHECK_SECONDS) and (now := time.monotonic()) < until:
-            used_before, used = used, cpu_seconds(server.pid)
-            credit = min(credit + (now - checked_at) * THROTTLED_SHARE - (used - used_before), THROTTLE_BURST_SECONDS)
+        with suppress(PermissionError):  # If this thread wakes late, the server overruns and is stopped for seconds.
+            os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+        checked_at, used = time.monotonic(), time.clock_gettime(clock)
+        credit = quota
+        while (now := time.monotonic()) < until:
+            used_before, used = used, time.clock_gettime(clock)
+            credit = min(credit + (now - checked_at) * share - (used - used_before), quota)
             checked_at = now
-            os.kill(server.pid, signal.SIGCONT if credit >= 0 else signal.SIGSTOP)
+            os.kill(server.pid, signal.SIGCONT if credit > 0 else signal.SIGSTOP)
+            if ended.wait(max(credit, THROTTLE_CHECK_SECONDS_MIN) if credit > 0 else (quota - credit) / share):
+                break
         os.kill(server.pid, signal.SIGCONT)
 
     thread = threading.Thread(target=throttle)
