@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import threading
 from collections.abc import Callable
@@ -12,7 +13,7 @@ from weakref import WeakKeyDictionary, ref
 
 from recipes._core.pooled_caller import pooled_caller
 from recipes.client.event_loops.background import on_background_thread
-from recipes.client.event_loops.concurrency import current_greenlet
+from recipes.client.event_loops.concurrency import current_greenlet, is_gevent_patched
 from recipes.client.event_loops.loop_bypass import on_calling_thread
 
 T = TypeVar("T")
@@ -120,6 +121,18 @@ def _in_wait_for(task: asyncio.Task[Any]) -> asyncio.Task[Any] | None:
 
 def is_running(who: object) -> bool:
     """Return whether a caller is still running and could release. A task that only acquires has finished by then."""
+    if isinstance(who, threading._DummyThread):
+        return _is_foreign_thread_alive(who)
     if isinstance(who, threading.Thread):
         return who.is_alive()
     return isinstance(who, asyncio.Task) and not who.done()
+
+
+def _is_foreign_thread_alive(thread: threading.Thread) -> bool:
+    """Return whether a thread that ``threading`` did not start still exists. Its ``is_alive`` never returns False."""
+    is_listed = thread in threading.enumerate()  # False once one of threading's own threads has reused its ident
+    if is_gevent_patched():  # It stands for a greenlet, and gevent removes it from the list when that ends.
+        return is_listed
+    runs_python = is_listed and thread.ident in sys._current_frames()
+    # A native thread has no frame between its calls into Python, so Linux is asked too.
+    return runs_python or os.path.exists(f"/proc/self/task/{thread.native_id}")

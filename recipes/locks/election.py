@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from types import TracebackType
 from typing import Unpack
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakValueDictionary, ref
 
 from kvserver.proto import kv_pb2
 from recipes._base.arguments import check_client
@@ -61,6 +61,9 @@ RESIGN_BACKOFF_SECONDS_MAX = 1.0
 
 WIND_DOWN_SECONDS = 3.0
 """How long a handler may outlive its leadership. Then it is reported, or first cancelled if it has resigned itself."""
+
+_last_won: WeakValueDictionary[tuple[ref[object], bytes], Leadership] = WeakValueDictionary()
+"""By the caller of ``campaign`` and the election's prefix, since each campaign may use a new :class:`Election`."""
 
 
 class Leader:
@@ -202,7 +205,6 @@ class Election:
         self._session = session
         self._on_lost = on_lost
         self._runs = Stoppable(recipe="locks")
-        self._last_won: WeakKeyDictionary[object, ref[Leadership]] = WeakKeyDictionary()  # by caller of campaign()
         self._candidacy()  # validates the arguments early
 
     def _candidacy(
@@ -231,12 +233,12 @@ class Election:
             SessionLostError: the session was lost, which ends the candidacy.
             ClientError: the server rejected the request.
         """
-        who = current_caller()
-        previous = self._last_won[who]() if who in self._last_won else None
+        candidate = (ref(current_caller()), self._client.namespace + self._prefix)
+        previous = _last_won.get(candidate)
         if previous is not None and previous.lost.is_set():
             previous._detector.mark_unused()  # A process that is exiting need not wait for a resignation.
         leadership = await self._candidacy(value).acquire(timeout=timeout)
-        self._last_won[who] = ref(leadership)
+        _last_won[candidate] = leadership
         return leadership
 
     def lead(self, value: Storable | None = None, *, timeout: float | timedelta | None = None) -> LeadContext:

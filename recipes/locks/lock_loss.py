@@ -79,11 +79,12 @@ class LossDetector:
         self._reference = add_right(self)
 
     def pass_to_caller(self) -> None:
-        """Record that the current caller holds the resource, which a background task has acquired."""
+        """Undo :meth:`mark_unused`: the current caller receives the resource, which a background task has acquired."""
         self._caller = caller.get()
+        rights.add(self._reference)
 
     def mark_unused(self) -> None:
-        """Record that the holder has stopped working under the resource, although it has not released it."""
+        """Record that no work goes on under the resource, although it has not been released."""
         rights.discard(self._reference)
 
     def key_in_use(self) -> bytes | None:

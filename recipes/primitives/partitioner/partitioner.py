@@ -86,6 +86,7 @@ class Partition(Held):
         self._partitioner = partitioner
         self._claim = contender
         self._body: LossScope | None = None
+        self._detector.mark_unused()  # until the application receives it
 
     def _pass_to_caller(self) -> None:
         self._detector.pass_to_caller()
@@ -247,6 +248,7 @@ class Partitioner(Openable):
         return partition
 
     async def _offer_again(self, partition: Partition) -> None:
+        partition._detector.mark_unused()
         self._new.appendleft(partition)
         self._condition.notify_all()
 

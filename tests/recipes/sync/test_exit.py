@@ -18,7 +18,7 @@ from tests.support.waiting import SECONDS_MAX
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PRELUDE = """
-import asyncio, atexit, contextlib, logging, sys, threading
+import _thread, asyncio, atexit, contextlib, logging, sys, threading
 
 def last_hook():  # It runs after the library's own, and keeps the daemon threads alive until the test ends it.
     print("lost" if all(held.lost.is_set() for held in holds) else "not told", flush=True)
@@ -30,7 +30,7 @@ import recipes
 from recipes.client.transport import _handover, keepalive
 from recipes.client.event_loops import _rights, background
 from recipes.sync import *
-from tests.support.waiting import until
+from tests.support.waiting import eventually, until
 
 logging.basicConfig()
 endpoint, namespace, ending = sys.argv[1:]
@@ -72,6 +72,17 @@ async def hold():
                 work(held)
 
 start(asyncio.run, hold())
+
+async def read():
+    async def handle(message):
+        holds.append(holds[0])
+        while ending == "stays" or not holds[0].lost.is_set():
+            await asyncio.sleep(0.01)
+
+    topic = recipes.Topic(recipes.Client(endpoint, namespace=namespace), "news")
+    await topic.consume("async", shards=1, ttl=600).run(handle)
+
+start(asyncio.run, read())
 """
 
 
@@ -103,7 +114,8 @@ def test_exit_hands_over_each_kind_of_right_only_if_its_thread_stops(client: Cli
         Queue(client, name).put("job")
     Topic(client, "news").publish("first")
     rights = ["held/a", "held/async", "held/b", "held/leader", "held/permit", "held/service"]
-    rights += ["partitions/news@readers/", "partitions/shards/", "queues/claimed/claims/", "queues/handled/claims/"]
+    rights += ["partitions/news@async/", "partitions/news@readers/", "partitions/shards/"]
+    rights += ["queues/claimed/claims/", "queues/handled/claims/"]
     with exiting(endpoint, client, HOLDERS, ending):
         keys = leased_keys(client)
         assert len(keys) == (len(rights) if ending == "stays" else 0), keys
@@ -125,32 +137,44 @@ def test_exit_hands_over_the_unused_rights_of_a_shared_lease(client: Client, end
             holds.append(holds[0])
 
         start(lambda: Topic(kv, "news").consume("readers", shards=2, ttl=600).run(idle_after_one))
+
+        def hold_and_end():
+            holds.append(Lock(kv, "ended foreign thread", session=session).acquire())
+
+        count = len(holds)
+        _thread.start_new_thread(hold_and_end, ())
+        until(lambda: len(holds) > count)
+
+        async def own_without_working():
+            client = recipes.Client(endpoint, namespace=namespace)
+            async with recipes.Partitioner(client, "idle", 1, ttl=600, settle=0) as partitioner:
+                await eventually(lambda: partitioner.owned)
+                holds.append(partitioner.owned[0])
+                await asyncio.Future()
+
+        start(asyncio.run, own_without_working())
         until(lambda: len(_rights.keys_in_use()) == 1)
     """
     with exiting(endpoint, client, program, "stays"):
         assert [key.partition("/")[0] for key in leased_keys(client)] == ["stuck"]
 
 
-def test_exit_hands_over_a_leadership_whose_thread_campaigns_again_without_resigning(client: Client, endpoint: str):
+def test_exit_hands_over_the_rights_of_holders_that_contend_again_without_releasing(client: Client, endpoint: str):
     program = """
-        def lead(election):
+        def contend(acquire):
             while True:
-                leadership = election.campaign()
-                work(leadership)
+                work(acquire())
 
-        start(lead, Election(kv, "leader", ttl=600))
-    """
-    with exiting(endpoint, client, program, "stops"):
-        assert leased_keys(client) == []
-
-
-def test_exit_hands_over_the_lock_of_a_thread_that_goes_on_to_take_another(client: Client, endpoint: str):
-    program = """
-        def take_turns():
+        async def lead():
+            client = recipes.Client(endpoint, namespace=namespace)
             while True:
-                work(Lock(kv, "turn", ttl=600).acquire())
+                holds.append(await recipes.Election(client, "async", ttl=600).campaign())
+                await holds[-1].lost.wait()
 
-        start(take_turns)
+        start(contend, Election(kv, "same object", ttl=600).campaign)
+        start(contend, lambda: Election(kv, "new object", ttl=600).campaign())
+        start(contend, lambda: Lock(kv, "lock", ttl=600).acquire())
+        start(asyncio.run, lead())
     """
     with exiting(endpoint, client, program, "stops"):
         assert leased_keys(client) == []
