@@ -15,6 +15,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextvars import Context
 from functools import cache
 from types import FrameType, FunctionType
 from typing import Any
@@ -80,9 +81,19 @@ def pooled_caller_of(task: asyncio.Task[Any]) -> PooledCaller | None:
     return None if caller is None or caller.is_abandoned else caller
 
 
+def context_of_call(thread: threading.Thread) -> Context | None:
+    """Return the context of the function that one of AnyIO's threads is running. None for an idle or another thread."""
+    queue = getattr(thread, "queue", None) if type(thread).__module__.startswith("anyio.") else None
+    if not getattr(queue, "unfinished_tasks", 0) or thread.ident is None:
+        return None
+    frame = _worker_frame(thread, sys._current_frames().get(thread.ident))
+    context = None if frame is None else frame.f_locals.get("context")
+    return context if isinstance(context, Context) else None
+
+
 def _current_call(thread: threading.Thread) -> asyncio.Future[Any] | None:
     """Return the future that receives the result of the function that the thread is running."""
-    frame = _worker_frame(thread)
+    frame = _worker_frame(thread, sys._getframe())
     if frame is None or _FUTURE_VARIABLE not in frame.f_code.co_varnames:
         is_between_calls = frame is not None and frame.f_code.co_name == "run" and hasattr(thread, "_run_job")
         if not is_between_calls:
@@ -100,9 +111,11 @@ def _current_call(thread: threading.Thread) -> asyncio.Future[Any] | None:
     return None
 
 
-def _worker_frame(thread: threading.Thread) -> FrameType | None:
-    """Return the frame of the thread's ``_run_job`` method, which AnyIO has since 4.17, or else of ``run``."""
-    frame: FrameType | None = sys._getframe()
+def _worker_frame(thread: threading.Thread, frame: FrameType | None) -> FrameType | None:
+    """Return the frame of the thread's ``_run_job`` method, which AnyIO has since 4.17, or else of ``run``.
+
+    The search goes outwards from ``frame``.
+    """
     while frame is not None:
         if frame.f_code.co_name in ("_run_job", "run") and frame.f_globals.get("__name__") == type(thread).__module__:
             break

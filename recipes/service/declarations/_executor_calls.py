@@ -3,36 +3,69 @@
 Cancelling a task does not stop such a call, and asyncio then keeps no reference to it. The executors have no list of
 their running calls either, so the garbage collector is asked. That takes about 30 ms for each million objects, so
 it happens only at a shutdown, and the tasks that are cancelled together share one search.
-Threads that ``concurrent.futures`` does not manage are not found.
+AnyIO's threads, which FastAPI uses, are asked one by one. Any other thread is not found.
 """
 
 from __future__ import annotations
 
 import asyncio
 import gc
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from concurrent.futures.thread import _WorkItem
 from contextvars import Context
 from functools import partial
 from types import BuiltinMethodType
-from typing import Any
+from typing import Any, TypeAlias
+
+from recipes._core.pooled_caller import context_of_call
+
+IsRunning: TypeAlias = Callable[[], bool]
+"""Stands for a call on a thread, and returns whether that is still running."""
+
+POLL_SECONDS = 0.01
+"""Polling is needed because AnyIO does not report the end of a call whose task was cancelled."""
 
 _found: dict[asyncio.AbstractEventLoop, list[_WorkItem[Any]]] = {}
 """The result of each loop's search, until that loop's next iteration."""
 
 
-def running_calls(is_wanted: Callable[[Context], bool]) -> list[Future[Any]]:
+def running_calls(is_wanted: Callable[[Context], bool]) -> list[IsRunning]:
     """Return the running loop's calls on threads whose context is wanted, or that were given no context."""
     loop = asyncio.get_running_loop()
-    calls = []
+    calls: list[IsRunning] = []
     for item in _work_items(loop):
         future = getattr(item, "future", None)  # Another thread may still be creating the item.
         if future is not None and future.running() and _reports_to(future, loop):
             contexts = list(_contexts_in(tuple(vars(item).values())))
             if not contexts or any(map(is_wanted, contexts)):
-                calls.append(future)
+                calls.append(future.running)
+    for thread in threading.enumerate():
+        if (context := context_of_call(thread)) is not None and is_wanted(context):
+            calls.append(partial(_runs_in, thread, context))
     return calls
+
+
+def all_returned(calls: list[IsRunning]) -> asyncio.Future[None]:
+    """Return a future that is done once the calls have returned. Unlike a task, it outlasts a loop's shutdown."""
+    loop = asyncio.get_running_loop()
+    returned: asyncio.Future[None] = loop.create_future()
+
+    def poll() -> None:
+        if returned.cancelled():
+            return
+        if any(is_running() for is_running in calls):
+            loop.call_later(POLL_SECONDS, poll)
+        else:
+            returned.set_result(None)
+
+    poll()
+    return returned
+
+
+def _runs_in(thread: threading.Thread, context: Context) -> bool:
+    return context_of_call(thread) is context
 
 
 def _work_items(loop: asyncio.AbstractEventLoop) -> list[_WorkItem[Any]]:

@@ -4,7 +4,7 @@ A cancelled task may leave a thread behind, as ``sync_to_async`` and ``asyncio.t
 every such thread. So either the function is shielded and finishes under its lock, or the release is reported.
 
 ``asyncio.run`` ends by cancelling every task, including that of a shielded function. Its lock then stays until the
-calls that it has passed to an executor have returned.
+calls that it has passed to an executor or to AnyIO's threads have returned.
 
 That covers the threads of ``concurrent.futures``. Others, such as AnyIO's, continue without the lock. The shield has
 these limits too:
@@ -24,7 +24,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
@@ -32,7 +31,7 @@ from typing import Any
 from recipes._base.loggers import get_logger
 from recipes.locks._self_wait import WARNINGS_MAX, first_word
 from recipes.locks.fencing import Held
-from recipes.service.declarations._executor_calls import running_calls
+from recipes.service.declarations._executor_calls import IsRunning, all_returned, running_calls
 from recipes.service.handlers.handler_scope import HandlerScope, is_handler_of
 from recipes.service.handlers.nested_locks import runs_under, with_callers_locks
 
@@ -66,14 +65,12 @@ async def run_shielded(function: Callable[[], Awaitable[object]], held: Held, se
     cancellation = await _outlast(task, held, None)
     calls = _calls_under(held) if task.cancelled() and not held.lost.is_set() else []
     if calls:
-        threads = asyncio.gather(*map(asyncio.wrap_future, calls), return_exceptions=True)
-        threads.add_done_callback(asyncio.Future.exception)  # After a loss, it ends with an error that nothing reads.
-        cancellation = await _outlast(threads, held, cancellation)
+        cancellation = await _outlast(all_returned(calls), held, cancellation)
     if system_exit is not None:
         raise system_exit
     if cancellation is None:
         return task.result()
-    if task.cancelled() and not calls:  # It may have left a thread behind that no executor manages.
+    if task.cancelled() and not calls:  # It may have left a thread behind that no known pool manages.
         raise cancellation
     if not task.cancelled() and (failure := task.exception()) is not None:
         logger.error("%s failed after its caller was cancelled", label, exc_info=failure)
@@ -98,8 +95,8 @@ async def _outlast(
     return cancellation
 
 
-def _calls_under(held: object) -> list[Future[Any]]:
-    """Return the calls that executors may be running for the holder of a lock."""
+def _calls_under(held: object) -> list[IsRunning]:
+    """Return the calls that thread pools may be running for the holder of a lock."""
     return running_calls(partial(runs_under, held))
 
 

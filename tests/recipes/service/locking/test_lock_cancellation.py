@@ -152,7 +152,7 @@ def test_loop_shutdown_that_cancels_a_shielded_function_warns(make, logged):
     assert "shield=True" not in logged()[0].getMessage()
 
 
-@pytest.mark.parametrize("bridge", ["to_thread", "run_in_executor", "sync_to_async", "gather"])
+@pytest.mark.parametrize("bridge", ["to_thread", "run_in_executor", "sync_to_async", "gather", "anyio"])
 def test_lock_of_a_shielded_function_outlasts_its_thread_when_the_loop_shuts_down(make, store, logged, bridge):
     has_begun, is_cancelled, is_over = threading.Event(), threading.Event(), threading.Event()
     holders = []
@@ -170,15 +170,18 @@ def test_lock_of_a_shielded_function_outlasts_its_thread_when_the_loop_shuts_dow
                 "run_in_executor": lambda: asyncio.get_running_loop().run_in_executor(pool, write),
                 "sync_to_async": lambda: sync_to_async(write)(),
                 "gather": lambda: asyncio.gather(asyncio.to_thread(write)),
+                # Before AnyIO 4.17, a cancellation by asyncio abandons the thread without this option too.
+                "anyio": lambda: anyio.to_thread.run_sync(write, abandon_on_cancel=True),
             }[bridge]()
         finally:
             is_cancelled.set()
 
     async def main():
         unrelated = asyncio.get_running_loop().run_in_executor(pool, copy_context().run, is_over.wait, SECONDS_MAX)
+        in_anyio = asyncio.create_task(anyio.to_thread.run_sync(is_over.wait, SECONDS_MAX, abandon_on_cancel=True))
         call = asyncio.create_task(settle())
         await eventually(has_begun.is_set)
-        return call, unrelated
+        return call, unrelated, in_anyio
 
     with ThreadPoolExecutor() as pool:
         other = pool.submit(is_over.wait, SECONDS_MAX)
