@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -40,11 +40,11 @@ from recipes._core.crash_isolation import Suspicion
 from recipes._core.handler_runner import Runner
 from recipes._core.stop_signal import AttemptStoppedError, StopReason, StopSignal, current_stop
 from recipes._core.telemetry import AttemptTrace
-from recipes._core.threads import REMIND_SECONDS, OnThread, ThreadCall
+from recipes._core.threads import REMIND_SECONDS, HeldRight, OnThread, ThreadCall
 from recipes._core.tracebacks import without_frames
 from recipes.client.cancellation import past_deadline
 from recipes.client.lease_clock import now
-from recipes.client.session import LostEvent, loss_log_level
+from recipes.client.session import loss_log_level
 from recipes.errors import SessionLostError
 
 logger = get_logger("recipes._parts.handling")
@@ -52,10 +52,9 @@ logger = get_logger("recipes._parts.handling")
 T = TypeVar("T")
 
 
-class Claim(Protocol):
+class Claim(HeldRight, Protocol):
     """What an attempt holds; see :class:`recipes.locks.fencing.Held`."""
 
-    lost: LostEvent
     _given_up: bool
 
     def check(self) -> None:
@@ -322,8 +321,8 @@ class Attempt(Generic[T]):
 
     def _wait_for_thread(self, function: OnThread[object], reason: StopReason) -> None:
         if (deadline := function.deadline()) is not None:
-            deadline.add_done_callback(self.abandon)
-            self._clean_ups.append(partial(deadline.remove_done_callback, self.abandon))
+            deadline.add_done_callback(self._abandon_after_drain)
+            self._clean_ups.append(partial(deadline.remove_done_callback, self._abandon_after_drain))
         if reason is not StopReason.DRAIN:
             self._after(REMIND_SECONDS, partial(function.remind, self._signal.label, self._runner.recipe))
         elif deadline is None:
@@ -340,7 +339,12 @@ class Attempt(Generic[T]):
         else:
             self._after(UNWIND_SECONDS, self.abandon)
 
-    def abandon(self, _: object = None) -> None:
+    def _abandon_after_drain(self, _: object) -> None:
+        if self._thread is not None:
+            self._thread.keep(self._holds())
+        self.abandon()
+
+    def abandon(self) -> None:
         """End a stopped attempt although its function is still running."""
         if self._has_ended:
             return
@@ -457,6 +461,10 @@ class Attempt(Generic[T]):
         self._runner.lane.ended(self)
 
     # what each recipe provides
+
+    def _holds(self) -> Iterable[HeldRight]:
+        """Return the rights under which the function runs."""
+        return () if self._held is None else (self._held,)
 
     def _returned_late(self) -> None:
         """React to the end of an abandoned function. This may be called more than once."""

@@ -21,6 +21,7 @@ from recipes._core.live_scan import live_scan
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import CLOSED, Session, new_lease_id
+from recipes.client.session_internals import kept_keys
 from recipes.client.tracked_lease_id import PendingPuts, TrackedLeaseId
 from recipes.errors import SessionLostError
 
@@ -181,6 +182,11 @@ async def write_leased(
 def lease_of(session: Session) -> Session:
     """Return the session whose end deletes a key that is written late: the lease outlives a closed share."""
     return session.lease if isinstance(session, SessionShare) else session
+
+
+def is_kept(session: Session, key: str | bytes) -> bool:
+    """Return whether a release must leave a key in place, because a thread was abandoned while it worked under it."""
+    return session.client.namespace + to_bytes(key) in kept_keys(lease_of(session))
 
 
 @contextmanager

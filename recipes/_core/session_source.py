@@ -28,8 +28,10 @@ from recipes._core.late_puts import delete_if_put_late
 from recipes._core.session_share import BATCH_KEYS, SessionShare, write_leased
 from recipes.client.cancellation import closing
 from recipes.client.client import Client
+from recipes.client.event_loops._rights import keys_in_use
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.session import CLOSED, Attempts, Session
+from recipes.client.session_internals import kept_keys
 from recipes.errors import ClientError, LeaseNotFoundError
 
 logger = get_logger("recipes.session")
@@ -203,6 +205,8 @@ class SharedSession(PrivateSession):
         listing = await self.client.rpc.lease.time_to_live(LeaseTimeToLiveRequest(ID=lease.lease_id, keys=True))
         others = [other for other in self._shares if not other.is_closed]
         keys = [key for key in listing.keys if share.owns(key) and not any(one.has_attached(key) for one in others)]
+        if kept_keys(lease):  # An abandoned thread may also hold a lock on its handler's session.
+            keys = sorted(set(keys) - keys_in_use())
         # The revision keeps a delayed delete from hitting a key that the next share has put on the same lease.
         return await write_leased(lease, keys, _delete, unchanged_since=listing.header.revision)
 

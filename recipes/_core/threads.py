@@ -7,20 +7,26 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
+from dataclasses import dataclass
 from functools import partial
-from typing import Generic, TypeVar, cast
+from typing import Any, Generic, Protocol, TypeVar, cast
 
 from recipes._base.callables import ABANDONED, Adapter, called_by, function_name
 from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.owner import with_own_locks
+from recipes._core.session_share import lease_of
 from recipes._core.stop_signal import StopSignal, current_stop
 from recipes._core.telemetry import in_current_trace
+from recipes.client.event_loops._rights import add_right
 from recipes.client.event_loops.concurrency import forward_exit
 from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.event_loops.thread_pool import ThreadPool, handler_threads
+from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
+from recipes.client.session import LostEvent, Session
+from recipes.client.session_internals import keep_key
 
 logger = get_logger("recipes.sync.bridge")
 
@@ -56,6 +62,28 @@ class Activity:
 current_activity: ContextVar[Activity] = ContextVar("recipes_activity", default=Activity())  # noqa: B039
 
 
+class HeldRight(Protocol):
+    """A handler's job, cron run, leadership or partition; see :class:`recipes.locks.fencing.Held`."""
+
+    lost: LostEvent
+    session: Session
+
+    @property
+    def key(self) -> str:
+        """Its key, relative to the client's namespace."""
+
+
+@dataclass(eq=False)
+class _AbandonedRight:
+    """A right that is in use until an abandoned call returns; see :mod:`recipes.client.event_loops._rights`."""
+
+    call: ThreadCall[Any]
+    key: bytes
+
+    def key_in_use(self) -> bytes | None:
+        return None if self.call._is_done else self.key
+
+
 class ThreadCall(Generic[T]):
     """One call of a blocking function on a pooled thread. Create it in the caller's context."""
 
@@ -68,6 +96,7 @@ class ThreadCall(Generic[T]):
         "_is_unwanted",
         "_recipe",
         "_result",
+        "_rights",
         "_stop",
     )
 
@@ -105,6 +134,19 @@ class ThreadCall(Generic[T]):
             if self._is_unwanted:
                 self.discard()
         return not self._has_failed
+
+    def keep(self, holds: Iterable[HeldRight]) -> None:
+        """Keep the keys of these rights until the function returns or their lease expires, although they are released.
+
+        For a call that a service abandons at the end of its drain period. The release sets ``lost`` as usual.
+        """
+        self._rights: list[_AbandonedRight] = []  # The thread refers to this call, and so keeps them alive.
+        for held in holds:
+            if not self._is_done and not held.lost.is_set():
+                right = _AbandonedRight(self, held.session.client.namespace + to_bytes(held.key))
+                self._rights.append(right)
+                add_right(right)
+                keep_key(lease_of(held.session), right.key)
 
     def discard(self) -> None:
         """Give up the outcome, which may be still to come. A failure is only logged."""
@@ -153,7 +195,8 @@ class OnThread(Adapter, Generic[T]):
         self._pool = pool
         self.original = function if original is None else original
 
-    async def __call__(self, *args: object) -> T:
+    async def __call__(self, *args: object, holds: Iterable[HeldRight] = ()) -> T:
+        """Call the function. If its thread is abandoned, that keeps ``holds``; see :meth:`ThreadCall.keep`."""
         loop = asyncio.get_running_loop()
         done: asyncio.Future[None] = loop.create_future()
 
@@ -170,6 +213,7 @@ class OnThread(Adapter, Generic[T]):
         except asyncio.CancelledError as cancellation:
             call.discard()
             await self._wait_out(done, cancellation)
+            call.keep(holds)
             raise
         finally:
             activity.end()

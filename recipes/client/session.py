@@ -152,6 +152,8 @@ class Session(Openable):
             await kv.put("workers/7", "here", lease=session)
     """
 
+    _kept_keys: frozenset[bytes] = frozenset()  # see ``session_internals.keep_key``
+
     def __init__(self, client: Client, *, ttl: int | timedelta = 10, tied_to_loop: bool = False) -> None:
         check_client(client)
         self.client = client
@@ -335,7 +337,9 @@ class Session(Openable):
         hub.remove(keeper)
         ended = clock.lose(CLOSED)
         self._changed(SessionState.LOST)
-        if ended:
+        if ended and self._kept_keys:
+            await closing(self.client, hub.hand_over(self.client._core.channel, self._lease_id, clock.deadline))
+        elif ended:
             await closing(self.client, revoke_quietly(self.client._core.channel, self._lease_id, self.ttl))
         else:
             hub.revoke_soon(self._lease_id, self.ttl)  # lost before; the server may not have noticed yet

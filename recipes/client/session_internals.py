@@ -21,6 +21,16 @@ def add_unchecked_listener(session: Session, listener: Listener) -> None:
     session._listeners.append(listener)
 
 
+def keep_key(session: Session, key: bytes) -> None:
+    """Make closing a session spare the keys that are in use, such as this absolute one, and let its lease expire."""
+    session._kept_keys |= {key}
+
+
+def kept_keys(session: Session) -> frozenset[bytes]:
+    """Return the keys that were passed to :func:`keep_key`."""
+    return session._kept_keys
+
+
 def set_resumable(session: Session, is_resumable: bool) -> None:
     """Choose whether an open session's lease outlives its deadline, for :func:`resume_lease`. Safe on any thread.
 

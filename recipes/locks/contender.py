@@ -38,7 +38,7 @@ from recipes._base.lifecycle import result_of
 from recipes._base.loggers import for_recipe, get_logger
 from recipes._core.late_puts import delete_if_put_late
 from recipes._core.leased_key import LeasedKey, WakeSink
-from recipes._core.session_share import lease_of
+from recipes._core.session_share import is_kept, lease_of
 from recipes._core.wait_until import POLL_SECONDS
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
@@ -552,7 +552,7 @@ class Contender(LeasedKey):
         After False or a cancellation, the caller must call :meth:`leave`.
         """
         seconds = min(seconds, self._session.remaining)
-        if self._unknown or self.deleted or seconds <= 0:
+        if self._unknown or self.deleted or seconds <= 0 or is_kept(self._session, self.key):
             return False
         request = rpc_pb2.DeleteRangeRequest(key=self._full_key)  # unconditional: the key name is unique
         try:
@@ -571,6 +571,8 @@ class Contender(LeasedKey):
     async def _leave(self) -> bool:
         if self._writing is not None and not self._writing.done():
             await asyncio.gather(self._writing, return_exceptions=True)  # it records what must be undone
+        if is_kept(self._session, self.key):
+            return True
         condition = CreateRevision(self.key) == self.token if self.token else CreateRevision(self.key) > 0
         attempts = Attempts(lease_of(self._session), self.key, extra=self._fields)
         existed = self._existed

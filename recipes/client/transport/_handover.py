@@ -1,4 +1,4 @@
-"""Ends a lease at process exit, except for the rights under which work goes on.
+"""Ends a lease at process exit or after a service's drain period, except for the rights under which work goes on.
 
 :mod:`recipes.client.event_loops._rights` lists those. Their holders have been notified by then. One that has not
 stopped after a short wait keeps its key until the lease expires, as after a kill. The lease's other keys are deleted,
@@ -31,6 +31,9 @@ logger = get_logger("recipes.client.keepalive")
 WAIT_SECONDS = 0.6
 """How long the exit waits for holders to stop, and for the responses to interrupted writes."""
 
+DRAIN_WAIT_SECONDS = 0.3
+"""How long a service's stop waits for the threads that it has abandoned. The exit may then wait for their locks."""
+
 POLL_SECONDS = 0.01
 """Polling needs nothing from a holder, whose thread may simply end."""
 
@@ -41,7 +44,9 @@ _TIME_TO_LIVE = b"/etcdserverpb.Lease/LeaseTimeToLive"
 _TXN = b"/etcdserverpb.KV/Txn"
 
 
-async def wait_until_unused(channel: Channel, lease_id: int, until: float, wake_holders: Callable[[], None]) -> bool:
+async def wait_until_unused(
+    channel: Channel, lease_id: int, until: float, wake_holders: Callable[[], None] = lambda: None
+) -> bool:
     """Return whether a lease may be revoked, at the latest at the time ``until``. Meanwhile, delete its unused keys.
 
     Args:

@@ -147,7 +147,7 @@ class KeepaliveHub:
         self._is_proxied = False
         self._detecting: asyncio.Task[None] | None = None  # once for each stream
         self._revoking: set[asyncio.Task[bool]] = set()
-        self._hedges: set[asyncio.Task[None]] = set()
+        self._optional: set[asyncio.Task[None]] = set()  # tasks that closing cancels without waiting
         self._failed_over_at = 0.0
         self._stalled_until = -inf
         self._rejected_at = -inf  # when a server last answered renewals with an error
@@ -213,6 +213,21 @@ class KeepaliveHub:
             await asyncio.sleep(0)  # An earlier ``add`` takes effect first.
             return await self._give_up(lease_id)
         return not self._loop.is_closed() and await run_on_loop(self._give_up(lease_id), self._loop)
+
+    async def hand_over(self, channel: Channel, lease_id: int, expires_at: float) -> None:
+        """End a lease under which an abandoned thread may still work. The requests use ``channel``, the caller's.
+
+        This deletes the unused keys and waits briefly for the thread. If that stays, the hub revokes the lease as soon
+        as it returns, unless the lease has expired or the hub is closed by then.
+        """
+        if await _handover.wait_until_unused(channel, lease_id, now() + _handover.DRAIN_WAIT_SECONDS):
+            await revoke_quietly(channel, lease_id, expires_at - now())
+        else:
+            self._call(lambda: self._start_task(self._revoke_when_unused(lease_id, expires_at), self._optional))
+
+    async def _revoke_when_unused(self, lease_id: int, expires_at: float) -> None:
+        if await _handover.wait_until_unused(self._channel, lease_id, expires_at):
+            await revoke_quietly(self._channel, lease_id, expires_at - now())
 
     def _call(self, function: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         try:
@@ -299,7 +314,7 @@ class KeepaliveHub:
             self._channel.leave("a keepalive is overdue")
             self._failed_over_at = present
         keeper.hedged_at = present
-        self._start_task(self._hedge(keeper, stream), self._hedges)
+        self._start_task(self._hedge(keeper, stream), self._optional)
 
     async def _hedge(self, keeper: LeaseKeeper, slow: ClientStream) -> None:
         """Renew a lease on the channel's new connection, and then move the slow stream there.
@@ -459,7 +474,7 @@ class KeepaliveHub:
             await asyncio.wait(self._revoking, timeout=CLOSE_SECONDS_MAX)
         task = self._task
         self._task = None
-        pending: list[asyncio.Task[bool] | asyncio.Task[None]] = [*self._revoking, *self._hedges]
+        pending: list[asyncio.Task[bool] | asyncio.Task[None]] = [*self._revoking, *self._optional]
         if task is not None:
             pending.append(task)
         for each in pending:

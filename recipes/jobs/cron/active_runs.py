@@ -31,6 +31,7 @@ from recipes._base.loggers import get_logger
 from recipes._core.host import Host
 from recipes._core.owner import current_caller
 from recipes._core.redelivery import is_store_full
+from recipes._core.session_share import is_kept
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.lease_clock import now
@@ -276,13 +277,14 @@ class ActiveRuns:
         choices: list[list[Operation]] = [[change, Put(key, brief)], [change] if isinstance(change, Delete) else []]
         if report is not None:
             choices.insert(0, [change, Put(key, f"{brief} {report.encode()}")])
+        release = [] if is_kept(run.claim.session, run.claim.key) else [Delete(run.claim.key)]
         attempts = Attempts(run.claim.session, what, extra=self._fields)
         try:
             while not run.claim.session.lost.is_set():
                 try:
                     ended = await self._client.txn(
                         when=[CreateRevision(run.claim.key) == run.token],
-                        then=[*choices[0], Delete(run.claim.key)],
+                        then=[*choices[0], *release],
                         otherwise=[Get(key)],
                     )
                 except (ClientError, UnicodeError) as error:

@@ -35,6 +35,7 @@ from recipes._core._return_signal import Returnable
 from recipes._core.crash_isolation import Suspicion
 from recipes._core.metadata import headers_in, time_in, to_datetime
 from recipes._core.redelivery import SHORT_ERROR_CHARS, describe_error, fits, is_store_full, is_too_large, retry_seconds
+from recipes._core.session_share import is_kept
 from recipes._core.stop_signal import AttemptStoppedError
 from recipes._core.telemetry import AttemptTrace
 from recipes._core.tracebacks import format_traceback, without_frames
@@ -493,7 +494,9 @@ class Job(Held, Payload, Returnable):
         return True
 
     async def _end(self, then: Sequence[Operation], *, waits_for_space: bool = True) -> int:
-        """Delete the claim and apply ``then``, exactly once."""
+        """Delete the claim and apply ``then``, exactly once. The claim of an abandoned thread stays."""
+        if is_kept(self.session, self._contender.key):
+            return await self._commit([*then, *self._ending()], waits_for_space=waits_for_space)
         writes = [Delete(self._contender.key), *then, *self._ending()]
         return await self._commit(writes, ends_claim=True, waits_for_space=waits_for_space)
 

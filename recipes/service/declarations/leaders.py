@@ -6,6 +6,7 @@ from collections.abc import Awaitable
 from functools import wraps
 
 from recipes._base.arguments import plain_name
+from recipes._core.threads import OnThread
 from recipes.locks.election import Election, Leadership, lead_on_host
 from recipes.service.declarations.handler_invocation import Invoker
 from recipes.service.handlers.declaration_record import Declaration
@@ -49,6 +50,8 @@ def declare_leader(runtime: Runtime, election: str, function: F, *, pool: str) -
         @wraps(function, updated=())  # errors name the function
         def lead(leadership: Leadership) -> Awaitable[object]:
             runtime.leaderships[election] = leadership
+            if isinstance(handler, OnThread):
+                return handler(leadership, holds=[leadership])
             return handler(leadership)
 
         return lead_on_host(candidate, runtime.host, lead)

@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+from collections.abc import Callable
 from contextlib import suppress
+from typing import Any
 
 import pytest
 
-from recipes import Client, Job, Leadership, Queue, Service
+from recipes import Client, Delivery, Fire, Job, Leadership, Lock, Queue, Service
 from recipes.client.cancellation import closing
 from recipes.client.event_loops import background_cleanup
+from recipes.client.transport import _handover
 from recipes.service import handler_loops
-from tests.support.interceptor import intercept
-from tests.support.waiting import eventually
+from tests.support.waiting import SECONDS_MAX, eventually, until
 
 pytestmark = pytest.mark.asyncio
 
@@ -25,82 +27,126 @@ def make(kv, endpoint, namespace, monkeypatch):
     return lambda **options: Service("shop", endpoints=endpoint, namespace=namespace, ttl=600, **options)
 
 
+KINDS = ["task", "task with a timeout", "subscription", "batch", "cron", "leader"]
+
+
+def declare(svc: Service, kind: str, work: Callable[[Any], object]) -> None:
+    """Declare a plain handler that passes its job, delivery, cron run or leadership to ``work``."""
+
+    def stuck(job: Job):
+        work(job)
+
+    def receive(message: str, delivery: Delivery):
+        work(delivery)
+
+    def receive_batch(messages: list[str], deliveries: list[Delivery]):
+        work(deliveries[0])
+
+    def tick(run: Fire):
+        work(run)
+
+    def lead(leadership: Leadership):
+        work(leadership)
+
+    if kind == "leader":
+        svc.leader("stuck")(lead)
+    elif kind == "subscription":
+        svc.subscribe("events", retry_delay=0)(receive)
+    elif kind == "batch":
+        svc.subscribe("events", retry_delay=0, batch=10)(receive_batch)
+    elif kind == "cron":
+        svc.cron(1, overlap="wait", late=600)(tick)
+    else:
+        svc.task(timeout=None if kind == "task" else 3600, retry_delay=0)(stuck)
+
+
+async def start_work(svc: Service) -> None:
+    await svc.start()
+    await Queue(svc.client, "shop.stuck").put({})
+    await svc.publish("events", "hello")
+
+
+async def leased_keys(kv: Client) -> list[str]:
+    return [item.key for item in await kv.range("", prefix=True) if item.lease_id]
+
+
 @pytest.mark.parametrize("ending", ["deadline", "cancellation"])
-@pytest.mark.parametrize("kind", ["task", "task with a timeout", "subscription", "cron", "leader"])
-async def test_service_stop_abandons_a_stuck_thread_and_another_instance_takes_over(make, kind, ending, caplog):
-    calls, unstuck = [], threading.Event()
+@pytest.mark.parametrize("kind", KINDS)
+async def test_abandoned_thread_is_told_and_keeps_only_its_own_right_until_it_returns(
+    make, kv: Client, kind, ending, caplog, monkeypatch
+):
+    monkeypatch.setattr(_handover, "DRAIN_WAIT_SECONDS", 0)
+    holds, successors, unstuck = [], [], threading.Event()
 
-    def instance(drain):
-        svc = make(drain=drain)
+    def work(held):
+        holds.append(held)
+        unstuck.wait()
 
-        def stuck():
-            calls.append(svc)
-            unstuck.wait()
+    first, second = make(drain=0 if ending == "deadline" else 3600), make(drain=3600)
+    declare(first, kind, work)
+    declare(second, kind, successors.append)
 
-        def lead(leadership: Leadership):
-            stuck()
+    async def has_one_key():
+        return len(await leased_keys(kv)) == 1
 
-        def receive(message: str):
-            stuck()
-
-        if kind == "leader":
-            svc.leader("stuck")(lead)
-        elif kind == "subscription":
-            svc.subscribe("events", retry_delay=0)(receive)
-        elif kind == "cron":
-            svc.cron(1, overlap="wait", late=600)(stuck)
-        else:
-            svc.task(timeout=None if kind == "task" else 3600, retry_delay=0)(stuck)
-        return svc
-
-    first, second = instance(0 if ending == "deadline" else 3600), instance(3600)
     try:
-        await first.start()
-        await Queue(first.client, "shop.stuck").put({})
-        await first.publish("events", "hello")
-        await eventually(lambda: calls)
+        await start_work(first)
+        await eventually(lambda: holds)
         stopping = asyncio.create_task(first.stop())
         if ending == "cancellation":
             await eventually(lambda: not first._runtime.is_claiming)
             stopping.cancel()
         await eventually(lambda: stopping.done() and first._runtime.loop is None)
-        await eventually(lambda: "abandoning" in caplog.text)
+        await eventually(has_one_key)
+        assert kind == "cron" or holds[0].lost.is_set()
+        assert await kv.txn(when=[holds[0].guard()])
+        assert "abandoning" in caplog.text
         await second.start()
-        await eventually(lambda: second in calls)
+        unstuck.set()
+        await eventually(lambda: successors)
     finally:
         unstuck.set()
         await first.stop()
         await second.stop()
 
 
-@pytest.mark.parametrize("kind", ["task", "leader"])
-async def test_abandoned_thread_is_told_before_its_right_is_released(make, kv: Client, monkeypatch, kind):
+@pytest.mark.parametrize("kind", ["task", "subscription", "leader"])
+async def test_stop_hands_over_the_right_of_an_abandoned_thread_that_returns_when_told(make, kv, kind, monkeypatch):
+    monkeypatch.setattr(_handover, "DRAIN_WAIT_SECONDS", SECONDS_MAX)
+    svc, holds = make(drain=0), []
+
+    def work(held):
+        holds.append(held)
+        until(held.lost.is_set)
+
+    declare(svc, kind, work)
+    try:
+        await start_work(svc)
+        await eventually(lambda: holds)
+    finally:
+        await svc.stop()
+    assert await leased_keys(kv) == []
+
+
+async def test_abandoned_thread_keeps_a_lock_on_its_jobs_session_and_its_lease_is_not_renewed(make, kv, monkeypatch):
+    monkeypatch.setattr(_handover, "DRAIN_WAIT_SECONDS", 0)
     svc, holds, unstuck = make(drain=0), [], threading.Event()
-    told = []
 
     def work(job: Job):
-        holds.append(job)
+        holds.append(svc.from_thread(Lock(svc.client, "x", session=job.session._target).acquire()))
         unstuck.wait()
 
-    def lead(leadership: Leadership):
-        work(leadership)
-
-    async def record(request):
-        if holds[0].key.encode() in request.message:
-            told.append(holds[0].lost.is_set())
-        return await request.send()
-
-    if kind == "task":
-        await svc.task(work).enqueue()
-    else:
-        svc.leader("stuck")(lead)
     try:
         async with svc:
+            await svc.task(work).enqueue()
             await eventually(lambda: holds)
-            intercept(monkeypatch, None, record)
+            lease = holds[0].session.lease
+        assert holds[0].lost.is_set()
+        assert [key.partition("/")[0] for key in await leased_keys(kv)] == ["queues", "x"]
+        assert not await lease._hub().give_up(lease.lease_id)
     finally:
         unstuck.set()
-    assert told[-1]
+        await kv.revoke_lease(lease.lease_id)
 
 
 async def test_service_stop_abandons_a_handler_that_ignores_cancellation(make, monkeypatch, caplog):

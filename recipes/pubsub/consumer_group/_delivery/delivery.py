@@ -18,8 +18,10 @@ from recipes._core.attempt import Attempt, Handler
 from recipes._core.handler_runner import Runner
 from recipes._core.stop_signal import AttemptStoppedError, StopReason
 from recipes._core.telemetry import AttemptTrace
+from recipes._core.threads import HeldRight
 from recipes._core.tracebacks import format_traceback, without_frames
 from recipes.client.cancellation import closing
+from recipes.client.session import LostEvent
 from recipes.client.txn import Compare
 from recipes.errors import RecipeError, SessionLostError
 from recipes.pubsub.consumer_group._delivery.overdue_call import OverdueCall
@@ -70,6 +72,11 @@ class Delivery(Returnable):
     def _trace(self) -> AttemptTrace:
         fields = {**self._shard.fields, "message_id": self.message.id, "attempt": self.tries + 1}
         return AttemptTrace(fields, self.message)
+
+    @property
+    def lost(self) -> LostEvent:
+        """Set when this member has lost or given up the message's shard. A plain handler should then return."""
+        return self._shard.partition.lost
 
     @any_thread
     def guard(self) -> Compare:
@@ -219,7 +226,7 @@ class GroupAttempt(Attempt[T]):
         self._is_drained |= reason is StopReason.DRAIN
         super().stop(reason)
 
-    def abandon(self, _: object = None) -> None:
+    def abandon(self) -> None:
         """End a stopped attempt. After a timeout, its function keeps the keys for as long as it runs."""
         if self._has_timed_out and not self._has_ended and not self._is_drained:
             self._overdue = OverdueCall(self._runner, self.trace, self._handler.timeout, is_alone=self._is_alone)
@@ -230,6 +237,9 @@ class GroupAttempt(Attempt[T]):
         await super()._conclude(failure)
         if self._overdue is not None:  # only now, since a dead letter has freed the keys already
             self._overdue.wait()
+
+    def _holds(self) -> list[HeldRight]:
+        return [shard.partition for shard in self._unsettled()]
 
     def _returned_late(self) -> None:
         if self._overdue is not None:

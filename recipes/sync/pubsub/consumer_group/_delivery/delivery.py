@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from recipes._core.with_statement import watched
 from recipes.pubsub.consumer_group._delivery import delivery as source
-from recipes.sync.bridge import BlockingProxy, entering, finish, leave, run
+from recipes.sync.bridge import BlockingProxy, Event, entering, finish, leave, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -44,6 +44,11 @@ class Delivery(BlockingProxy):
     def group(self) -> str:
         """The consumer group's name."""
         return self._inner.group
+
+    @property
+    def lost(self) -> Event:
+        """Set when this member has lost or given up the message's shard. A plain handler should then return."""
+        return cast("Event", self._wrap(self._inner.lost))
 
     def guard(self) -> Compare:
         """Return the txn condition that this member still owns the message's shard."""
