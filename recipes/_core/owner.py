@@ -65,6 +65,9 @@ class _GreenletOwner(threading.Thread):
 
 _greenlet_owners: WeakKeyDictionary[Any, _GreenletOwner] = WeakKeyDictionary()
 
+_native_ids: WeakKeyDictionary[threading.Thread, int] = WeakKeyDictionary()
+"""For threads that ``threading`` did not start. It may reuse the object of an ended one, with a stale ``native_id``."""
+
 
 _context_mark: ContextVar[tuple[object, object]] = ContextVar("recipes_context_mark", default=(None, None))
 
@@ -85,6 +88,8 @@ def blocking_caller() -> threading.Thread:
     if thread not in stand_ins:
         if (pooled := pooled_caller(thread)) is not None:
             return pooled
+        if isinstance(thread, threading._DummyThread):
+            _native_ids[thread] = threading.get_native_id()
         if context_mark(thread) is None:
             _context_mark.set((thread, object()))
         return thread
@@ -129,10 +134,9 @@ def is_running(who: object) -> bool:
 
 
 def _is_foreign_thread_alive(thread: threading.Thread) -> bool:
-    """Return whether a thread that ``threading`` did not start still exists. Its ``is_alive`` never returns False."""
-    is_listed = thread in threading.enumerate()  # False once one of threading's own threads has reused its ident
+    """Return whether a thread that ``threading`` did not start may still exist. ``is_alive`` never returns False."""
     if is_gevent_patched():  # It stands for a greenlet, and gevent removes it from the list when that ends.
-        return is_listed
-    runs_python = is_listed and thread.ident in sys._current_frames()
-    # A native thread has no frame between its calls into Python, so Linux is asked too.
-    return runs_python or os.path.exists(f"/proc/self/task/{thread.native_id}")
+        return thread in threading.enumerate()
+    native_id = _native_ids.get(thread)
+    can_ask_system = native_id is not None and os.path.exists(f"/proc/self/task/{threading.get_native_id()}")
+    return not can_ask_system or os.path.exists(f"/proc/self/task/{native_id}")

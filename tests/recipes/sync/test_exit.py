@@ -141,9 +141,10 @@ def test_exit_hands_over_the_unused_rights_of_a_shared_lease(client: Client, end
         def hold_and_end():
             holds.append(Lock(kv, "ended foreign thread", session=session).acquire())
 
-        count = len(holds)
-        _thread.start_new_thread(hold_and_end, ())
-        until(lambda: len(holds) > count)
+        if sys.platform == "linux":  # No other system is asked whether such a thread has ended.
+            count = len(holds)
+            _thread.start_new_thread(hold_and_end, ())
+            until(lambda: len(holds) > count)
 
         async def own_without_working():
             client = recipes.Client(endpoint, namespace=namespace)
