@@ -186,7 +186,8 @@ def lease_of(session: Session) -> Session:
 
 def is_kept(session: Session, key: str | bytes) -> bool:
     """Return whether a release must leave a key in place, because a thread was abandoned while it worked under it."""
-    return session.client.namespace + to_bytes(key) in kept_keys(lease_of(session))
+    kept = kept_keys(lease_of(session))
+    return bool(kept) and session.client.namespace + to_bytes(key) in kept
 
 
 @contextmanager

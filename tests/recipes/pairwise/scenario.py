@@ -181,7 +181,7 @@ class Scenario:
                 self._app.resume.set()
         elif row["ending"] == "drain":
             await self._app.stop()
-            self._app.resume.set()  # The guarantees end with the drain period, so an abandoned thread returns first.
+            self._app.resume.set()  # An abandoned thread keeps its job or shard until it returns.
             await self._until(self._have_calls_ended)
         else:
             self._app.resume.set()

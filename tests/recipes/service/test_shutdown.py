@@ -52,7 +52,8 @@ def sleep_forever():
 class Program:
     """A process whose service has one task, which runs until the test lets it finish."""
 
-    def __init__(self, process: subprocess.Popen[str], queue: sync.Queue) -> None:
+    def __init__(self, process: subprocess.Popen[str], kv: sync.Client, queue: sync.Queue) -> None:
+        self._kv = kv
         self.process = process
         self.queue = queue
 
@@ -70,6 +71,12 @@ class Program:
         assert (stats.ready, stats.delayed, stats.dead) == (0, 0, 0)
         return output.splitlines(), self.process.returncode
 
+    def expire_abandoned_claim(self) -> None:
+        """Check that only the claim of the abandoned task outlives the process, and end its lease."""
+        (claim,) = [item for item in self._kv.range("", prefix=True) if item.lease_id]
+        assert claim.key.startswith("queues/shop.work/claims/")
+        self._kv.revoke_lease(claim.lease_id)
+
 
 @pytest.fixture
 def launch(node, namespace):
@@ -86,7 +93,7 @@ def launch(node, namespace):
                 subprocess.Popen([sys.executable, "-c", source], env=environ, text=True, **pipes)
             )
             stack.callback(process.kill)
-            return Program(process, queue)
+            return Program(process, kv, queue)
 
         yield start
         assert not [item.key for item in kv.range("", prefix=True) if item.lease_id], "everything is released"
@@ -297,6 +304,7 @@ def test_second_stop_signal_ends_the_shutdown_wait_for_a_stuck_thread(launch, bo
     program.signal_during_the_task(number)
     program.process.send_signal(number)
     assert program.process.wait(120) == status
+    program.expire_abandoned_claim()
     assert program.queue.pop(timeout=60).json() == {}
 
 
@@ -418,6 +426,7 @@ def test_interpreter_exit_does_not_hang_on_an_abandoned_handlers_thread_pool(lau
     program.process.send_signal(signal.SIGINT)
     program.expect("exit handlers ran")
     assert program.process.wait(120) == 1
+    program.expire_abandoned_claim()
 
 
 @needs_fork
@@ -504,6 +513,7 @@ def test_second_ctrl_c_interrupts_a_service_stop_called_by_the_application(launc
     program.signal_during_the_task(signal.SIGINT)
     program.process.send_signal(signal.SIGINT)
     assert program.process.wait(120) == 0
+    program.expire_abandoned_claim()
     assert program.queue.pop(timeout=60).json() == {}
 
 
