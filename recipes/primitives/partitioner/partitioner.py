@@ -248,7 +248,6 @@ class Partitioner(Openable):
         return partition
 
     async def _offer_again(self, partition: Partition) -> None:
-        partition._detector.mark_unused()
         self._new.appendleft(partition)
         self._condition.notify_all()
 
