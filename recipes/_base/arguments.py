@@ -122,6 +122,13 @@ class Undeclared(int):
     """A default that can be distinguished from the same number passed explicitly."""
 
 
+class UndeclaredFlag(Undeclared):
+    """A default that signatures and messages show as a ``bool``, which cannot be subclassed."""
+
+    def __repr__(self) -> str:
+        return repr(bool(self))
+
+
 def as_tuple(values: Iterable[T]) -> tuple[T, ...]:
     """Return the elements of a list argument. A string in its place is one element.
 

@@ -13,6 +13,7 @@ from recipes.client.types import Json
 from recipes.config._documents.history import ConfigVersion
 from recipes.config._model.binding import Model
 from recipes.config._reports.status import ReaderStatus
+from recipes.config._tools import preview
 from recipes.config.hot_config import HotConfig
 from recipes.config.reader import BOM, ConfigReader
 from recipes.config.reader_record import ReaderRecord
@@ -80,6 +81,11 @@ def without_cache_files(resources: Iterable[object]) -> Iterator[None]:
     finally:
         for config, cache in caches:
             config._cache = cache
+
+
+async def load_once(config: HotConfig[Any]) -> None:
+    """Read a configuration into ``current`` without watching it, running its callbacks or writing anything."""
+    await preview.load_once(config)
 
 
 def hold_initial_callbacks(configs: Iterable[HotConfig[Any]]) -> None:

@@ -147,7 +147,7 @@ class _LayerRecord:
         progress = self._layer.progress(self._config._callbacks.failure)
         self._unschedule()
         process = (self._service, socket.gethostname(), self._layer.instance.name, os.getpid())
-        record = encode_record(*process, progress, reader=self._reader, lease=self._lease.id)
+        record = encode_record(*process, progress, reader=self._reader, lease=self._lease.id, key=self._name)
         everyone = readers_prefix(self._name)
         write: list[Operation] = [Put(self._key, record, lease=session), Get(everyone, prefix=True, count_only=True)]
         self._may_exist = True

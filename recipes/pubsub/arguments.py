@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import TypeAlias, cast
 from uuid import UUID
 
-from recipes._base.arguments import Undeclared, plain_name
+from recipes._base.arguments import Undeclared, UndeclaredFlag, plain_name
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import Storable, to_json, to_value
 
@@ -21,14 +21,7 @@ DEFAULT_TRIES: int = Undeclared(5)
 """The default of ``max_tries`` and of its alias ``tries``."""
 
 
-class _UndeclaredFlag(Undeclared):
-    """A default that signatures and messages show as a ``bool``, which cannot be subclassed."""
-
-    def __repr__(self) -> str:
-        return repr(bool(self))
-
-
-DEFAULT_REPLAY = cast(bool, _UndeclaredFlag(True))
+DEFAULT_REPLAY = cast(bool, UndeclaredFlag(True))
 """The default of a subscription's ``replay``. Compare with ``is`` to distinguish it from an explicit True."""
 
 _WILDCARD = re.compile(r"[*>]|\{.*\}|\.#$")

@@ -26,6 +26,8 @@ from recipes.pubsub.arguments import DEFAULT_REPLAY, Publishable, to_payload, to
 from recipes.pubsub.retention_policy import MESSAGES_KEPT, RetentionPolicy
 from recipes.pubsub.subscriber import Resync
 from recipes.pubsub.topic import SHARDS
+from recipes.service._inspection import current_inspection
+from recipes.service._omitted_arguments import OMITTED
 from recipes.service._views import Views
 from recipes.service.app_resources import AppResource
 from recipes.service.connection import Connection
@@ -128,7 +130,7 @@ class BaseService(Generic[Enqueued]):
         self._topics = TopicRegistry(self._connection)
         self._runtime.resources.append(DeclaredLimits(self._runtime.client, self._topics))
         self._views = Views(self._runtime)
-        self._runtime.resources.append(self._views)
+        self._runtime.add_resource(self._views, is_read_only=True)
         self._limits: dict[tuple[object, ...], Limit] = {}
         self._http_clients: HttpClients | None = None
         self._discovery_caches: dict[str, str | Path] = {}
@@ -153,7 +155,7 @@ class BaseService(Generic[Enqueued]):
         retry_delay: float | timedelta = 5.0,
         concurrency: int = TASK_CONCURRENCY,
         prefetch: int | None = None,
-        timeout: float | timedelta | None = None,
+        timeout: float | timedelta | None = OMITTED,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         max_items: int | None = None,
         on_dead_letter: Callable[[hints.QueueItem], object] | None = None,
@@ -171,7 +173,7 @@ class BaseService(Generic[Enqueued]):
         retry_delay: float | timedelta = 5.0,
         concurrency: int = TASK_CONCURRENCY,
         prefetch: int | None = None,
-        timeout: float | timedelta | None = None,
+        timeout: float | timedelta | None = OMITTED,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         max_items: int | None = None,
         on_dead_letter: Callable[[hints.QueueItem], object] | None = None,
@@ -282,7 +284,7 @@ class BaseService(Generic[Enqueued]):
         max_tries: int | None = DEFAULT_TRIES,
         retry_delay: float | timedelta = DEFAULT_RETRY_DELAY,
         concurrency: int = 1,
-        timeout: float | timedelta | None = None,
+        timeout: float | timedelta | None = OMITTED,
         keep: float | timedelta | None = KEEP_DEAD_LETTERS,
         replay: bool = DEFAULT_REPLAY,
         on_dead_letter: Callable[[hints.DeadLetter], object] | None = None,
@@ -334,6 +336,7 @@ class BaseService(Generic[Enqueued]):
         if not isinstance(topic, str):
             raise TypeError('@subscribe takes a topic: write @svc.subscribe("order-events")')
         topic_name(topic)
+        omitted = self._runtime.omitted
         if broadcast:
             is_given = {
                 "group": group is not None,
@@ -349,6 +352,7 @@ class BaseService(Generic[Enqueued]):
             }
             if unusable := ", ".join(f"{option}=" for option, given in is_given.items() if given):
                 raise TypeError(f"a broadcast reaches every process once, without a consumer group: remove {unusable}")
+            timeout = omitted.resolve("handler_timeout", f"broadcast {topic!r}", timeout)
             return broadcast_decorator(self._runtime, topic, on_gap, timeout, is_prefix=prefix, replay=replay)
         if prefix:
             raise TypeError(
@@ -357,8 +361,13 @@ class BaseService(Generic[Enqueued]):
             )
         if on_gap is not None:
             raise TypeError("on_gap= needs broadcast=True; the messages that a consumer group loses are logged")
+        group = self.name if group is None else group
+        subject = f"group {group!r} of topic {topic!r}"
+        timeout = omitted.resolve("handler_timeout", subject, timeout)
+        if replay is DEFAULT_REPLAY:
+            omitted.add("group_replay", subject)
         options = SubscriptionOptions(
-            group=self.name if group is None else group,
+            group=group,
             max_tries=max_tries,
             retry_delay=retry_delay,
             concurrency=concurrency,
@@ -382,7 +391,7 @@ class BaseService(Generic[Enqueued]):
         overlap: Literal["skip", "wait", "allow"] = "skip",
         retry: bool = False,
         late: float | timedelta = 60.0,
-        timeout: float | timedelta | None = None,
+        timeout: float | timedelta | None = OMITTED,
         pool: str = DEFAULT_POOL,
     ) -> Callable[[F], F]:
         """Run the decorated function on a schedule: once per cluster, however many processes run the service.
@@ -453,7 +462,7 @@ class BaseService(Generic[Enqueued]):
         self,
         name: str,
         *,
-        timeout: float | timedelta | None = None,
+        timeout: float | timedelta | None = OMITTED,
         limit: int = 1,
         skip: Literal[False] = False,
         shield: bool = False,
@@ -461,14 +470,20 @@ class BaseService(Generic[Enqueued]):
 
     @overload
     def locked(
-        self, name: str, *, timeout: float | timedelta | None = None, limit: int = 1, skip: bool, shield: bool = False
+        self,
+        name: str,
+        *,
+        timeout: float | timedelta | None = OMITTED,
+        limit: int = 1,
+        skip: bool,
+        shield: bool = False,
     ) -> SkippingDecorator: ...
 
     def locked(
         self,
         name: str,
         *,
-        timeout: float | timedelta | None = None,
+        timeout: float | timedelta | None = OMITTED,
         limit: int = 1,
         skip: bool = False,
         shield: bool = False,
@@ -497,8 +512,9 @@ class BaseService(Generic[Enqueued]):
         """
         if not isinstance(name, str) or not name:
             raise TypeError('@locked takes a lock name: write @svc.locked("locks/orders/{order_id}")')
-        if skip and timeout is None:
+        if skip and (timeout is None or timeout is OMITTED):
             timeout = 0
+        timeout = self._runtime.omitted.resolve("lock_timeout", f"lock {name!r}", timeout)
         spec = LockSpec(self._runtime, "@locked", name, timeout, limit, skips=skip, shields=shield)
         return cast(LockedDecorator, Locker(spec, self._lock_type))
 
@@ -648,6 +664,8 @@ class BaseService(Generic[Enqueued]):
 
         self._runtime.check_not_running("config")
         config = service_config(self.name, self._runtime.client, key, model, options)
+        if options["default"] is not None and "cache" not in options:
+            self._runtime.omitted.add("config_cache", f"configuration {key}")
         self._runtime.configs.append(config)
         self._runtime.resources.append(config)
         self._runtime.uses.update(RecipeUse("config", one) for one in keys_read_by(config))
@@ -657,11 +675,14 @@ class BaseService(Generic[Enqueued]):
         from recipes.discovery.discovery import Discovery
         from recipes.discovery.load_balancing import strategy_key
 
+        is_inspected = current_inspection() is not None
+        if is_inspected:
+            options["cache"] = None  # An open view writes to its file.
         options["tags"] = as_tuple(options["tags"])
         strategy = strategy_key(options["strategy"])
         arguments = (service, strategy, frozenset(options["tags"]), options["ejection"], options["cache"])
         view = self._views.add(arguments, partial(Discovery, self._runtime.client, service, wait=False, **options))
-        if self._runtime.loop is None:  # grant-service sees only what an import declares
+        if self._runtime.loop is None or is_inspected:  # grant-service sees only what an import declares
             self._runtime.uses.add(RecipeUse("discovery", service))
         if options["cache"] is not None:  # the file has all instances, whatever the view's tags
             self._discovery_caches.setdefault(service, options["cache"])

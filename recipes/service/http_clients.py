@@ -70,7 +70,7 @@ class HttpClients(Resolver):
         self._hosts_with_views: set[str] = set()
         self._runtime = runtime
         self._transports: WeakSet[Any] = WeakSet()
-        runtime.add_resource(self)
+        runtime.add_resource(self, is_read_only=True)
 
     def create(self, library: str, services: Iterable[Listed], options: dict[str, Any]) -> Any:
         """Return a client of ``httpx`` or ``httpx2``."""

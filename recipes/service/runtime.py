@@ -12,7 +12,7 @@ there adds the child's own handler loops, registration and application resources
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -32,10 +32,13 @@ from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError
 from recipes.locks.election import Leadership
+from recipes.service._inspection import Inspection, current_inspection
+from recipes.service._omitted_arguments import OmittedArguments
 from recipes.service.app_resources import AppResource, EnteredResources
 from recipes.service.connection import Connection
 from recipes.service.handlers.around_hooks import AroundHooks
 from recipes.service.handlers.declaration_record import Declaration, Declarations
+from recipes.service.handlers.declaration_site import DeclarationSite, including
 from recipes.service.handlers.handler_scope import is_handler_of
 from recipes.service.handlers.workload import Workload
 from recipes.service.health import Health, with_problems
@@ -112,6 +115,10 @@ class Runtime:
         workers: Whether ``start()`` runs the ``workload``.
         expose: Converts a job, lock or leadership to what plain handlers see.
         group_overrides: Options that the test harness forces on every consumer group.
+        site: Where the service was created.
+        include: The modules that a start imports.
+        omitted: The risky defaults that the declarations rely on.
+        inbox_checks: By inbox, a function that raises if its table cannot be read.
         uses: What the declarations other than handlers use in the cluster.
         declarations: The tasks, subscriptions, cron jobs and leaders.
         broadcasts: The state of each broadcast subscription, by its description.
@@ -142,16 +149,20 @@ class Runtime:
         self.version = version
         self.ttl = ttl
         self.drain_seconds = drain_seconds
-        self._include = include
+        self.site = DeclarationSite.current()
+        self.include = include
         self.workers = workers
         self.workload = workload
         self.is_blocking = is_blocking
         self.expose = expose
         self.group_overrides: Mapping[str, Any] = {}
+        self.omitted = OmittedArguments()
+        self.inbox_checks: dict[str, Callable[[], Awaitable[None]]] = {}
         self.uses: set[RecipeUse] = set()
         self.declarations = Declarations(name)
         self.broadcasts: dict[str, Broadcast] = {}
         self.resources: list[Resource] = []
+        self._read_only_resources: list[Resource] = []
         self.app_resources: list[AppResource] = []
         self.hooks = AroundHooks(connection.client, name)
         self.configs: list[HotConfig[Any]] = []
@@ -275,9 +286,10 @@ class Runtime:
 
     def import_included(self) -> None:
         """Import the modules of ``include``. Not on the background loop, which must never wait for an import lock."""
-        for module in self._include:
+        for module in self.include:
             try:
-                import_module(module)
+                with including():
+                    import_module(module)
             except ImportError as error:
                 error.add_note(f"service {self.name!r} lists {module!r} in include=")
                 raise
@@ -300,6 +312,10 @@ class Runtime:
         for declaration in (*selected, *self.declarations.of_kind("broadcast")):
             if declaration.resolve is not None:
                 declaration.resolve()
+        if (inspection := current_inspection()) is not None:
+            if inspection.connect is not None:
+                inspection.connect(self.connection)
+            return
         running.report_start(self.name, self.declarations, workload, serving=serving)
         if self.announcer is not None and not register:
             running.report_unregistered(self.name, is_intended=register is False or not self.workers)
@@ -317,6 +333,9 @@ class Runtime:
         """Start the service, and the handlers of a workload if there is one; after a failure nothing stays open."""
         if self._run.is_active:
             raise RuntimeError(f"service {self.name!r} is already running: start it once per process")
+        if (inspection := current_inspection()) is not None:
+            await self._start_for_inspection(inspection)
+            return
         run = _Run(is_active=True, workload=workload)
         self._run = run
         deadline = now() + START_SECONDS
@@ -374,6 +393,27 @@ class Runtime:
         if shared is not None and workload is not None:
             await first_of(self._wait_for_handlers(shared, workload, deadline), run.hurried.wait(), run.ended.wait())
 
+    async def _start_for_inspection(self, inspection: Inspection) -> None:
+        """Only read the settings and open the views; see :mod:`recipes.service._inspection`."""
+        run = _Run(is_active=True)
+        self._run = run
+        self.loop = asyncio.get_running_loop()
+        inspection.started.append((self.loop, self.stop))
+        run_in_background(start_detached(self._stop_with_loop(run), name="recipes-service"))
+        if inspection.connect is None:
+            return
+        self._opened.push_async_callback(self.connection.detach)
+        self.connection.attach()
+        with inspection.collecting_errors():
+            await self.connection.start_embedded_server()
+        for config in self.configs:
+            with inspection.collecting_errors():
+                await config_internals.load_once(config)
+        for resource in self._read_only_resources:
+            with inspection.collecting_errors():
+                await resource.open()
+                self._opened.push_async_callback(resource.close)
+
     async def _wait_for_handlers(self, shared: SharedSession, workload: Workload, deadline: float) -> None:
         """Wait briefly for the handlers' lease, so that ``health().ok`` is true after the start, and for new kinds."""
         # Both steps share a round trip, because the lease was requested when the service was opened.
@@ -424,9 +464,14 @@ class Runtime:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
-    def add_resource(self, resource: Resource) -> None:
-        """Declare a resource that needs no opening before its first use, so it may be added to a running service."""
+    def add_resource(self, resource: Resource, *, is_read_only: bool = False) -> None:
+        """Declare a resource that needs no opening before its first use, so it may be added to a running service.
+
+        One that ``is_read_only`` is also opened during an inspection.
+        """
         self.resources.append(resource)
+        if is_read_only:
+            self._read_only_resources.append(resource)
         if self.loop is not None:
             self._opened.push_async_callback(resource.close)
 
@@ -528,9 +573,9 @@ class Runtime:
                     await first_of(run.ended.wait(), run.hurried.wait())
 
     async def wait_until_stopped(self) -> None:
-        """Wait until a signal or another caller has stopped the service."""
+        """Wait until a signal or another caller has stopped the service. An inspection has nothing to wait for."""
         run = self._run
-        if run.is_active:
+        if run.is_active and current_inspection() is None:
             await run.ended.wait()
         if run.stopping is not None:  # lets stop() return first: asyncio.run cancels its caller once serve() returns
             await asyncio.wait({run.stopping})

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +11,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from recipes.testing import EmbeddedNode
 from tests.examples.project import PROJECT, SECONDS_MAX, SERVICES, copy_project
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.only_warnings]
@@ -21,6 +24,24 @@ def test_copy_of_the_project_passes_its_own_tests(tmp_path: Path, monkeypatch: p
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)
     subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, timeout=SECONDS_MAX, check=True)
     assert not (tmp_path / "shop.db").exists(), "the tests used the development database"
+
+
+def test_plan_has_no_warning_or_advice_for_either_service(tmp_path: Path, kv_node: EmbeddedNode) -> None:
+    pytest.importorskip("fastapi")
+    copy_project(tmp_path)
+    environment = os.environ | {"KVCTL_ENDPOINTS": kv_node.endpoint, "KVCTL_COMMAND_TIMEOUT": "60s"}
+    environment["DATABASE_URL"] = f"sqlite:///{tmp_path}/shop.db"
+
+    def run(*words: str) -> bytes:
+        command = [sys.executable, "-m", *words]
+        return subprocess.check_output(command, cwd=tmp_path, env=environment, timeout=SECONDS_MAX)
+
+    run("alembic", "upgrade", "head")
+    run("recipes.ctl", *SERVICES["prices"]["command"][1:])
+    for target in ("shop.web:svc", "pricing:svc"):
+        plan = json.loads(run("recipes.ctl", "plan", target, "-w", "json"))
+        assert (plan["warnings"], plan["advice"]) == ([], [])
+        assert {one["subject"] for one in plan["unchecked"]} <= {"the previous release"}
 
 
 def test_kubernetes_manifest_runs_the_plan_and_the_commands_of_the_compose_file() -> None:

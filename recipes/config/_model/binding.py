@@ -8,6 +8,7 @@ Reading and dumping run the application's validators, so call them through ``cal
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import json
 from collections.abc import Iterator, Sequence
@@ -308,8 +309,24 @@ class Binding(Generic[Model]):
         ignored = self.ignored_fields(document.plain, merged)
         if not ignored:
             return {}
-        names = self._scrubbed([".".join(path) for path in ignored], document)
-        return dict(zip(names, ignored.values(), strict=True))
+        return dict(zip(self.field_names(list(ignored), document), ignored.values(), strict=True))
+
+    def field_names(self, paths: Sequence[Path], document: ParsedDocument) -> list[str]:
+        """Return the dotted names of fields of a document, without its secrets."""
+        return self._scrubbed([".".join(path) for path in paths], document)
+
+    def depends_on(self, merged: Json, path: Path) -> bool:
+        """Return whether the configuration for some valid data changes with one of its fields.
+
+        Removing the field would not show that if its value equals the default, so other values are tried too.
+        """
+        if not has_field(merged, path):
+            return False
+        variants = [with_field(merged, path, None)]
+        for value in (None, "another value"):
+            variants.append(variant := copy.deepcopy(merged))
+            cast("dict[str, Json]", field_at(variant, path[:-1]))[path[-1]] = value
+        return not all(self._is_the_same(merged, variant) for variant in variants)
 
     def ignored_fields(self, plain: Json, merged: Json) -> dict[Path, str]:
         """Map each ignored field of a document to the closest known name, or "".

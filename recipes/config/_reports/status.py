@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 import orjson
 
+from kvserver.system.textfile import readable
 from recipes._base._kvctl_command import kvctl_command
 from recipes.client.types import KeyValue
 from recipes.config._reports.reports import ConfigRefusal
@@ -76,6 +77,7 @@ class Report(NamedTuple):
         items: The stored keys.
         reader: The ID that the records of all layers of one configuration in the process share, or "".
         named_lease: A lease that ends with the process, but to which the record is not attached. 0 if there is none.
+        key: The configuration's key in the process's namespace, as printable text. Releases before 0.10.0 omit it.
     """
 
     status: ReaderStatus
@@ -83,6 +85,7 @@ class Report(NamedTuple):
     items: tuple[KeyValue, ...] = ()
     reader: str = ""
     named_lease: int = 0
+    key: str = ""
 
     @property
     def has_lease(self) -> bool:
@@ -101,13 +104,21 @@ def process_of(refusal: ConfigRefusal) -> tuple[str, str, int]:
 
 
 def encode_record(
-    service: str, host: str, instance: str, pid: int, progress: Progress, *, reader: str = "", lease: int = 0
+    service: str,
+    host: str,
+    instance: str,
+    pid: int,
+    progress: Progress,
+    *,
+    reader: str = "",
+    lease: int = 0,
+    key: str = "",
 ) -> bytes:
-    """Encode a process's record. See :class:`Report` for ``reader`` and ``lease``."""
+    """Encode a process's record. See :class:`Report` for ``reader``, ``lease`` and ``key``."""
     # Earlier releases do not know of failures. They must not show such a process as current.
     progress = progress._replace(has_rejected=progress.has_rejected or bool(progress.failure))
     process = {"service": service, "host": host, "instance": instance, "pid": pid, "reader": reader, "lease": lease}
-    return orjson.dumps(process | progress._asdict())
+    return orjson.dumps(process | {"key": readable(key)} | progress._asdict())
 
 
 def reader_statuses(
@@ -136,7 +147,7 @@ def read_reports(
             continue
         process = (service, instance, pid)
         status = ReaderStatus(service, host, pid, *_state_of(progress, by_process.get(process), active, staged))
-        found.append(Report(status, process, (item,), str(record.get("reader", "")), lease))
+        found.append(Report(status, process, (item,), str(record.get("reader", "")), lease, str(record.get("key", ""))))
     listed = {report.process for report in found}
     for one in refusals:
         if process_of(one) not in listed:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from recipes._base.lifecycle import concurrently
-from recipes.config._reading.layer import Layer
-from recipes.config._reading.loader import Candidate, Invalid
+from recipes._core.file_cache import Snapshot
+from recipes.config._documents.document import Raw
+from recipes.config._reading.layer import Layer, Stored
+from recipes.config._reading.loader import Candidate, Invalid, LoadedConfig
+from recipes.config._reading.selection import Choice
 from recipes.config._reports.reports import Reports
 from recipes.config.hot_config import HotConfig
 from recipes.errors import ConfigInvalidError, UnavailableError
@@ -28,33 +32,56 @@ class Refusal(NamedTuple):
     fallback: int | None
 
 
-async def preview_start(config: HotConfig[Any]) -> list[Refusal]:
-    """Return what a process without a cache file would refuse. The configuration must not be open.
+class Preview(NamedTuple):
+    """What a start would refuse, and the version of each layer that it would use. None if the start fails."""
+
+    refusals: list[Refusal]
+    raws: Sequence[Raw] | None
+
+
+async def preview_start(config: HotConfig[Any]) -> Preview:
+    """Return what a process without a cache file would do. The configuration must not be open.
 
     Raises:
         ClientError: The configuration could not be read.
     """
     layers = config._layers
+    stored, loaded, choices = await _choose(config, [None] * len(layers))
+    if not all(state.is_reachable for state in stored):
+        raise UnavailableError(f"configuration {config.store.key} cannot be read: the cluster is unreachable")
+    if isinstance(loaded, Invalid):
+        index = -1 if loaded.layer is None else loaded.layer
+        return Preview([_refusal(layers[index], stored[index].active, loaded.error, None)], None)
+    refusals = [
+        _refusal(layer, rejected, error, choice.candidate.version)
+        for layer, choice in zip(layers, choices, strict=True)
+        for rejected, error in choice.rejections
+    ]
+    return Preview(refusals, loaded.raws)
+
+
+async def load_once(config: HotConfig[Any]) -> None:
+    """Give ``current`` the value that a start would, and leave the configuration closed. Raises as a start does."""
+    stored, loaded, choices = await _choose(config, config._cached_layers())
+    if isinstance(loaded, Invalid):
+        raise config._start_error(loaded, stored)
+    config._publish(loaded, choices)
+
+
+async def _choose(
+    config: HotConfig[Any], cached: Sequence[Snapshot | None]
+) -> tuple[list[Stored], LoadedConfig[Any] | Invalid, list[Choice]]:
+    layers = config._layers
+    # Reports are written by a task of their own, which is not started here.
+    reports = [Reports(config._client, one.key, one.instance.name, None, "") for one in layers]
     try:
-        # Reports are written by a task of their own, which is not started here.
-        await concurrently(
-            *(one.start(Reports(config._client, one.key, one.instance.name, None, ""), None) for one in layers)
-        )
+        await concurrently(*map(Layer.start, layers, reports, cached))
         stored = [layer.read() for layer in layers]
-        if not all(state.is_reachable for state in stored):
-            raise UnavailableError(f"configuration {config.store.key} cannot be read: the cluster is unreachable")
         selection = config._selection(stored)
         loaded = await selection.run()
     finally:
         await config.close()
-    if isinstance(loaded, Invalid):
-        index = -1 if loaded.layer is None else loaded.layer
-        return [_refusal(layers[index], stored[index].active, loaded.error, None)]
-    return [
-        _refusal(layer, rejected, error, choice.candidate.version)
-        for layer, choice in zip(layers, selection.choices, strict=True)
-        for rejected, error in choice.rejections
-    ]
+    return stored, loaded, selection.choices
 
 
 def _refusal(layer: Layer, rejected: Candidate, error: ConfigInvalidError, fallback: int | None) -> Refusal:

@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
 from kvserver.errors import Code
+from recipes.client.client import Client
 from recipes.client.lease_clock import now
 from recipes.client.txn import Delete, Get, ModRevision
 from recipes.config._editing.related import read_each, read_related
@@ -146,18 +148,24 @@ class ProcessList:
 
     async def _expired(self, leases: Collection[int]) -> set[int]:
         """Return the leases that no longer exist. A lease is not checked again before it could have expired."""
-        expired = set()
-        turn = asyncio.Semaphore(LEASE_CHECKS_CONCURRENT_MAX)
+        due = {lease for lease in leases if self._alive_until.get(lease, 0) <= now()}
+        alive = await live_leases(self._store._client, due)
+        self._alive_until.update(alive)
+        return due - alive.keys()
 
-        async def check(lease: int) -> None:
-            async with turn:
-                try:
-                    self._alive_until[lease] = now() + await self._store._client.lease_ttl(lease)
-                except LeaseNotFoundError:
-                    expired.add(lease)
 
-        await asyncio.gather(*(check(lease) for lease in leases if self._alive_until.get(lease, 0) <= now()))
-        return expired
+async def live_leases(client: Client, leases: Collection[int]) -> dict[int, float]:
+    """Map each of the leases that exists to the earliest time at which it can expire."""
+    alive = {}
+    turn = asyncio.Semaphore(LEASE_CHECKS_CONCURRENT_MAX)
+
+    async def check(lease: int) -> None:
+        async with turn:
+            with suppress(LeaseNotFoundError):
+                alive[lease] = now() + await client.lease_ttl(lease)
+
+    await asyncio.gather(*map(check, leases))
+    return alive
 
 
 async def _if_permitted(store: ConfigStore) -> LayerReports:

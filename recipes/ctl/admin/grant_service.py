@@ -15,7 +15,7 @@ from recipes.client.types import Json
 from recipes.ctl.core.application import connected, show
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.sidecar.serve import load_service
+from recipes.ctl.sidecar._inspected_service import inspected_service
 from recipes.errors import ClientError
 from recipes.inventory.service_grants import Grant, grants_for, is_unbounded
 from recipes.service.internals import recipe_uses
@@ -39,12 +39,12 @@ def run(invocation: Invocation) -> None:
     if invocation.printer().name not in ("simple", "table", "json"):
         raise invocation.printer().unsupported()
     flagged = _flagged_uses(invocation)
-    service = load_service(module, attribute, accepts_backend=True)
-    uses = [*recipe_uses(service), *flagged]
-    grants = grants_for(uses, service._runtime.client.namespace)
     is_dry_run = invocation.flags.on("dry-run")
-    if not is_dry_run:
-        connected(invocation, lambda client: _grant(client, role, grants))
+    with inspected_service(invocation, module, attribute) as service:
+        uses = [*recipe_uses(service), *flagged]
+        grants = grants_for(uses, service._runtime.client.namespace)
+        if not is_dry_run:
+            connected(invocation, lambda client: _grant(client, role, grants))
     show(invocation, [_record(grant) for grant in grants], ("access", "keys", "needed_by"))
     for use in filter(is_unbounded, uses):
         invocation.eprint(

@@ -19,6 +19,7 @@ from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
 from recipes.errors import RecipeError
 from recipes.service.base import BaseService
+from recipes.service.connection import Connection
 from recipes.service.handlers.workload import Workload
 from recipes.service.service import Service
 from recipes.service.shutdown import coordinator
@@ -47,8 +48,7 @@ def run(invocation: Invocation) -> None:
         raise bad_args(str(error)) from None
     runtime.workload = replace(runtime.workload, task_concurrency=task_concurrency)
     invocation.read_environment(allow_shadowing=True)
-    connection = runtime.connection
-    connection.override(invocation.settings().channel_config(split_endpoints(connection.endpoints or "")))
+    connect_as_command(invocation, runtime.connection)
     if isinstance(tls := invocation.settings().tls, ReloadingContext):
         tls.monitor(flags.text("cert"))  # Short commands do not spend the time to parse it.
     register = flags.on("register") if "register" in flags.given else None
@@ -61,6 +61,11 @@ def run(invocation: Invocation) -> None:
     except RecipeError as error:
         raise CommandError(EXIT_ERROR, str(error)) from None
     sys.exit()  # kvctl otherwise skips the exit handlers, which flush the application's logs and traces
+
+
+def connect_as_command(invocation: Invocation, connection: Connection) -> None:
+    """Make a service connect with the command's flags. Its own ``endpoints=`` takes precedence."""
+    connection.override(invocation.settings().channel_config(split_endpoints(connection.endpoints or "")))
 
 
 def _serve_async(serving: Coroutine[Any, Any, None]) -> None:

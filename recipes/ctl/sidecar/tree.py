@@ -34,12 +34,13 @@ $ kvctl run web --port 8080 --check http://127.0.0.1:8080/health -- ./server
 
 On SIGTERM the instance is drained first; the program receives the signal after --drain."""
 
-_PLAN_LONG = """Imports a Service and compares its declarations with the store, in its namespace. It runs no
-handler and writes nothing. It exits with 7 if a finding needs a decision, such as a new group
-that would replay old messages, or waiting jobs that do not fit the new code. Run it as the
-service's user to check its permissions too.
+_PLAN_LONG = """Imports a Service and compares its declarations with the store, in its namespace. It starts no
+service and writes nothing. It exits with 7 if a finding needs a decision, such as a new group
+that would replay old messages, or waiting jobs that do not fit the new code. With --strict, so
+does a warning, such as for a renamed setting. Run it as the service's user to check its
+permissions too.
 
-$ kvctl plan shop.orders:svc
+$ kvctl plan shop.orders:svc --strict
 $ kvctl plan prices:svc --renamed-from pricing
 $ kvctl plan django.tasks:default_task_backend"""
 
@@ -117,7 +118,10 @@ def sidecar_commands() -> tuple[Command, ...]:
             "plan <module>:<service>",
             "Shows what deploying a Python Service would change, and what needs a decision",
             "recipes.ctl.admin._plan.command:run",
-            flags=(Flag("renamed-from", "", "the service's previous name, to find the work that waits under it"),),
+            flags=(
+                Flag("renamed-from", "", "the service's previous name, to find the work that waits under it"),
+                Flag("strict", False, "exit with 7 also if there is a warning"),
+            ),
             long=_PLAN_LONG,
             group=APPLICATION,
         ),

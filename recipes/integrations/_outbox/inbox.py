@@ -7,10 +7,10 @@ import random
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, cast
 
 from recipes import Delivery, Job, sync
-from recipes._base.arguments import duration
+from recipes._base.arguments import UndeclaredFlag, duration
 from recipes._base.loggers import get_logger
 from recipes._base.wrapper import Wrapper
 from recipes._core.metadata import now_ms
@@ -31,6 +31,9 @@ Claimable: TypeAlias = Delivery | Job | sync.Delivery | sync.Job
 
 KEEP_CLAIMS = timedelta(days=30)
 """Longer than a service keeps dead letters by default, so that a retried one is still recognised."""
+
+DEFAULT_STRICT = cast(bool, UndeclaredFlag(False))
+"""The default of ``strict``. Compare with ``is`` to distinguish it from an explicit False."""
 
 EXPIRY_INTERVAL_SECONDS = 600.0
 """The longest time between two deletions of expired claims by one process."""
@@ -80,6 +83,7 @@ class InboxCore:
     Args:
         delete_expired: Given a time in Unix milliseconds and a limit, deletes claims that expired before that time.
             Returns how many it found.
+        check_exists: Raises ``MissingTableError`` unless the table exists, and writes nothing.
         name: The table's name.
         keep: How long a claim is kept.
         is_strict: Whether a claim may commit only with a success.
@@ -90,6 +94,7 @@ class InboxCore:
         service: BaseService[Any],
         database: Database,
         delete_expired: Callable[[int, int], int],
+        check_exists: Callable[[], None],
         name: str,
         keep: float | timedelta,
         *,
@@ -101,9 +106,11 @@ class InboxCore:
         self._is_strict = is_strict
         self._database = database
         self._delete_expired = delete_expired
-        self._problem = ProblemReporter(
-            runtime.client, logger, "inbox_not_expiring", f"inbox {name!r} in {database.label}"
-        )
+        subject = f"inbox {name!r} in {database.label}"
+        self._problem = ProblemReporter(runtime.client, logger, "inbox_not_expiring", subject)
+        runtime.inbox_checks[subject] = partial(database.call, check_exists)
+        if is_strict is DEFAULT_STRICT:
+            runtime.omitted.add("inbox_strict", subject)
         self._background = BackgroundWork(runtime, database, self._expire)
 
     def claim(self, item: Delivery | Job, transaction: ClaimTransaction) -> bool:

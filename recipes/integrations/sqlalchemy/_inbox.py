@@ -11,7 +11,14 @@ from sqlalchemy import Connection, Engine, MetaData
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
-from recipes.integrations._outbox.inbox import KEEP_CLAIMS, Claimable, ClaimTransaction, InboxCore, item_of
+from recipes.integrations._outbox.inbox import (
+    DEFAULT_STRICT,
+    KEEP_CLAIMS,
+    Claimable,
+    ClaimTransaction,
+    InboxCore,
+    item_of,
+)
 from recipes.integrations.sqlalchemy._engines import Binding, table_name
 from recipes.integrations.sqlalchemy._open_claims import open_claims_of
 from recipes.integrations.sqlalchemy._tables import InboxTable
@@ -41,7 +48,13 @@ class _Claimer:
         self.transactions = TransactionFinder(binding)
         self._table = InboxTable(binding, metadata, table_name(table))
         self._core = InboxCore(
-            service, binding.database, self._table.delete_expired, self._table.table.fullname, keep, is_strict=is_strict
+            service,
+            binding.database,
+            self._table.delete_expired,
+            self._table.check_exists,
+            self._table.table.fullname,
+            keep,
+            is_strict=is_strict,
         )
 
     def claim(self, item: Claimable, transaction: Transaction) -> bool:
@@ -100,7 +113,7 @@ class Inbox:
         metadata: MetaData,
         table: str = "recipes_inbox",
         keep: float | timedelta = KEEP_CLAIMS,
-        strict: bool = False,
+        strict: bool = DEFAULT_STRICT,
     ) -> None:
         binding = Binding("Inbox", service, engine, is_async=False)
         self._claimer = _Claimer(binding, service, metadata, table, keep, is_strict=strict)
@@ -136,7 +149,7 @@ class AsyncInbox:
         metadata: MetaData,
         table: str = "recipes_inbox",
         keep: float | timedelta = KEEP_CLAIMS,
-        strict: bool = False,
+        strict: bool = DEFAULT_STRICT,
     ) -> None:
         binding = Binding("AsyncInbox", service, engine, is_async=True)
         self._claimer = _Claimer(binding, service, metadata, table, keep, is_strict=strict)

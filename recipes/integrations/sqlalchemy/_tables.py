@@ -226,6 +226,11 @@ class InboxTable:
         expires_ms: int | None = connection.scalar(select(self.table.c.expires_ms).where(self.table.c.id == claim_id))
         return expires_ms
 
+    def check_exists(self) -> None:
+        """Raise ``MissingTableError`` unless the table exists."""
+        with self._binding.own_connection(self.table) as connection:
+            connection.scalar(select(self.table.c.id).limit(1))
+
     def delete_expired(self, before_ms: int, limit: int) -> int:
         """Delete up to ``limit`` claims that expired before a time, and return how many there were."""
         columns = self.table.c

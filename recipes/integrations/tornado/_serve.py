@@ -21,6 +21,7 @@ from recipes._base.loggers import get_logger
 from recipes.discovery.own_address import ANY_IPV4, PORT_MAX, join_host_port
 from recipes.integrations.tornado._supervisor import Supervisor
 from recipes.integrations.tornado._worker import App, Worker, handling_stop_signals
+from recipes.service._inspection import current_inspection
 from recipes.service.service import Service
 
 logger = get_logger("recipes.integrations.tornado")
@@ -61,6 +62,8 @@ def serve(
         RuntimeError: One of several processes failed at its first start, or during the shutdown. With one process, the
             original exception is raised instead.
     """
+    if current_inspection() is not None:  # A command such as kvctl plan has imported the module.
+        return
     _check_caller(service)
     if not isinstance(app, HTTPServerConnectionDelegate) and not callable(app):
         raise TypeError(f"app={app!r}: pass a tornado.web.Application, or a function that returns one")

@@ -12,9 +12,9 @@ from recipes._base.loggers import for_recipe, get_logger
 from recipes.pubsub.arguments import DEFAULT_REPLAY
 from recipes.pubsub.subscriber import Resync
 from recipes.service.declarations.handler_invocation import Invoker
-from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.handlers.handler_signature import F, HandlerSignature
 from recipes.service.runtime import Runtime
+from recipes.service.topics._subscription_record import BroadcastSubscription
 from recipes.service.topics.broadcast import Broadcast
 from recipes.service.topics.subscription import MessageParser
 
@@ -47,7 +47,7 @@ def broadcast_decorator(
         messages = MessageParser(signature)
         handle = invoke.handler(messages.parse, is_context=False)
         broadcast = Broadcast(runtime.client, topic, handle, report_gap, timeout, is_prefix=is_prefix)
-        declaration = Declaration(
+        declaration = BroadcastSubscription(
             kind="broadcast",
             name=topic,
             is_prefix=is_prefix,
@@ -56,6 +56,7 @@ def broadcast_decorator(
             invoke=invoke,
             run=broadcast.run,
             resolve=messages.resolve,
+            parser=messages,
         )
         runtime.declare_broadcast(declaration, broadcast)
         return function

@@ -34,6 +34,7 @@ def declare_cron(
     invoke = Invoker(runtime, function, signature, "cron", job_name)
     create = partial(Cron, runtime.client, job_name, schedule, zone=zone, ttl=runtime.ttl, **cron_options)
     create()  # validates the arguments now
+    timeout = runtime.omitted.resolve("handler_timeout", f"cron job {job_name!r}", timeout)
     handler: Handler[Fire] = Handler.checked(invoke.handler(), timeout)
 
     async def run() -> None:

@@ -47,6 +47,7 @@ def declare_task(
     queue = runtime.connection.per_connection(partial(Queue, name=task_name, **queue_options))
     whole_number("concurrency", concurrency)
     check_prefetch(prefetch)
+    timeout = runtime.omitted.resolve("handler_timeout", f"task {task_name!r}", timeout)
     seconds = Handler.checked(function, timeout).timeout
     hook = dead_letter_hook(runtime, on_dead_letter, task_name)
     retry_filter = None if retry_on is None else RetryFilter(retry_on)

@@ -105,6 +105,8 @@ class Declaration:
             fields["group"] = self.group
         if self.is_prefix:
             fields["is_prefix"] = True
+        if self.site.is_included:
+            fields["is_included"] = True
         if self.kind == "cron":
             schedule = self.schedule
             fields["schedule"] = int(schedule.total_seconds()) if isinstance(schedule, timedelta) else schedule

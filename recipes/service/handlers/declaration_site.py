@@ -8,18 +8,38 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import FrameType
 from typing import Any
 
+_is_including = ContextVar("recipes_is_including", default=False)
+
+
+@contextmanager
+def including() -> Iterator[None]:
+    """Mark the sites of the declarations that the block imports for a service's ``include``."""
+    token = _is_including.set(True)
+    try:
+        yield
+    finally:
+        _is_including.reset(token)
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DeclarationSite:
-    """The module-level statement that made a declaration, directly or through a function that it called."""
+    """The module-level statement that made a declaration, directly or through a function that it called.
+
+    Attributes:
+        is_included: Whether its module was imported only because of a service's ``include``.
+    """
 
     file: str = ""
     line: int = 0
     namespace: dict[str, Any] = field(default_factory=dict, repr=False)
+    is_included: bool = False
 
     @classmethod
     def current(cls) -> DeclarationSite:
@@ -29,7 +49,7 @@ class DeclarationSite:
             frame = frame.f_back
         if frame is None:
             return cls()
-        return cls(frame.f_code.co_filename, frame.f_lineno, frame.f_globals)
+        return cls(frame.f_code.co_filename, frame.f_lineno, frame.f_globals, _is_including.get())
 
     @property
     def imported_module(self) -> str | None:

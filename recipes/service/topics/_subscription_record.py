@@ -44,12 +44,31 @@ class Subscription(Declaration):
     siblings: tuple[Subscription, ...] = ()
 
     def describe(self) -> dict[str, object]:
-        """Add the kinds, so that a plan can tell a kind that a release drops from one that was always ignored."""
+        """Add the kinds and the models, so that a plan can tell what a release changes from what was always so."""
         fields = Declaration.describe(self)
         # A process does not need valid annotations for the handlers that it leaves to other pools.
         with suppress(TypeError, ValueError):
             kinds = EVERY_KIND if self.router is None else self.router().kinds
             fields["kinds"] = kinds.encode()
+            fields["models"] = sorted(one.parser.digest() for one in (*self.siblings, self))
+        return fields
+
+
+@dataclass(frozen=True, slots=True, eq=False, kw_only=True)
+class BroadcastSubscription(Declaration):
+    """A subscription without a consumer group.
+
+    Attributes:
+        parser: Turns a message into the function's arguments.
+    """
+
+    parser: MessageParser
+
+    def describe(self) -> dict[str, object]:
+        """Add the model, as :class:`Subscription` does."""
+        fields = Declaration.describe(self)
+        with suppress(TypeError, ValueError):  # The start reports an invalid annotation.
+            fields["models"] = [self.parser.digest()]
         return fields
 
 

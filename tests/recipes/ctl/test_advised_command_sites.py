@@ -38,6 +38,7 @@ RUN_ELSEWHERE = {
     "recipe_alerts: del": "console/test_alerts_in_browser.py",
     "_replay: topics seek": "ctl/plan/test_topics.py",
     "stranded: topics delete": "ctl/plan/test_topics.py",
+    "settings: config get": "ctl/plan/test_settings.py",
     "prerequisites: *": "ctl/plan/test_service.py",
     "prerequisites: role grant-service": "ctl/plan/test_service.py",
     "tasks: queue jobs": "ctl/plan/test_service.py",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import os
 import secrets
@@ -26,6 +27,7 @@ from sqlalchemy import make_url
 
 from recipes.errors import RecipeError
 from recipes.integrations._outbox import ownership
+from recipes.integrations._outbox.tables import MissingTableError
 from recipes.integrations.django.backend import worker_service
 from recipes.integrations.django.outbox import Inbox, Outbox
 from recipes.integrations.django.tasks_api import TaskResultDoesNotExist, backends, base, signals
@@ -387,3 +389,12 @@ def test_atomic_without_autocommit_is_rolled_back_or_warned_of(svc, caplog):
     is_sqlite = connections["default"].vendor == "sqlite"
     assert ("turn autocommit on" in caplog.text, rows()) == (is_sqlite, int(is_sqlite))
     django.apps.apps.get_model("kvserver_outbox", "OutboxRow").objects.all().delete()
+
+
+def test_inbox_check_for_a_plan_finds_a_missing_table(svc: Service) -> None:
+    Inbox(svc)
+    Inbox(svc, using="unmigrated")
+    migrated, unmigrated = svc._runtime.inbox_checks.values()
+    asyncio.run(migrated())
+    with pytest.raises(MissingTableError, match="kvserver_inbox does not exist"):
+        asyncio.run(unmigrated())

@@ -75,6 +75,7 @@ def test_describe_handlers_returns_one_record_per_declared_handler(svc):
     svc.leader("janitor")(handler_for("leader"))
     described = describe_handlers(svc._runtime.declarations)
     assert {fields.pop("pool") for fields in described} == {"default"}
+    assert len(described[3].pop("models")) == 1
     assert described == [
         {"kind": "cron", "name": "shop.work", "concurrency": 1, "schedule": "0 3 * * *", "zone": "Europe/Berlin"},
         {"kind": "cron", "name": "sweep", "concurrency": None, "schedule": 60, "zone": "UTC"},

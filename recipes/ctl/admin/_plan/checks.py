@@ -5,19 +5,23 @@ from __future__ import annotations
 from typing import Any
 
 from recipes.client.client import Client
+from recipes.ctl.admin._plan.advice import advice_on
 from recipes.ctl.admin._plan.findings import Plan
 from recipes.ctl.admin._plan.groups import GroupCheck
 from recipes.ctl.admin._plan.handlers import Deployed, compare_handlers, read_deployed
 from recipes.ctl.admin._plan.locks import check_locks
-from recipes.ctl.admin._plan.prerequisites import check_config, check_outbox, check_permissions
+from recipes.ctl.admin._plan.newest_messages import check_newest
+from recipes.ctl.admin._plan.prerequisites import check_config, check_permissions, check_tables
 from recipes.ctl.admin._plan.retention import check_retention
-from recipes.ctl.admin._plan.stranded import check_stranded
+from recipes.ctl.admin._plan.settings import SettingsCheck
+from recipes.ctl.admin._plan.stranded import check_stranded, find_undeclared
 from recipes.ctl.admin._plan.tasks import check_jobs, check_schedules
+from recipes.ctl.admin._plan.worker_imports import check_worker_imports
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.inventory.access import if_permitted
 from recipes.service.base import BaseService
 from recipes.service.internals import recipe_uses, topics_of
-from recipes.service.topics._subscription_record import Subscription
+from recipes.service.topics._subscription_record import BroadcastSubscription, Subscription
 
 
 async def make_plan(service: BaseService[Any], target: str, old_name: str) -> Plan:
@@ -31,7 +35,8 @@ async def make_plan(service: BaseService[Any], target: str, old_name: str) -> Pl
     client = runtime.client
     topics = topics_of(service)
     uses = recipe_uses(service)
-    plan = Plan()
+    names = {service.name, old_name or service.name}
+    plan = Plan(advice=advice_on(runtime.omitted))
 
     deployed = await _read_renamed(plan, client, old_name) if old_name else {}
     with plan.checking("the deployed handlers"):
@@ -39,21 +44,34 @@ async def make_plan(service: BaseService[Any], target: str, old_name: str) -> Pl
         compare_handlers(plan, runtime.declarations, deployed)
     with plan.checking("the service's permissions"):
         await check_permissions(plan, client, uses, target)
+    versions = {}
     for config in runtime.configs:
         with plan.checking(f"configuration {config.store.key}"):
-            await check_config(plan, client, config)
+            if (raws := await check_config(plan, client, config)) is not None:
+                versions[config] = raws
+    undeclared = await find_undeclared(runtime, deployed, names)
     for one in runtime.declarations:
         with plan.checking(one.description):
             if isinstance(one, Subscription):
-                await GroupCheck(plan, client, one).run(deployed, topics.shards_of(one.name))
+                await GroupCheck(plan, client, one).run(deployed, topics.shards_of(one.name), undeclared)
             elif one.decode is not None:
                 await check_jobs(plan, client, one.name, one.decode)
                 await check_schedules(plan, client, one.name, one.decode)
             elif one.check_tables is not None:
-                await check_outbox(plan, one.group, one.check_tables)
-    await check_stranded(plan, runtime, deployed, {service.name, old_name or service.name})
+                await check_tables(plan, f"the outbox in {one.group}", one.check_tables, plan.add)
+    await check_stranded(plan, client, undeclared, deployed, names)
     await check_retention(plan, client, topics)
     await check_locks(plan, client, uses)
+
+    # The remaining checks only warn.
+    await SettingsCheck(plan, client, runtime.configs, names).run(versions)
+    for one in runtime.declarations:
+        if isinstance(one, Subscription | BroadcastSubscription):
+            with plan.looking_for_warnings(f"the newest messages of topic {one.name!r}"):
+                await check_newest(plan, client, one, deployed)
+    for inbox, read_table in runtime.inbox_checks.items():
+        await check_tables(plan, inbox, read_table, plan.warn)
+    await check_worker_imports(plan, service, target.partition(":")[0], deployed)
     return plan
 
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Collection, Sequence
 
 from recipes._base._quantities import many
 from recipes._core.live_scan import live_scan
 from recipes.client.client import Client
 from recipes.client.types import KeyValue
-from recipes.ctl.admin._plan.findings import Finding, Plan
+from recipes.ctl.admin._plan.findings import Finding, Plan, listed
 from recipes.ctl.admin._plan.handlers import Deployed, HandlerId, kinds_of
 from recipes.ctl.admin._plan.sample import check_sample
 from recipes.pubsub.arguments import DEFAULT_REPLAY
@@ -19,8 +19,6 @@ from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import to_message
 from recipes.service.topics._group_kinds import EVERY_KIND, Kinds
 from recipes.service.topics._subscription_record import Subscription
-
-KINDS_SHOWN_MAX = 10
 
 
 async def waiting_messages(client: Client, keys: TopicKeys, shards: Sequence[ShardProgress]) -> AsyncIterator[KeyValue]:
@@ -43,15 +41,15 @@ class GroupCheck:
         self._id = HandlerId.of(subscription.describe())
         self._subject = str(self._id)
 
-    async def run(self, deployed: Deployed, declared_shards: int | None) -> None:
-        """Check the group, whether or not it exists."""
+    async def run(self, deployed: Deployed, declared_shards: int | None, undeclared: Collection[HandlerId]) -> None:
+        """Check the group, whether or not it exists. ``undeclared`` has the service's handlers that are removed."""
         layout = await read_created_group(self._client, self._keys, self._group)
         if layout is not None:
             self._check_shards(len(layout.shards), declared_shards)
             progress = layout.shards or [ShardProgress(layout.start)]
             await self._check_messages(progress, [kinds_of(one) for one in deployed.get(self._id, ())] or [EVERY_KIND])
         elif self._subscription.options.replay:
-            await self._check_replay()
+            await self._check_replay(undeclared)
             await self._check_messages([ShardProgress(0)], [])
 
     def _check_shards(self, stored: int, declared: int | None) -> None:
@@ -59,7 +57,7 @@ class GroupCheck:
             effect = f"its shards change from {stored} to {declared}, once all members declare that"
             self._plan.add(Finding("shards_changed", self._subject, effect))
 
-    async def _check_replay(self) -> None:
+    async def _check_replay(self, undeclared: Collection[HandlerId]) -> None:
         count = (await self._client.range(self._keys.messages, prefix=True, count_only=True)).count
         if not count:
             return
@@ -74,6 +72,16 @@ class GroupCheck:
             remedy += f" If the service was renamed, pass {' or '.join(f'group={one.name!r}' for one in earlier)}."
         is_decided = self._subscription.options.replay is not DEFAULT_REPLAY
         self._plan.add(Finding("group_replays", self._subject, effect, "" if is_decided else remedy, count=count))
+        removed = {one.group for one in undeclared if (one.kind, one.name) == ("subscription", self._keys.name)}
+        if earlier is not None:
+            removed &= {one.name for one in earlier}
+        if is_decided and removed:
+            effect = (
+                f"it would replay {many(count, 'retained message')}, while {listed(map(repr, removed))} is no longer "
+                "declared; after a rename, that repeats its work"
+            )
+            remedy = f"If the group was renamed, pass group={min(removed)!r}."
+            self._plan.warn(Finding("replay_after_rename", self._subject, effect, remedy, count=count))
 
     async def _check_messages(self, progress: Sequence[ShardProgress], before: Sequence[Kinds | None]) -> None:
         """Parse the waiting messages. A kind without a handler matters only if the group handled it ``before``."""
@@ -110,6 +118,6 @@ class GroupCheck:
         if unknown:
             self._plan.skip(
                 f"the kinds of {self._subject}",
-                f"it would ignore waiting kinds such as {', '.join(sorted(unknown)[:KINDS_SHOWN_MAX])}, and the "
+                f"it would ignore waiting kinds such as {listed(unknown)}, and the "
                 "deployed release has not recorded whether it handles them",
             )

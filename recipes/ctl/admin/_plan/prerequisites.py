@@ -1,4 +1,4 @@
-"""Checks what must be in place before a start: settings, permissions and the tables of an outbox."""
+"""Checks what must be in place before a start: settings, permissions and the tables of an outbox or an inbox."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from recipes.client.auth import Permission
 from recipes.client.client import Client
 from recipes.client.transport.permission_advice import Need
 from recipes.client.transport.permission_errors import is_granted
+from recipes.config._documents.document import Raw
 from recipes.config._reading.reload_problems import describe_version
 from recipes.config._tools.preview import preview_start
 from recipes.config.hot_config import HotConfig
@@ -27,9 +28,10 @@ _ACCESS_TYPES = {
 }
 
 
-async def check_config(plan: Plan, client: Client, config: HotConfig[Any]) -> None:
-    """Add the stored versions that the model rejects, and a document that is missing."""
-    for refusal in await preview_start(config):
+async def check_config(plan: Plan, client: Client, config: HotConfig[Any]) -> Sequence[Raw] | None:
+    """Add the stored versions that the model rejects, and a missing document. Return what the start would load."""
+    preview = await preview_start(config)
+    for refusal in preview.refusals:
         outcome = "fail" if refusal.fallback is None else f"use {describe_version(refusal.fallback)}"
         flags = ["--tree"] if refusal.is_tree else []
         kind = "config_invalid"
@@ -49,6 +51,7 @@ async def check_config(plan: Plan, client: Client, config: HotConfig[Any]) -> No
         effect = f"the start would {outcome}, because {cause} ({refusal.reason})"
         command = kvctl_command(action, refusal.key, flags=flags, namespace=client.namespace)
         plan.add(Finding(kind, f"configuration {refusal.key}", effect, remedy, (command,)))
+    return preview.raws
 
 
 async def check_permissions(plan: Plan, client: Client, uses: Iterable[RecipeUse], target: str) -> None:
@@ -84,12 +87,13 @@ def _covers(held: Sequence[auth_pb2.Permission], needed: Permission) -> bool:
     return all(is_granted(need, held) for need in needs if need.access in needed.access)
 
 
-async def check_outbox(plan: Plan, database: str, check_tables: Callable[[], Awaitable[None]]) -> None:
-    """Add a missing table. A pipeline may have no access to the database, which is no finding."""
-    subject = f"the outbox in {database}"
+async def check_tables(
+    plan: Plan, subject: str, read_tables: Callable[[], Awaitable[None]], report: Callable[[Finding], None]
+) -> None:
+    """Report a missing table. A pipeline may have no access to the database, which is no finding."""
     try:
-        await check_tables()
+        await read_tables()
     except MissingTableError as error:
-        plan.add(Finding("table_missing", subject, error.cause, f"To create it, {error.remedy}."))
+        report(Finding("table_missing", subject, error.cause, f"To create it, {error.remedy}."))
     except DatabaseError as error:
         plan.skip(subject, str(error))

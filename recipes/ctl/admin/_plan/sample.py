@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterable, Callable
+from collections.abc import AsyncIterable, Callable, Sequence
 from dataclasses import dataclass
 
 from recipes._base._quantities import many
@@ -35,8 +35,15 @@ class Sample:
         """Describe the checked items, so that a sample is not taken for the whole backlog."""
         return ("a sample of " if self.is_partial else "") + many(self.checked, noun)
 
-    def check(self, items: list[KeyValue], validate: Callable[[KeyValue], object]) -> None:
-        """Validate and count items."""
+    async def read(self, client: Client, keys: Sequence[bytes], validate: Callable[[KeyValue], object]) -> None:
+        """Validate and count the values of those keys that still exist."""
+        for start in range(0, len(keys), READ_ITEMS):
+            reads = [Get(key) for key in keys[start : start + READ_ITEMS]]
+            found = await client.txn(then=reads)
+            items = [item for index in range(len(reads)) for item in found.range(index)]
+            await asyncio.to_thread(self._check, items, validate)  # The application's validators may block.
+
+    def _check(self, items: list[KeyValue], validate: Callable[[KeyValue], object]) -> None:
         for item in items:
             self.checked += 1
             try:
@@ -53,11 +60,7 @@ async def check_sample(
     """Validate the values of a backlog's keys. If there are too many, take a sample and say so in the plan."""
     keys, total = await _reservoir(backlog)
     sample = Sample(is_partial=total > len(keys))
-    for start in range(0, len(keys), READ_ITEMS):
-        reads = [Get(key) for key in keys[start : start + READ_ITEMS]]
-        found = await client.txn(then=reads)
-        items = [item for index in range(len(reads)) for item in found.range(index)]
-        await asyncio.to_thread(sample.check, items, validate)  # The application's validators may block.
+    await sample.read(client, keys, validate)
     if sample.is_partial:
         plan.skip(subject, f"only a sample of {sample.checked:,} of {total:,} was read")
     return sample

@@ -18,7 +18,8 @@ from recipes.ctl.admin._plan.handlers import Deployed, HandlerId
 from recipes.inventory.access import if_permitted, read_permitted, relative
 from recipes.inventory.scanning import KeyRange, KeyScan
 from recipes.jobs.schedules.keys import NAMED, schedules_base
-from recipes.pubsub.consumer_group.layout import read_layout
+from recipes.pubsub.consumer_group.layout import read_created_group
+from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import BEGIN, CONSUMER_GROUPS, TopicKeys
 from recipes.service.runtime import Runtime
 from recipes.service.tasks.unserved_tasks import TASK_ROOTS, read_leftovers, task_names
@@ -27,13 +28,18 @@ from recipes.service.worker_info import read_workers
 SCHEDULES_SHOWN_MAX = 10
 
 
-async def check_stranded(plan: Plan, runtime: Runtime, deployed: Deployed, names: Collection[str]) -> None:
-    """Add the jobs, stored schedules and messages that nothing would handle, under any of the service's names."""
-    client = runtime.client
+async def find_undeclared(runtime: Runtime, deployed: Deployed, names: Collection[str]) -> set[HandlerId]:
+    """Return the handlers that belong to any of the service's names, and that it does not declare."""
     owned = set(deployed)
     for name in names:
-        owned.update(await _named_after(client, name))
-    undeclared = owned - {HandlerId.of(one.describe()) for one in runtime.declarations}
+        owned.update(await _named_after(runtime.client, name))
+    return owned - {HandlerId.of(one.describe()) for one in runtime.declarations}
+
+
+async def check_stranded(
+    plan: Plan, client: Client, undeclared: set[HandlerId], deployed: Deployed, names: Collection[str]
+) -> None:
+    """Add the jobs, stored schedules and messages that nothing would handle."""
     if not undeclared:
         return
     workers = await if_permitted(read_workers(client), None)
@@ -97,14 +103,16 @@ async def _check_task(plan: Plan, client: Client, task: HandlerId, *, is_deploye
 
 async def _check_group(plan: Plan, client: Client, group: HandlerId, *, is_deployed: bool) -> None:
     keys = TopicKeys(group.name)
-    layout = await read_layout(client, keys, group.group)
+    layout = await read_created_group(client, keys, group.group)
     if layout is None or (layout.is_claimed and not is_deployed):
         return
     count = 0
-    async for _ in waiting_messages(client, keys, layout.shards):
+    async for _ in waiting_messages(client, keys, layout.shards or [ShardProgress(layout.start)]):
         count += 1
     if count:
         effect = f"it is no longer declared, and has {many(count, 'waiting message')}"
         remedy = f"Keep a subscription with group={group.group!r}. Or delete the group, once its members have stopped:"
         command = kvctl_command("topics delete", keys.name, flags=["--group", group.group], namespace=client.namespace)
-        plan.add(Finding("messages_stranded", str(group), effect, remedy, (command,), count))
+        # No member has ever run a group without shards, so this release takes no handler from its messages.
+        report = plan.add if layout.shards else plan.warn
+        report(Finding("messages_stranded", str(group), effect, remedy, (command,), count))

@@ -7,7 +7,14 @@ from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from recipes.integrations._outbox.inbox import KEEP_CLAIMS, Claimable, ClaimTransaction, InboxCore, item_of
+from recipes.integrations._outbox.inbox import (
+    DEFAULT_STRICT,
+    KEEP_CLAIMS,
+    Claimable,
+    ClaimTransaction,
+    InboxCore,
+    item_of,
+)
 from recipes.integrations._outbox.outbox import check_service
 from recipes.integrations.django.outbox._open_claims import open_claims_of
 from recipes.integrations.django.outbox._tables import INBOX_TABLE, InboxTable, database_of
@@ -43,14 +50,20 @@ class Inbox:
         *,
         using: str = DEFAULT_DB_ALIAS,
         keep: float | timedelta = KEEP_CLAIMS,
-        strict: bool = False,
+        strict: bool = DEFAULT_STRICT,
     ) -> None:
         check_service(service)
         self._using = using
         self._table = InboxTable(using)
         self._check = TransactionCheck(using, INBOX_TABLE)
         self._core = InboxCore(
-            service, database_of(using), self._table.delete_expired, INBOX_TABLE, keep, is_strict=strict
+            service,
+            database_of(using),
+            self._table.delete_expired,
+            self._table.check_exists,
+            INBOX_TABLE,
+            keep,
+            is_strict=strict,
         )
 
     def claim(self, item: Claimable) -> bool:

@@ -197,6 +197,11 @@ class InboxTable:
             expires_ms: int | None = objects.filter(id=claim_id).values_list("expires_ms", flat=True).first()
         return expires_ms
 
+    def check_exists(self) -> None:
+        """Raise ``MissingTableError`` unless the table exists."""
+        with _own_transaction("InboxClaim", self._using) as objects:
+            objects.exists()
+
     def delete_expired(self, before_ms: int, limit: int) -> int:
         """Delete up to ``limit`` claims that expired before a time, and return how many there were."""
         with _own_transaction("InboxClaim", self._using) as objects:

@@ -74,6 +74,7 @@ async def test_first_and_unchanged_deploys_need_no_decision_and_plans_write_noth
         revision = (await site.kv.range("any")).revision
         findings = await site.plan(full_service(site), code=code)
         assert (await site.kv.range("any")).revision == revision
+        assert site.warnings == {}
         return findings
 
     assert (await plan(0)).keys() == {"handler_added"}
@@ -85,7 +86,8 @@ async def test_first_and_unchanged_deploys_need_no_decision_and_plans_write_noth
         assert await site.plan(full_service(site), code=0) == {}
     await store_calls(site)
     assert await plan(0) == {}
-    assert (await site.kvctl("plan", TARGET))[:2] == (0, "Service shop: no changes found.\n")
+    assert (await site.kvctl("plan", TARGET, "--strict"))[0] == 0
+    assert (await site.kvctl("plan", TARGET))[1].endswith("\nService shop: no changes found.\n")
 
 
 async def test_cron_schedule_changes_as_planned(site):
@@ -280,6 +282,54 @@ async def test_missing_outbox_table_stops_the_relay(site, tmp_path, table):
         await eventually(lambda: effect in [problem.cause for problem in svc.health().problems])
 
 
+async def test_missing_inbox_table_is_a_warning(site, tmp_path):
+    sqlalchemy = pytest.importorskip("sqlalchemy")
+    from recipes.integrations.sqlalchemy import Inbox
+
+    engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/shop.db", poolclass=sqlalchemy.NullPool)
+    metadata = sqlalchemy.MetaData()
+    lenient = site.service()
+    Inbox(lenient, engine, metadata=metadata)
+    await site.plan(lenient, code=0)
+    assert site.warnings["table_missing"]["effect"] == "the table recipes_inbox does not exist"
+    assert site.advice.keys() == {"inbox_strict"}
+
+    metadata.create_all(engine)
+    decided = site.service()
+    Inbox(decided, engine, metadata=metadata, strict=False)
+    await site.plan(decided, code=0)
+    assert (site.warnings, site.advice) == ({}, {})
+
+
+async def test_advice_names_risky_defaults_and_fails_no_pipeline(site):
+    svc = full_service(site)
+    svc.subscribe("news", broadcast=True)(mail)
+    await site.plan(svc, "--strict", code=0)
+    group = "group 'shop' of topic 'sales'"
+    assert site.advice == {
+        "handler_timeout": ["broadcast 'news'", "cron job 'shop.tidy'", group, "task 'shop.mail'"],
+        "lock_timeout": ["lock 'mail/{to}'"],
+        "group_replay": [group],
+        "config_cache": ["configuration config/shop"],
+    }
+    assert "Advice:\n  broadcast 'news', cron job" in (await site.kvctl("plan", TARGET))[1]
+
+
+async def test_explicit_arguments_silence_the_advice(site):
+    svc = site.service()
+    svc.task(timeout=None)(mail)
+    svc.subscribe("sales", timeout=5, replay=True)(mail)
+    svc.subscribe("news", broadcast=True, timeout=None)(mail)
+    svc.cron(60, timeout=None)(tidy)
+    svc.locked("mail/{to}", timeout=None)(mail)
+    svc.locked("tidy", skip=True)(tidy)
+    svc.config("config/shop", Settings, default=Settings(), cache=None)
+    await site.kv.put("config/prices", "{}")
+    svc.config("config/prices", Settings)
+    await site.plan(svc, code=0)
+    assert site.advice == {}
+
+
 async def test_unreachable_cluster_fails_the_plan(site, monkeypatch):
     svc = Service("shop", endpoints=f"127.0.0.1:{refusing_port()}")
     monkeypatch.setattr(TARGET.replace(":", "."), svc)
@@ -305,7 +355,7 @@ async def test_plan_works_with_the_role_and_finds_what_it_lacks(cluster, caplog)
         assert site.unchecked.keys() == {"the other groups of topic 'sales'", "the previous release"}
         await site.deploy(svc)
         assert "its role may not read whether another group" in caplog.text
-        assert (await site.plan(svc, code=0), site.unchecked) == ({}, {})
+        assert (await site.plan(svc, code=0), site.unchecked, site.warnings) == ({}, {}, {})
 
         await Queue(kv, "shop.mail").put({"to": "ann"})
         await Topic(kv, "sales").publish("sold")

@@ -7,13 +7,14 @@ import time
 from typing import Literal
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, create_model, field_validator
 
 from recipes import Topic
 from recipes.pubsub.consumer_group._creation import create_group
 from recipes.pubsub.consumer_group._replay import earlier_groups
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.keys import TopicKeys
+from tests.recipes.ctl.plan.deployment import TARGET
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -27,6 +28,13 @@ class Placed(BaseModel):
 
 class Paid(BaseModel):
     kind: Literal["paid"]
+
+
+class Sale(BaseModel):
+    kind: Literal["placed"]
+
+
+SaleWithCurrency = create_model("Sale", __base__=Sale, currency=str)
 
 
 def subscriber(site, *models, name="shop", shards=1, **options):
@@ -186,6 +194,104 @@ async def test_created_group_that_never_ran_neither_replays_nor_changes_its_shar
     await publish(site, "invalid")
     await create_group(site.kv, KEYS, "shop", replay=False)
     assert list(await site.plan(subscriber(site, int, shards=2), code=0)) == ["handler_added"]
+
+
+async def test_removed_group_that_never_ran_strands_its_messages_with_a_warning(site):
+    await publish(site, "skipped")
+    await create_group(site.kv, KEYS, "shop", replay=False)
+    await publish(site, "a", "b")
+    assert await site.plan(site.service(), code=0) == {}
+    assert site.warnings["messages_stranded"]["count"] == 2
+    await site.follow(site.warnings["messages_stranded"])
+    await site.plan(site.service(), "--strict", code=0)
+
+
+async def test_explicit_replay_warns_only_beside_a_removed_group(site):
+    await publish(site, "a")
+    await handle(site, subscriber(site, group="points", replay=True), 1)
+    await handle(site, subscriber(site, name="audit", replay=True), 1)
+    svc = subscriber(site, group="rewards", replay=True)
+    await site.plan(svc, code=0)
+    assert site.warnings["replay_after_rename"]["remedy"].endswith("group='points'.")
+    await site.plan(svc, "--strict", code=7)
+    svc.subscribe("sales", group="points")(lambda event: None)
+    await site.plan(svc, "--strict", code=0)
+
+
+@pytest.mark.parametrize("options", [{}, {"match": "kind"}], ids=["plain", "match"])
+async def test_changed_model_is_checked_against_the_newest_messages(site, monkeypatch, options):
+    monkeypatch.setattr("recipes.ctl.admin._plan.newest_messages.NEWEST_MESSAGES", 3)
+    await publish(site, "placed", "placed", "placed", "placed")
+    await handle(site, subscriber(site, Sale, **options), 4)
+    svc = subscriber(site, SaleWithCurrency, **options)
+    assert await site.plan(svc, code=0) == {}
+    warning = site.warnings["newest_messages_invalid"]
+    assert warning["effect"] == "its model rejects 3 of 3 recent messages (currency: Field required)"
+    await site.plan(svc, "--strict", code=7)
+    assert (await site.kvctl("plan", TARGET))[1].endswith("but there is 1 warning.\n")
+    await site.plan(subscriber(site, create_model("Sale", __base__=Sale, currency=(str, "EUR")), **options), code=0)
+    assert site.warnings == {}
+
+    await publish(site, "placed")
+    assert (await site.plan(svc, code=7))["messages_invalid"]["count"] == 1
+    assert site.warnings["newest_messages_invalid"]["count"] == 2
+
+
+async def test_invalid_message_that_the_deployed_release_rejected_is_no_warning(site):
+    await publish(site, "placed", "invalid")
+    async with site.running(subscriber(site, Sale)):
+        await site.wait_for_count("topics.dead/", 1)
+    await site.plan(subscriber(site, Placed), code=0)
+    assert (site.warnings, site.unchecked) == ({}, {})
+
+    await site.kv.delete("topics.dead/", prefix=True)
+    await site.plan(subscriber(site, create_model("Sale", kind=Literal["placed"])), "--strict", code=0)
+    assert "rejects 1 of 2" in site.unchecked["the model of group 'shop' of topic 'sales'"]
+
+
+async def test_new_validator_counts_as_a_change_of_the_model(site):
+    def refuse(value):
+        raise ValueError("not today")
+
+    await publish(site, "placed")
+    await handle(site, subscriber(site, Sale), 1)
+    stricter = create_model("Sale", __base__=Sale, __validators__={"refuse": field_validator("kind")(refuse)})
+    await site.plan(subscriber(site, stricter), code=0)
+    assert "not today" in site.warnings["newest_messages_invalid"]["effect"]
+
+
+async def test_changed_model_without_messages_is_not_checked(site):
+    await site.deploy(subscriber(site, Sale))
+    await site.plan(subscriber(site, SaleWithCurrency), "--strict", code=0)
+    assert "no message to validate" in site.unchecked["the model of group 'shop' of topic 'sales'"]
+
+
+async def test_new_group_without_replay_is_checked_but_a_first_deploy_gets_no_warning(site):
+    await publish(site, "placed")
+    svc = subscriber(site, SaleWithCurrency, group="rewards", replay=False)
+    await site.plan(svc, "--strict", code=0)
+    assert "currency" in site.unchecked["the model of group 'rewards' of topic 'sales'"]
+    await site.deploy(subscriber(site, replay=False))
+    await site.plan(svc, code=0)
+    assert site.warnings.keys() == {"newest_messages_invalid"}
+
+
+async def test_changed_model_of_a_broadcast_is_checked(site):
+    def release(model):
+        svc = subscriber(site, replay=False)
+
+        def refresh(event):
+            pass
+
+        refresh.__annotations__["event"] = model
+        svc.subscribe("sal", broadcast=True, prefix=True)(refresh)
+        return svc
+
+    await publish(site, "placed", "invalid")
+    await site.deploy(release(Sale))
+    await site.plan(release(Sale), "--strict", code=0)
+    await site.plan(release(SaleWithCurrency), code=0)
+    assert site.warnings["newest_messages_invalid"]["count"] == 2
 
 
 async def test_shards_change_as_planned(site):

@@ -1,0 +1,46 @@
+"""Records the risky defaults that a service's declarations rely on, for the advice of ``kvctl plan``."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, TypeAlias, TypeVar
+
+T = TypeVar("T")
+
+Argument: TypeAlias = Literal["handler_timeout", "lock_timeout", "group_replay", "inbox_strict", "config_cache"]
+
+SUBJECTS_MAX = 1024
+"""Bounds the record, because a program may call ``svc.locked`` with a new name for each request."""
+
+
+class _Omitted:
+    """A default that signatures show as None, and that can be distinguished from an explicit None."""
+
+    def __repr__(self) -> str:
+        return "None"
+
+
+OMITTED: Any = _Omitted()
+
+
+class OmittedArguments:
+    """The declarations that have left an argument to its default.
+
+    Attributes:
+        subjects: By argument, the descriptions of those declarations.
+    """
+
+    def __init__(self) -> None:
+        self.subjects: dict[Argument, set[str]] = {}
+
+    def add(self, argument: Argument, subject: str) -> None:
+        """Record that a declaration omits an argument."""
+        subjects = self.subjects.setdefault(argument, set())
+        if len(subjects) < SUBJECTS_MAX:
+            subjects.add(subject)
+
+    def resolve(self, argument: Argument, subject: str, value: T | None) -> T | None:
+        """Return an argument's value. If it is ``OMITTED``, record that and return None."""
+        if value is not OMITTED:
+            return value
+        self.add(argument, subject)
+        return None
