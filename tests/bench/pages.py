@@ -1,9 +1,12 @@
-"""``python -m tests.bench.pages RUN.json ...``: write the figures of runs into the documentation.
+"""``python -m tests.bench.pages RUN.json ...``: write the figures of runs into ``RESULTS.md`` and the manual.
 
 A run is the file that a benchmark writes with ``--json``. Pass the runs of ``python -m tests.bench`` for one and for
 three members together, because they share a table. Each table replaces the text between ``<!-- bench NAME -->`` and
 ``<!-- end -->``; tables that no run covers are left unchanged. A run with a ``scope`` has measured only some rows or
 columns. It replaces only those figures, and the page then describes both runs.
+
+The README and the manual quote some rows of those tables, which ``summaries`` selects. Without a run, the command only
+updates these quotations.
 """
 
 from __future__ import annotations
@@ -28,11 +31,13 @@ from tests.bench.peers import tables as peers
 from tests.bench.publishing import excerpt, merge_figures, merge_machines
 from tests.bench.round_trips import tables as round_trips
 from tests.bench.servers import TLS, TLS_ALONE
+from tests.bench.summaries import summaries
 from tests.bench.workloads import tables as workloads
-from tests.docs.pages import PICTURES, pages
+from tests.docs.pages import ROOT
 
 OURS, THEIRS = "kvserver", "etcd"
-PICTURE = PICTURES / "speed.svg"
+RESULTS = Path(__file__).with_name("RESULTS.md")
+PICTURE = RESULTS.with_name("speed.svg")
 PLACE = re.compile(r"(<!-- bench ([a-z-]+) -->\n)(.*?)(<!-- end -->)", re.DOTALL)
 
 MEAN = "geometric mean of these six"
@@ -51,8 +56,10 @@ BENCHMARKS: dict[str, Callable[[Run], dict[str, str]]] = {
 }
 """The function that builds a run's tables, by the key that holds its figures."""
 
-HEADLINES = ("headlines", "etcd-headlines")
-"""Several benchmarks share each of the README's tables, so each row names its version."""
+
+def pages() -> list[Path]:
+    """Return the files that have generated tables."""
+    return [RESULTS, ROOT / "README.md", ROOT / "docs/explanation/speed.md"]
 
 
 class Runs:
@@ -194,7 +201,7 @@ def fixed(runs: Runs) -> str:
         ]
         lines.append([f"{call}, {rate} ops/s", *figures])
     figures = table(["latency (ms)", *_both(*PERCENTILES)], lines)
-    return f"![Latencies at half of etcd's highest rate](../pictures/{PICTURE.name})\n\n{figures}"
+    return f"![Latencies at half of etcd's highest rate]({PICTURE.name})\n\n{figures}"
 
 
 def picture(runs: Runs) -> str:
@@ -255,10 +262,6 @@ def tables(runs: Runs) -> dict[str, str]:
         is_large = any(row["part"] == "size" for row in run["rows"])
         found.setdefault("size-machine" if is_large else "machine", machine(run))
     found |= {name: compose(runs) for name, (part, compose) in TABLES.items() if part in parts}
-    if all(means := _six_means(runs)):
-        versions = ", ".join(dict.fromkeys(run["environment"]["kvserver"] for run in runs.runs))
-        line = ["puts and ranges, geometric mean of six loads", *means, "", versions]
-        found["etcd-headlines"] = table(cluster.HEADLINE_COLUMNS, [line])
     return found
 
 
@@ -273,17 +276,17 @@ def _measured(runs: Runs) -> Iterator[tuple[str, str, str]]:
 
 
 def updated(places: dict[str, str], runs: Runs) -> dict[str, str]:
-    """Return the new text of each place that the runs cover, given the present texts."""
+    """Return the new text of each place that the runs cover and of the summaries, given the present texts."""
     found: dict[str, str] = {}
     for name, text, scope in _measured(runs):
         old = found.get(name, places.get(name, ""))
         new = excerpt(name, text)
         if scope and name.endswith("machine"):
             new = merge_machines(old, new, scope)
-        elif scope or name in HEADLINES:
+        elif scope:
             new = merge_figures(old, new)
         found[name] = new
-    return found
+    return found | summaries(places | found)
 
 
 def with_figures(text: str, found: dict[str, str]) -> str:
@@ -294,7 +297,7 @@ def with_figures(text: str, found: dict[str, str]) -> str:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Write or print the tables."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.pages", description=__doc__)
-    parser.add_argument("runs", nargs="+", type=Path, metavar="RUN.json", help="what --json of tests.bench wrote")
+    parser.add_argument("runs", nargs="*", type=Path, metavar="RUN.json", help="what --json of tests.bench wrote")
     parser.add_argument("--print", action="store_true", help="write nothing; also shows the tables that no page has")
     options = parser.parse_args(arguments)
     runs = Runs([json.loads(path.read_text()) for path in options.runs])

@@ -1,4 +1,4 @@
-"""Which part of a benchmark's table the documentation shows, and how a run of some rows updates it."""
+"""Which part of a benchmark's table ``RESULTS.md`` shows, and how a run of some rows updates it."""
 
 from __future__ import annotations
 
@@ -12,9 +12,6 @@ SHOWN_COLUMNS = {"coordination": 5, "peers": 5, "outbox-drain": 3, "round-trips"
 REPEATED_ROWS = {"one thread's `publish` loop", "`async with Lock(kv, name)`"}
 """Another table on the page measures the same operation."""
 
-RATIO_ONLY_ROWS = {"`with Lock`, one thread"}
-"""Another table has kvserver's rate, but beside a different peer."""
-
 
 def excerpt(name: str, text: str) -> str:
     """Return the part of a table that a page shows."""
@@ -24,9 +21,6 @@ def excerpt(name: str, text: str) -> str:
         shown = cells(line)[:width]
         if not shown:
             lines.append(line)
-        elif shown[0] in RATIO_ONLY_ROWS and name == "peers":
-            workload, peer, _, _, ratio = shown
-            lines.append(row([workload, peer, "", "", ratio]))
         elif shown[0] not in REPEATED_ROWS:
             lines.append(row(shown))
     return "\n".join(lines)

@@ -24,17 +24,18 @@ def test_every_load_completes_its_operations(tmp_path: Path) -> None:
             assert asyncio.run(measure(load, server.url, server.url, seconds=0)) > 0
 
 
-def test_readme_shows_each_route_beside_the_server_loads_with_their_versions() -> None:
+def test_results_show_each_route_and_the_readme_quotes_the_follower_with_its_version() -> None:
     places = pages.updated({}, pages.Runs([run_of(EVERYTHING), run_of(CLUSTER, 3)]))
     by_route = {
         route.name: {"kvserver": [0.0001, seconds, 9], "etcd": [0.002]}
         for route, seconds in zip(ROUTES, (0.001, 0.002, 0.004), strict=True)
     }
-    run = {"environment": FACTS | {"kvserver": "2.0"}, "rounds": 3, "cluster": {"publish": by_route}}
+    run = {"environment": FACTS | {"kvserver": "2.0"}, "rounds": 3, "cluster": {"lock and release": by_route}}
     places = pages.updated(places, pages.Runs([run]))
-    assert places["etcd-headlines"].splitlines()[2:] == [
-        "| puts and ranges, geometric mean of six loads | 1.50 | 1.50 | | 1.0 |",
-        "| publish | 2.00 | 1.00 | 0.50 | 2.0 |",
+    assert places["headlines"].splitlines()[2:] == [
+        "| puts from 100 connections | 3 | 3/s | etcd | 1.50 | 1.0 |",
+        "| lock and release | 3 | 4.00 ms | etcd | 0.50 | 2.0 |",
     ]
-    assert "| publish | **2.00** (1.00, 2.00) | **1.00** (2.00, 2.00) | **0.50** (4.00, 2.00) |" in places["cluster"]
+    row = "| lock and release | **2.00** (1.00, 2.00) | **1.00** (2.00, 2.00) | **0.50** (4.00, 2.00) |"
+    assert row in places["cluster"]
     assert "kvserver 2.0" in places["cluster-machine"]

@@ -18,15 +18,14 @@ def test_tables_show_each_peers_best_median_and_keep_the_other_headlines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     page = tmp_path / "page.md"
-    page.write_text(
-        "".join(f"<!-- bench {name} -->\n<!-- end -->\n" for name in ("coordination", "headlines", "calls"))
-    )
+    names = "coordination", "coordination-machine", "peers", "peer-machine", "headlines"
+    page.write_text("".join(f"<!-- bench {name} -->\n<!-- end -->\n" for name in names))
     monkeypatch.setattr(pages, "pages", lambda: [page])
     nats = {"push": [[100, 1, 1], [200, 1, 1], [9000, 1, 1]], "pull": [[1000, 1, 0]]}
-    results = {"kvserver": {"": [[500, 1, 0.5]]}, "NATS": nats}
+    results = {"kvserver": {"": [[500, 1, 0.5]]}, "NATS JetStream": nats}
     recipes = {
-        "pub/sub: replay": {"headlines": ["NATS"], "is_latency": False, "results": results},
-        "hot reload: change": {"headlines": [], "is_latency": True, "results": results},
+        "pub/sub: one publisher": {"is_latency": False, "results": results},
+        "hot reload: change": {"is_latency": True, "results": results},
     }
     tasks = {"empty": [[3000, 1, 1]], "empty, Dramatiq tuned": [[2000, 1, 1]]}
 
@@ -38,10 +37,10 @@ def test_tables_show_each_peers_best_median_and_keep_the_other_headlines(
 
     [other] = write(peers=tasks)["headlines"]
     written = write(coordination=recipes)
-    assert written["headlines"] == [other, "| pub/sub: replay | NATS | 0.50 | 1.0 |"]
+    assert written["headlines"] == ["| messages from one publisher | 1 | 500/s | NATS JetStream | 0.50 | 1.0 |", other]
     assert written["coordination"] == [
-        "| pub/sub: replay | NATS, pull | 500 | 1,000 | 0.50 |",
-        "| hot reload: change | NATS, pull | 2.00 ms | 1.00 ms | 0.50 |",
+        "| pub/sub: one publisher | NATS JetStream, pull | 500 | 1,000 | 0.50 |",
+        "| hot reload: change | NATS JetStream, pull | 2.00 ms | 1.00 ms | 0.50 |",
     ]
     assert write(peers=tasks) == write(coordination=recipes) == written
 

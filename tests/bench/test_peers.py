@@ -11,7 +11,7 @@ import pytest
 from tests.bench import pages, redis_server
 from tests.bench.load import LoadError
 from tests.bench.peers import race
-from tests.bench.peers.entrants import AGAINST_RELEASE, ENTRANTS, HEADLINES, KVSERVER, ROWS
+from tests.bench.peers.entrants import AGAINST_RELEASE, ENTRANTS, KVSERVER, ROWS
 from tests.bench.peers.tables import tables
 from tests.bench.test_pages import FACTS
 
@@ -34,7 +34,6 @@ def test_peer_benchmark_measures_a_worker_and_fails_when_it_exits_or_runs_out_of
 def test_every_entrant_is_in_a_table_and_every_row_has_its_entrants() -> None:
     compared = {name for row in ROWS for name in (row.ours, row.theirs)}
     assert set(ENTRANTS) == compared | {f"{name}, released" for name in AGAINST_RELEASE.values()}
-    assert compared > set(HEADLINES)
 
 
 def test_peer_tables_show_medians_ratios_and_cpu_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -54,7 +53,7 @@ def test_peer_tables_show_medians_ratios_and_cpu_use(tmp_path: Path, monkeypatch
     empty = "| empty tasks, two workers |"
     assert rows["peers"] == [f"{empty} Dramatiq, tuned | 3,000 | 2,000 | 1.50 |"]
     assert tables(json.loads(run.read_text()))["peers"].endswith("| 1.50 | 1.20 + 0.60 | 0.30 + 0.10 |")
-    assert rows["headlines"] == [f"{empty} Dramatiq, tuned | 1.50 | 1.0 |"]
+    assert rows["headlines"] == ["| empty tasks on two workers | 1 | 3,000/s | Dramatiq, tuned | 1.50 | 1.0 |"]
     assert rows["last-release"] == [f"{empty} 400 | 800 | 0.50 | 2.00 |"]
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.bench import pages
+from tests.bench import pages, summaries
 from tests.bench.test_pages import FACTS
 from tests.bench.workloads.rates import QUEUE_1
 
@@ -14,19 +14,13 @@ def write(places: dict[str, str], version: str, **figures: object) -> dict[str, 
 
 def race(rate: int) -> dict[str, object]:
     results = {"kvserver": {"": [[rate, 1, 1]]}, "A": {"": [[100, 1, 1]]}, "B": {"": [[200, 1, 1]]}}
-    return {"headlines": ["A", "B"], "is_latency": False, "results": results}
+    return {"is_latency": False, "results": results}
 
 
 def test_a_run_of_one_row_keeps_the_others_until_the_next_full_run() -> None:
     places = write({}, "1.0", coordination={"reload": race(100), "lock": race(100)})
     for version in ("2.0", "3.0"):
         places = write(places, version, coordination={"reload": race(400)}, scope="reload")
-    assert places["headlines"].splitlines()[2:] == [
-        "| reload | A | 4.00 | 3.0 |",
-        "| reload | B | 2.00 | 3.0 |",
-        "| lock | A | 1.00 | 1.0 |",
-        "| lock | B | 0.50 | 1.0 |",
-    ]
     assert "| reload | B | 400 | 200 | 2.00 |\n| lock | A | 100 | 100 | 1.00 |" in places["coordination"]
     whole, repeated = places["coordination-machine"].split("\n\n")
     assert "kvserver 1.0" in whole
@@ -40,3 +34,21 @@ def test_a_run_on_three_members_keeps_the_figures_of_one_member() -> None:
     after = write(before, "2.0", workloads={QUEUE_1.name: {"kvserver-3": [44]}}, scope="three members")
     assert f"| {QUEUE_1.name} | 11 | | 44 | |" in after["recipes"]
     assert after["recipes"] == before["recipes"].replace("| 33 |", "| 44 |")
+
+
+def test_the_manual_omits_a_row_until_it_is_measured_and_names_each_rows_version() -> None:
+    results = {"kvserver": {"": [[500, 1, 1]]}, "ZooKeeper": {"": [[250, 1, 1]]}}
+    row = {"is_latency": True, "results": results}
+    places = write({}, "1.0", coordination={"hot reload: validation and history": row})
+    validated = "| hot reload, with validation and history | 2.00 ms | ZooKeeper | 4.00 ms | 2.00 | 1.0 |"
+    assert places["one-member"].splitlines()[2:] == [validated]
+    places = write(places, "2.0", coordination={"hot reload: plain put": row}, scope='"hot reload: plain put"')
+    plain = "| hot reload, with a plain put | 2.00 ms | ZooKeeper | 4.00 ms | 2.00 | 2.0 |"
+    assert places["one-member"].splitlines()[2:] == [plain, validated]
+
+
+def test_the_readme_and_the_manual_quote_the_recorded_results() -> None:
+    places = {place[2]: place[3].strip() for page in pages.pages() for place in pages.PLACE.finditer(page.read_text())}
+    expected = summaries.summaries(places)
+    assert {name: places[name] for name in expected} == expected, "python -m tests.bench.pages"
+    assert len(expected["headlines"].splitlines()[2:]) == len(summaries.HEADLINES)

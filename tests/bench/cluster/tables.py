@@ -6,7 +6,7 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from tests.bench.figures import geometric_mean
-from tests.bench.markdown import machine, number, table
+from tests.bench.markdown import machine, table
 
 Figures = dict[str, dict[str, dict[str, list[float]]]]
 """The seconds of each round, by load, by route and by server."""
@@ -26,7 +26,6 @@ ROUTES = (
     Route("three, through the leader", members=3, caller=0, reader=0),
     Route("three, through a follower", members=3, caller=1, reader=2),
 )
-HEADLINE_COLUMNS = ("compared with etcd", *(route.name for route in ROUTES), "version")
 
 
 def tables(run: dict[str, Any]) -> dict[str, str]:
@@ -34,21 +33,16 @@ def tables(run: dict[str, Any]) -> dict[str, str]:
     figures: Figures = run["cluster"]
     ratios: dict[Route, list[float]] = {route: [] for route in ROUTES}
     lines = []
-    headlines = []
     for load, by_route in figures.items():
         line = [load]
-        headline = [load]
         for route in ROUTES:
             ours, theirs = (1000 * median(by_route[route.name][kind]) for kind in ("kvserver", "etcd"))
             ratio = theirs / ours
             ratios[route].append(ratio)
             line.append(f"**{ratio:.2f}** ({ours:.2f}, {theirs:.2f})")
-            headline.append(number(ratio, 2))
         lines.append(line)
-        headlines.append([*headline, run["environment"]["kvserver"]])
     lines.append(["geometric mean", *(f"**{geometric_mean(ratios[route]):.2f}**" for route in ROUTES)])
     return {
         "cluster-machine": machine(run),
         "cluster": table(["ratio (kvserver's ms, etcd's ms)", *(route.name for route in ROUTES)], lines),
-        "etcd-headlines": table(HEADLINE_COLUMNS, headlines),
     }

@@ -53,7 +53,7 @@ def _prepare(rows: list[Row], running: dict[str, ServerProcess], seconds: float)
 
 def _add_round(run: dict[str, Any], rows: list[Row], running: dict[str, ServerProcess], seconds: float) -> None:
     for row in rows:
-        empty = {"headlines": row.headlines, "is_latency": row.is_latency, "results": {}}
+        empty = {"is_latency": row.is_latency, "results": {}}
         results = run["coordination"].setdefault(row.name, empty)["results"]
         for entrant in reversed(row.entrants) if run["rounds"] % 2 else row.entrants:
             print(f"{row.name:36} {entrant.product:18} {entrant.variant:4}", end=" ", file=sys.stderr, flush=True)

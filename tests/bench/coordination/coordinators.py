@@ -42,7 +42,7 @@ class Recipes:
         self._view.on_change(lambda old, new: changed())
 
     def write_settings(self, settings: Settings) -> None:
-        """Replace the document."""
+        """Check the document against the readers' schema, and store it with a history entry."""
         self._store.publish(settings.model_dump_json())
 
     def watch_instances(self, changed: Callback) -> None:
@@ -53,6 +53,14 @@ class Recipes:
     def registered(self) -> AbstractContextManager[object]:
         """Register an instance that disappears with its process."""
         return Registry(self._client).register(self._name, ADDRESS)
+
+
+class RecipesWithPlainPut(Recipes):
+    """A writer that does the same work as kazoo's. The reader still validates each change."""
+
+    def write_settings(self, settings: Settings) -> None:
+        """Replace the document with one write."""
+        self._client.put(self._name, settings.model_dump_json())
 
 
 class Kazoo:

@@ -22,7 +22,6 @@ class Row(NamedTuple):
     """A load.
 
     Attributes:
-        headlines: The products that the README compares it with.
         backlog: The messages that its topic is filled with first.
         keys: How many ordering keys those share, or 0 for none.
     """
@@ -30,16 +29,14 @@ class Row(NamedTuple):
     name: str
     load: Callable[..., object]
     entrants: tuple[Entrant, ...]
-    headlines: tuple[str, ...] = ()
     backlog: int = 0
     is_latency: bool = False
     keys: int = 0
 
 
-COORDINATORS = (
-    Entrant("kvserver", "kvserver", coordinators.Recipes),
-    Entrant("ZooKeeper", "ZooKeeper", coordinators.Kazoo),
-)
+_ZOOKEEPER = Entrant("ZooKeeper", "ZooKeeper", coordinators.Kazoo)
+COORDINATORS = (Entrant("kvserver", "kvserver", coordinators.Recipes), _ZOOKEEPER)
+PLAIN_WRITERS = (Entrant("kvserver", "kvserver", coordinators.RecipesWithPlainPut), _ZOOKEEPER)
 _OURS = Entrant("kvserver", "kvserver", brokers.Recipes)
 _REDIS = Entrant("Redis Streams", "Redis", brokers.RedisStreams)
 _NATS = Entrant("NATS JetStream", "NATS", brokers.NatsPush)
@@ -55,28 +52,27 @@ BATCHES = (*READERS[:3], _NATS._replace(client=brokers.NatsPullAckAll, variant="
 
 def rows(backlog: int) -> list[Row]:
     """Return the rows, given the size of the large topic."""
-    zookeeper = ("ZooKeeper",)
-    nats = (_NATS.product,)
     small = backlog // 10
 
     def batches(name: str, keys: int) -> Row:
         load = partial(loads.drain_batches, backlog=backlog, keys=keys)
-        return Row(f"pub/sub: group, batch=500, {name}", load, BATCHES, () if keys else nats, backlog, keys=keys)
+        return Row(f"pub/sub: group, batch=500, {name}", load, BATCHES, backlog, keys=keys)
 
     return [
-        Row("discovery: new instance to reader", loads.discover, COORDINATORS, zookeeper, is_latency=True),
-        Row("locks: one thread", partial(loads.lock, threads=1, locks=1), COORDINATORS, zookeeper),
+        Row("discovery: new instance to reader", loads.discover, COORDINATORS, is_latency=True),
+        Row("locks: one thread", partial(loads.lock, threads=1, locks=1), COORDINATORS),
         Row("locks: eight threads, eight locks", partial(loads.lock, threads=8, locks=8), COORDINATORS),
         Row("locks: four threads, one lock", partial(loads.lock, threads=4, locks=1), COORDINATORS),
-        Row("election: handovers", partial(loads.elect, candidates=3), COORDINATORS, zookeeper),
-        Row("pub/sub: one publisher", partial(loads.publish, publishers=1), PUBLISHERS, (*nats, _REDIS.product)),
+        Row("election: handovers", partial(loads.elect, candidates=3), COORDINATORS),
+        Row("pub/sub: one publisher", partial(loads.publish, publishers=1), PUBLISHERS),
         Row("pub/sub: 50 publishers", partial(loads.publish, publishers=50), PUBLISHERS),
         Row("pub/sub: round trips", partial(loads.fan_out, subscribers=1), READERS),
-        Row("pub/sub: fan-out to 500", partial(loads.fan_out, subscribers=500), READERS, nats),
-        Row(f"pub/sub: replay of {backlog:,}", partial(loads.replay, backlog=backlog), READERS, (), backlog),
-        Row(f"pub/sub: group, backlog of {small:,}", partial(loads.drain, backlog=small), GROUPS, (), small),
-        Row(f"pub/sub: group, backlog of {backlog:,}", partial(loads.drain, backlog=backlog), GROUPS, nats, backlog),
+        Row("pub/sub: fan-out to 500", partial(loads.fan_out, subscribers=500), READERS),
+        Row(f"pub/sub: replay of {backlog:,}", partial(loads.replay, backlog=backlog), READERS, backlog),
+        Row(f"pub/sub: group, backlog of {small:,}", partial(loads.drain, backlog=small), GROUPS, small),
+        Row(f"pub/sub: group, backlog of {backlog:,}", partial(loads.drain, backlog=backlog), GROUPS, backlog),
         batches("no keys", 0),
         batches("ten keys", 10),
-        Row("hot reload: change to reader", loads.reload, COORDINATORS, zookeeper, is_latency=True),
+        Row("hot reload: plain put", loads.reload, PLAIN_WRITERS, is_latency=True),
+        Row("hot reload: validation and history", loads.reload, COORDINATORS, is_latency=True),
     ]

@@ -7,13 +7,12 @@ from typing import Any
 
 from tests.bench.markdown import Line, machine, number, table
 from tests.bench.peers.race import Result
-from tests.bench.peers.tables import HEADLINE_COLUMNS, RATE_COLUMNS, cores
+from tests.bench.peers.tables import RATE_COLUMNS, cores
 
 
 def tables(run: dict[str, Any]) -> dict[str, str]:
     """Return the tables by the name of their marker in the pages, given what ``--json`` writes."""
     lines: list[Line] = []
-    headlines: list[Line] = []
     for name, row in run["coordination"].items():
         best = {product: _fastest(variants) for product, variants in row["results"].items()}
         ours, _ = best.pop("kvserver")
@@ -22,12 +21,9 @@ def tables(run: dict[str, Any]) -> dict[str, str]:
             figures = [f"{1000 / one.rate:.2f} ms" if row["is_latency"] else number(one.rate) for one in (ours, theirs)]
             peer = f"{product}, {variant}" if variant else product
             lines.append([name, peer, *figures, ratio, cores(ours), cores(theirs)])
-            if product in row["headlines"]:
-                headlines.append([name, product, ratio, run["environment"]["kvserver"]])
     return {
         "coordination-machine": machine(run),
         "coordination": table(["per second, or latency", *RATE_COLUMNS], lines),
-        "headlines": table(HEADLINE_COLUMNS, headlines),
     }
 
 

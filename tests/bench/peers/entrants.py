@@ -130,8 +130,5 @@ ROWS = (
     Row("`get`, one thread", "get", "redis-py", "get, redis-py"),
 )
 
-HEADLINES = ("empty, Dramatiq tuned", "enqueue, Dramatiq", "lock, redis-py")
-"""The README has the first row with each of these peers."""
-
 AGAINST_RELEASE = {_EMPTY: "empty", "`with Lock`, one thread": "lock"}
 """By label, the entrants that also run on the last release's library, under their name plus ``, released``."""

@@ -6,11 +6,10 @@ from statistics import median
 from typing import Any
 
 from tests.bench.markdown import Line, machine, number, table
-from tests.bench.peers.entrants import AGAINST_RELEASE, HEADLINES, ROWS
+from tests.bench.peers.entrants import AGAINST_RELEASE, ROWS
 from tests.bench.peers.race import Result
 
 RATE_COLUMNS = ("peer", "kvserver", "the peer", "ratio", "cores, kvserver", "cores, the peer")
-HEADLINE_COLUMNS = ("workload", "compared with", "relative speed", "version")
 
 
 def tables(run: dict[str, Any]) -> dict[str, str]:
@@ -18,15 +17,12 @@ def tables(run: dict[str, Any]) -> dict[str, str]:
     runs = {name: [Result(*result) for result in results] for name, results in run["peers"].items()}
     medians = {name: Result(*map(median, zip(*results, strict=True))) for name, results in runs.items()}
     lines: list[Line] = []
-    headlines: dict[str, Line] = {}
     for row in ROWS:
         if row.ours in medians and row.theirs in medians:
             ours, theirs = medians[row.ours], medians[row.theirs]
             ratio = number(ours.rate / theirs.rate, 2)
             rates = number(ours.rate), number(theirs.rate)
             lines.append([row.workload, row.peer, *rates, ratio, cores(ours), cores(theirs)])
-            if row.theirs in HEADLINES:
-                headlines.setdefault(row.theirs, [row.workload, row.peer, ratio, run["environment"]["kvserver"]])
     costs = []
     for label, name in AGAINST_RELEASE.items():
         if name in runs and f"{name}, released" in runs:
@@ -36,7 +32,6 @@ def tables(run: dict[str, Any]) -> dict[str, str]:
     return {
         "peer-machine": machine(run),
         "peers": table(["per second", *RATE_COLUMNS], lines),
-        "headlines": table(HEADLINE_COLUMNS, headlines.values()),
         "last-release": table(["library's CPU time (µs)", "measured", "previous", "ratio", "ratio of rates"], costs),
     }
 

@@ -1,0 +1,140 @@
+"""The tables of the README and the manual. They quote the full tables in ``RESULTS.md``, and compute nothing."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from tests.bench.markdown import cells, table
+
+Places = dict[str, str]
+"""The text of each full table and of each description of a machine, by the name of its marker."""
+
+MACHINES = {
+    "calls": "machine",
+    "cluster": "cluster-machine",
+    "coordination": "coordination-machine",
+    "peers": "peer-machine",
+}
+"""The description of the run that each quoted table is from."""
+
+ETCD = "etcd"
+NATS = "NATS JetStream"
+ZOOKEEPER = "ZooKeeper"
+
+
+class Quote(NamedTuple):
+    """A row of a full table, and the label under which a summary shows it."""
+
+    label: str
+    table: str
+    row: str
+    peer: str = ETCD
+
+
+class Figures(NamedTuple):
+    """What a quoted row says."""
+
+    members: str
+    ours: str
+    theirs: str
+    ratio: str
+
+
+PUTS = Quote("puts from 100 connections", "calls", "put to every member, 100 connections")
+LOCK = Quote("lock and release", "cluster", "lock and release")
+SETTING = Quote("hot reload, with a plain put", "cluster", "a setting to its reader")
+DISCOVERY = Quote("a new instance to its reader", "coordination", "discovery: new instance to reader", ZOOKEEPER)
+ELECTION = Quote("handovers of leadership", "coordination", "election: handovers", ZOOKEEPER)
+PUBLISH = Quote("messages from one publisher", "coordination", "pub/sub: one publisher", NATS)
+GROUP = Quote("a consumer group's backlog of 10,000", "coordination", "pub/sub: group, backlog of 10,000", NATS)
+TASKS = Quote("empty tasks on two workers", "peers", "empty tasks, two workers", "Dramatiq, tuned")
+
+HEADLINES = (PUTS, LOCK, SETTING, DISCOVERY, ELECTION, PUBLISH, GROUP, TASKS)
+
+THREE_MEMBERS = (
+    PUTS,
+    Quote("reads from 100 connections", "calls", "range, 100 connections"),
+    LOCK,
+    Quote("campaign and resign", "cluster", "campaign and resign"),
+    Quote("publish", "cluster", "publish"),
+    SETTING,
+    Quote("a new instance to its reader", "cluster", "a new instance to its reader"),
+)
+
+ONE_MEMBER = (
+    DISCOVERY,
+    Quote("locks from one thread", "coordination", "locks: one thread", ZOOKEEPER),
+    Quote("one lock, held for 2 ms by four processes", "peers", "one lock, four processes, held 2 ms", "redis-py"),
+    ELECTION,
+    Quote("hot reload, with a plain put", "coordination", "hot reload: plain put", ZOOKEEPER),
+    Quote("hot reload, with validation and history", "coordination", "hot reload: validation and history", ZOOKEEPER),
+    PUBLISH,
+    PUBLISH._replace(peer="Redis Streams"),
+    Quote("messages from 50 publishers", "coordination", "pub/sub: 50 publishers", NATS),
+    Quote("deliveries to 500 subscribers", "coordination", "pub/sub: fan-out to 500", NATS),
+    GROUP,
+    GROUP._replace(peer="FastStream on NATS"),
+    Quote("a backlog of 100,000, with `batch=500`", "coordination", "pub/sub: group, batch=500, no keys", NATS),
+    TASKS,
+    Quote("`enqueue` from one thread", "peers", "`enqueue`, one thread", "Dramatiq"),
+)
+
+
+def _with_unit(figure: str) -> str:
+    return figure if figure.endswith(" ms") else f"{figure}/s"
+
+
+def _figures(quote: Quote, places: Places) -> Figures | None:
+    """Return the figures of a quoted row, or None if it has not been measured."""
+    for line in map(cells, places.get(quote.table, "").splitlines()):
+        if line[:1] != [quote.row]:
+            continue
+        if quote.table == "calls":
+            ours, theirs, ratio = line[-3:]  # the columns of three members
+            return Figures("3", _with_unit(ours), _with_unit(theirs), ratio) if ratio else None
+        if quote.table == "cluster":
+            ratio, ours, theirs = re.findall(r"[\d.]+", line[-1])  # the route through a follower
+            return Figures("3", f"{ours} ms", f"{theirs} ms", ratio)
+        _, peer, ours, theirs, ratio = line
+        if re.sub(r", (push|pull).*", "", peer) == quote.peer:  # either kind of consumer may have been the faster
+            return Figures("1", _with_unit(ours), _with_unit(theirs), ratio)
+    return None
+
+
+def _version(quote: Quote, places: Places) -> str:
+    """Return the version that a row was last measured with."""
+    whole_run, *later_runs = places[MACHINES[quote.table]].split("\n\n")
+    runs = [whole_run, *(run for run in later_runs if f'"{quote.row}"' in run)]
+    versions: list[str] = re.findall(r"kvserver\s+(\S+)\s+on\s+Python", runs[-1])
+    return versions[0]
+
+
+def _measured(quotes: Sequence[Quote], places: Places) -> Iterator[dict[str, str]]:
+    """Yield the cells of each measured row, by the heading of their column."""
+    for quote in quotes:
+        if figures := _figures(quote, places):
+            yield {
+                "workload": quote.label,
+                "members": figures.members,
+                "kvserver": figures.ours,
+                "compared with": quote.peer,
+                "its result": figures.theirs,
+                "ratio": figures.ratio,
+                "version": _version(quote, places),
+            }
+
+
+def summaries(places: Places) -> Places:
+    """Return the summaries by the name of their marker. A row that has not been measured is left out."""
+
+    def summary(quotes: Sequence[Quote], *columns: str) -> str:
+        head = ("workload", *columns, "ratio", "version")
+        return table(head, [[line[column] for column in head] for line in _measured(quotes, places)])
+
+    return {
+        "headlines": summary(HEADLINES, "members", "kvserver", "compared with"),
+        "three-members": summary(THREE_MEMBERS, "kvserver", "compared with", "its result"),
+        "one-member": summary(ONE_MEMBER, "kvserver", "compared with", "its result"),
+    }
