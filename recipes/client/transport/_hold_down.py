@@ -2,11 +2,13 @@
 
 A failover creates all of a client's watches again, and that work makes the next member slow. If slowness were always a
 reason to leave, a fleet would keep moving after one outage, and use up a cluster that had ample capacity before. So
-each reconnect starts a hold-down, during which the client stays with a member that is busy:
+each reconnect starts a hold-down, during which the client needs better evidence to leave:
 
-- A member that is *slow* keeps the client if it has recently delivered a response or an event.
-- A member that *misses a ping* keeps the client only if it has recently been late and then delivered. A member that
-  was punctual until it fell silent has probably failed, and is left immediately.
+- A *timeout* says nothing about the other members, so it only starts a test read, which is hedged if it hangs.
+- A member that *loses to hedged reads* is left if it keeps losing: for two seconds if it delivers nothing, and for half
+  a minute or more if it delivers responses or events.
+- A member that *misses a ping* keeps the client only if it has recently been late, but alive. A member that was
+  punctual until it fell silent has probably failed, and is left immediately.
 
 A closed connection, a member without a leader and an overdue lease renewal are not subject to the hold-down.
 """
@@ -20,16 +22,21 @@ from kvserver.wire.client import GrpcConnection
 from recipes.client.lease_clock import now
 from recipes.client.retry import _doubled
 
-HOLD_DOWN_SECONDS_MIN = 30.0
-HOLD_DOWN_SECONDS_MAX = 240.0
-"""Bounds of the hold-down, before jitter of up to the same length is added. It doubles if the member is still slow at
-its end, because a large fleet may need longer to create its watches."""
+HOLD_DOWN_SECONDS = 600.0
 
-CALM_SECONDS = 60.0
-"""The hold-down is reset to its minimum if the client has stayed for this long after the end of the last one."""
+SLOW_SECONDS_MIN = 30.0
+SLOW_SECONDS_MAX = 240.0
+"""Bounds of how long a member that delivers may stay slow, before jitter of up to the same length is added. The time
+doubles whenever it runs out, because a large fleet may need longer to create its watches."""
+
+STUCK_SECONDS = 2.0
+"""How long a member that delivers nothing may stay slow."""
+
+RECOVERED_SECONDS = 15.0
+"""A member that has lost to no hedged read for this long has stopped being slow."""
 
 BUSY_SECONDS = 5.0
-"""How long a delivery shows that a member is working."""
+"""How long a sign of life shows that a member is working."""
 
 
 class HoldDown:
@@ -43,27 +50,46 @@ class HoldDown:
         self._rng = rng
         self._ends_at = -inf
         self._doublings = 0
-        self._late_delivery_at = -inf
+        self._busy_at = -inf
+        self._slow_since = -inf
+        self._last_slow_at = -inf
+        self._slow_seconds_max = 0.0
 
-    def start(self) -> None:
-        """Start the hold-down, after the channel has reconnected."""
-        present = now()
-        if present > self._ends_at + CALM_SECONDS:
+    @property
+    def is_active(self) -> bool:
+        """Whether the hold-down is running."""
+        return now() < self._ends_at
+
+    def start(self, *, is_busy: bool = False) -> None:
+        """Start the hold-down after a reconnect. ``is_busy`` says that the member was slow to accept it."""
+        if not self.is_active:
             self._doublings = 0
-        elif present >= self._ends_at:
-            self._doublings += 1
-        seconds = _doubled(HOLD_DOWN_SECONDS_MIN, self._doublings, HOLD_DOWN_SECONDS_MAX)
-        self._ends_at = present + seconds * (1 + self._rng.random())
-        self._late_delivery_at = -inf
+        self._ends_at = now() + HOLD_DOWN_SECONDS
+        self._busy_at = now() if is_busy else -inf
+        self._last_slow_at = -inf
+        seconds = _doubled(SLOW_SECONDS_MIN, self._doublings, SLOW_SECONDS_MAX)
+        self._slow_seconds_max = seconds * (1 + self._rng.random())
 
-    def record_late_delivery(self) -> None:
-        """Record that the member has delivered something after it had kept a call waiting."""
-        self._late_delivery_at = now()
+    def record_busy(self) -> None:
+        """Record that the member has sent something after it had kept the client waiting."""
+        self._busy_at = now()
 
     def tolerates_slowness(self, connection: GrpcConnection) -> bool:
-        """Return whether to stay although a call has timed out, or another member has responded first."""
-        return now() < self._ends_at and connection.seconds_since_message < BUSY_SECONDS
+        """Record that another member has responded first, and return whether to stay nevertheless."""
+        if not self.is_active:
+            return False
+        present = now()
+        since_last = present - self._last_slow_at
+        if since_last > RECOVERED_SECONDS:
+            self._slow_since = present
+        self._last_slow_at = present
+        slow_seconds = present - self._slow_since
+        if slow_seconds >= self._slow_seconds_max:
+            self._doublings += 1
+            return False
+        is_delivering = connection.seconds_since_message < max(BUSY_SECONDS, since_last)
+        return is_delivering or slow_seconds < STUCK_SECONDS
 
     def tolerates_silence(self) -> bool:
         """Return whether to stay although a ping is overdue."""
-        return now() < min(self._ends_at, self._late_delivery_at + BUSY_SECONDS)
+        return self.is_active and now() < self._busy_at + BUSY_SECONDS

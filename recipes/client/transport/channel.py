@@ -61,7 +61,13 @@ from recipes.client.transport.connection_pool import Pool
 from recipes.client.transport.direct_connection import DirectCalls, DirectWrite
 from recipes.client.transport.embedded import RestartError
 from recipes.client.transport.endpoints import Endpoint
-from recipes.client.transport.health_check import HealthCheck, OneEndpointCheck, ServerHealthCheck, resend_time
+from recipes.client.transport.health_check import (
+    CHECK_SECONDS,
+    HealthCheck,
+    OneEndpointCheck,
+    ServerHealthCheck,
+    resend_time,
+)
 from recipes.client.transport.permission_errors import missing_permission
 from recipes.client.transport.settings import SILENCE_SECONDS, ChannelConfig
 from recipes.errors import (
@@ -486,7 +492,9 @@ class Channel:
             if waited >= FAILOVER_TIMEOUT_SECONDS_MIN:
                 if not self._several:
                     connection.probe()
-                elif not self._hold_down.tolerates_slowness(connection):
+                elif connection is self._connection and self._hold_down.is_active:
+                    self._health_check.compare()
+                else:
                     self._leave(connection, message, silent=True)
             raise self.pacer.note_timeout(self._error_of(error, read_only))
         if read_only and is_overload(message):
@@ -600,6 +608,7 @@ class Channel:
         try:
             if self._rounds_failed:
                 await self._wait_before_redial()
+            dialed_at = now()
             try:
                 connection = await self._pool.connect()
             except UnavailableError as error:
@@ -611,7 +620,7 @@ class Channel:
             self._last_failure = ""
             self._connection = connection
             if self._was_connected:
-                self._hold_down.start()
+                self._hold_down.start(is_busy=now() - dialed_at > CHECK_SECONDS)
             self._was_connected = True
             self._has_short_call.clear()
             has_default_pings = self.config.keepalive is None  # Otherwise the caller's ping timeout applies.

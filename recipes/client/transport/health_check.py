@@ -115,6 +115,11 @@ class HealthCheck(ABC):
         """Test the server even without a pending call, until it responds. Safe on any thread."""
         self._is_suspected = True
 
+    def compare(self) -> None:
+        """Send a test read. If it hangs, its hedge finds out whether another server does better."""
+        if self._connection is not None and not self._connection.closed:
+            self._start_test_read(self._connection, _TEST_READ)
+
     def on_failover(self) -> None:
         """Stop monitoring, and move the calls in flight away from the server that the channel has left."""
         connection = self._connection
@@ -263,7 +268,7 @@ class ServerHealthCheck(HealthCheck):
 
     Args:
         connect_elsewhere: Returns a connection to a server other than the given connection's.
-        hold_down: Is told about late deliveries, and decides whether a slow server is left.
+        hold_down: Is told when the server is busy, and decides whether a slow server is left.
     """
 
     def __init__(
@@ -294,14 +299,16 @@ class ServerHealthCheck(HealthCheck):
             await asyncio.wait(tasks)
 
     def _examine(self, connection: GrpcConnection, overdue: Sequence[UnaryFuture], *, is_silent: bool) -> None:
-        if self._response_bytes and connection.seconds_since_message < CHECK_SECONDS:  # overdue at the last check
-            self._hold_down.record_late_delivery()
+        had_overdue_calls = bool(self._response_bytes)
+        if had_overdue_calls and not is_silent:
+            self._hold_down.record_busy()
         awaits_event = is_silent and self._is_suspected
         if is_silent and (overdue or awaits_event):
             self._ping(connection)
         if awaits_event or any(call.resend_at is not None for call in overdue):
             self._start_test_read(connection, _TEST_READ)  # If it hangs, it is hedged like any other read.
-        self._move_reads(connection, overdue)
+        if not self._hedged_reads:  # Otherwise the last check is still dialing a second server.
+            self._move_reads(connection, overdue)
 
     def _on_arriving(self) -> None:
         for read, second in self._hedges.items():
@@ -346,8 +353,11 @@ class ServerHealthCheck(HealthCheck):
             if slow is not self._connection:  # no later check will hedge it again, so let the channel retry it
                 read.give_up(_FAILED_OVER)
         elif not read.done():
+            stays = slow is self._connection and self._hold_down.tolerates_slowness(slow)
+            if stays and slow.seconds_since_message > CHECK_SECONDS:
+                read.runs_to_end = True  # Only its response can show that the server is busy rather than stuck.
             read.answer(second.result())
-            if not self._hold_down.tolerates_slowness(slow):
+            if not stays:
                 self._leave(slow, "another server responded first")
 
 

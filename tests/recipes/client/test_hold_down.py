@@ -17,7 +17,7 @@ from kvserver.wire.limits import WireLimits
 from recipes.client import lease_clock
 from recipes.client.transport import _hold_down
 from recipes.client.transport import channel as channel_module
-from recipes.client.transport._hold_down import CALM_SECONDS, HOLD_DOWN_SECONDS_MIN, HoldDown
+from recipes.client.transport._hold_down import HOLD_DOWN_SECONDS, RECOVERED_SECONDS, SLOW_SECONDS_MIN, HoldDown
 from recipes.client.transport.channel import Channel
 from recipes.client.transport.settings import ChannelConfig
 from recipes.errors import ClientError
@@ -31,7 +31,7 @@ RANGE = b"/etcdserverpb.KV/Range"
 PUT = b"/etcdserverpb.KV/Put"
 WATCH = b"/etcdserverpb.Watch/Watch"
 
-HOLD_DOWN_SECONDS = 2 * HOLD_DOWN_SECONDS_MIN  # with the largest jitter
+SLOW_SECONDS = 2 * SLOW_SECONDS_MIN  # with the largest jitter
 
 
 class Link(GrpcConnection):
@@ -85,12 +85,14 @@ class Cluster:
         self.delays = dict.fromkeys("abc", 0.01)
         self.ping_delays = dict.fromkeys("abc", 0.01)
         self.delivers = True
+        self.dials = 0
         self.calls: Counter[str] = Counter()
         self.failovers: list[float] = []
         self.channel = Channel(ChannelConfig.parse("a:1,b:1,c:1"), rng=fixed_random())
         self.channel.on_failover(lambda *_: self.failovers.append(elapsed()))
 
     async def _dial(self, host: str, port: int, **options: object) -> Link:
+        self.dials += 1
         await asyncio.sleep(self.ping_delays[host])
         return Link(self, host)
 
@@ -133,10 +135,43 @@ class Cluster:
 
 @pytest.mark.parametrize("path", [RANGE, PUT], ids=["hedge wins", "write times out"])
 @virtual
-async def test_slow_member_that_delivers_is_left_only_after_the_hold_down(monkeypatch, path: bytes) -> None:
+async def test_member_that_delivers_is_left_only_if_it_stays_slow(monkeypatch, path: bytes) -> None:
     cluster = await Cluster(monkeypatch).start()
     cluster.delays[cluster.in_use] = 10
-    assert await cluster.call_until_failover(path) == pytest.approx(HOLD_DOWN_SECONDS + 2, abs=3)
+    assert await cluster.call_until_failover(path) == pytest.approx(SLOW_SECONDS + 6, abs=6)
+
+
+@virtual
+async def test_timeouts_cause_no_failover_while_no_member_does_better(monkeypatch) -> None:
+    cluster = await Cluster(monkeypatch).start()
+    cluster.delays = dict.fromkeys("abc", math.inf)
+    cluster.delivers = False
+    while elapsed() < 2 * SLOW_SECONDS:
+        await cluster.call(PUT)
+    assert cluster.failovers == []
+
+
+@virtual
+async def test_member_that_was_slow_to_accept_may_miss_a_ping(monkeypatch) -> None:
+    cluster = Cluster(monkeypatch)
+    await cluster.start(reconnects=False)
+    cluster.delivers = False
+    cluster.ping_delays = dict.fromkeys("abc", 1.5)
+    cluster.delays = dict.fromkeys("abc", 3.5)
+    cluster.channel.drop()
+    await asyncio.sleep(2)
+    await cluster.call(PUT)
+    assert cluster.failovers == []
+
+
+@virtual
+async def test_hedges_share_one_dial(monkeypatch) -> None:
+    cluster = await Cluster(monkeypatch).start()
+    cluster.delays[cluster.in_use] = 10
+    cluster.ping_delays = dict.fromkeys("abc", 10) | {cluster.in_use: 0.01}
+    cluster.dials = 0
+    await cluster.call()
+    assert cluster.dials == 2
 
 
 @virtual
@@ -169,7 +204,7 @@ async def test_second_silent_member_is_left_as_quickly_as_the_first(monkeypatch,
 
 @pytest.mark.parametrize("recovers", [True, False])
 @virtual
-async def test_member_that_was_late_and_delivered_may_miss_a_ping(monkeypatch, recovers: bool) -> None:
+async def test_member_that_was_late_but_alive_may_miss_a_ping(monkeypatch, recovers: bool) -> None:
     cluster = await Cluster(monkeypatch).start()
     cluster.delays = dict.fromkeys("abc", 3.5)
     await cluster.call(PUT)
@@ -195,15 +230,37 @@ async def test_reads_are_hedged_sparingly_after_a_useless_copy(monkeypatch, othe
     assert cluster.calls.total() == 20 + copies
 
 
+@pytest.mark.parametrize("pause", [0.5, 10])
 @virtual
-async def test_hold_down_doubles_while_each_one_ends_in_a_failover_and_is_reset_by_calm() -> None:
+async def test_member_whose_only_deliveries_are_late_responses_is_busy(monkeypatch, pause: float) -> None:
+    cluster = await Cluster(monkeypatch).start()
+    cluster.delivers = False
+    cluster.delays[cluster.in_use] = 2.9
+    while elapsed() < SLOW_SECONDS / 2:
+        await cluster.call()
+        await asyncio.sleep(pause)
+    assert cluster.failovers == []
+
+
+@virtual
+async def test_member_that_is_slow_now_and_then_is_left_only_after_the_hold_down(monkeypatch) -> None:
+    cluster = await Cluster(monkeypatch).start()
+    cluster.delays[cluster.in_use] = 10
+    while not cluster.failovers:
+        await asyncio.sleep(RECOVERED_SECONDS)
+        await cluster.call()
+    assert HOLD_DOWN_SECONDS < cluster.failovers[0] < HOLD_DOWN_SECONDS + 2 * RECOVERED_SECONDS
+
+
+@virtual
+async def test_tolerated_slowness_doubles_whenever_it_runs_out_until_a_hold_down_ends() -> None:
     hold_down = HoldDown(fixed_random(0.0))
     lengths = []
-    for pause in (0, 0, 0, 0, 0, CALM_SECONDS + 1):
+    for pause in (0, 0, 0, 0, 0, HOLD_DOWN_SECONDS):
         await asyncio.sleep(pause)
         hold_down.start()
+        hold_down.start()  # A reconnect for another reason doubles nothing.
         began = elapsed()
-        hold_down.start()  # a reconnect during the hold-down does not double it
         while hold_down.tolerates_slowness(SimpleNamespace(seconds_since_message=0)):  # noqa: ASYNC110
             await asyncio.sleep(10)
         lengths.append(elapsed() - began)
