@@ -104,8 +104,9 @@ class Campaign:
             time.sleep(self._rng.random())  # varies the phase of the clients' timers
             began = time.monotonic()
             with fault.inject(target):
+                ends_at = time.monotonic() + seconds
                 trial.wait_until_all_work(excused=routed.name if fault.route is Route.STRANDED else None)
-                time.sleep(max(0.0, began + seconds - time.monotonic()))
+                time.sleep(max(0.0, ends_at - time.monotonic()))
             ended = time.monotonic()
             trial.wait_until_all_work()
         history = trial.history()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
@@ -17,6 +18,9 @@ DISK_BYTES = 32 << 20
 """Each member's volume. A new log segment takes a sixteenth of the free space."""
 
 _FILLER_BYTES = 128 << 10
+
+_FIRST_FAULT_SECONDS = 10.0
+_BETWEEN_FAULTS_SECONDS = 10.0
 
 
 @dataclass(frozen=True)
@@ -46,7 +50,7 @@ class Fault:
     """A row of the table.
 
     Attributes:
-        affects: The role of the one member that it affects, or "all".
+        affects: The role of the one member that it affects first, or "all".
     """
 
     name: str
@@ -56,8 +60,24 @@ class Fault:
     route: Route = Route.DIRECT
 
 
+def _black_hole_rules(member: JoiningProcess) -> list[str]:
+    return [f"ip saddr {member.host} drop", f"ip daddr {member.host} drop"]
+
+
 def _black_hole(target: Target) -> AbstractContextManager[None]:
-    return firewall(f"ip saddr {target.member.host} drop", f"ip daddr {target.member.host} drop")
+    return firewall(*_black_hole_rules(target.member))
+
+
+@contextmanager
+def _black_hole_two_in_turn(target: Target) -> Iterator[None]:
+    """Send the first member's clients to the second, so that they meet both faults."""
+    spared, second = target.peers
+    reject_clients = f"ip daddr {spared.host} tcp dport {spared.port} tcp flags syn reject with tcp reset"
+    with firewall(*_black_hole_rules(target.member), reject_clients):
+        time.sleep(_FIRST_FAULT_SECONDS)
+    time.sleep(_BETWEEN_FAULTS_SECONDS)
+    with firewall(*_black_hole_rules(second)):
+        yield
 
 
 def _block_outgoing_connections(target: Target) -> AbstractContextManager[None]:
@@ -96,6 +116,12 @@ def _fill_disk(target: Target) -> Iterator[None]:
 _DIRECT_FAULTS = [
     Fault("leader", "the leader is black-holed", "leader", _black_hole),
     Fault("follower", "a follower is black-holed", "follower", _black_hole),
+    Fault(
+        "second",
+        "a second member goes silent ten seconds after the first has recovered",
+        "follower",
+        _black_hole_two_in_turn,
+    ),
     Fault("leader-out", "the leader cannot connect to its peers", "leader", _block_outgoing_connections),
     Fault("follower-out", "a follower cannot connect to its peers", "follower", _block_outgoing_connections),
     Fault("follower-in", "a follower gets no packets from its peers", "follower", _drop_packets_from_peers),
