@@ -17,6 +17,7 @@ from kvserver.config.flag_parsing import Address, address_of
 from kvserver.peer.identity import CLUSTER_HEADER, PROCESS_HEADER, RETRY, RefusedError
 from kvserver.security.credentials import CertificateRejectedError, Credentials
 from kvserver.security.handshake_errors import describe_handshake_error
+from kvserver.system._dialing import connect_to_any, resolve
 from kvserver.system.tcp import configure_tcp
 
 
@@ -79,13 +80,7 @@ async def http_get(url: str, path: str, headers: Mapping[str, str], credentials:
         UnreachableError: the request failed or timed out.
     """
     try:
-        async with asyncio.timeout(limits.PEER_DIAL_SECONDS):
-            stream = await _connect(address_of(url), credentials)
-            try:
-                response = await _exchange(stream, url, path, headers)
-            except BaseException:
-                stream.close()
-                raise
+        stream, response = await _get_from_any_address(url, path, headers, credentials)
     except TimeoutError as error:
         raise UnreachableError(f"{url}: no response within {limits.PEER_DIAL_SECONDS:g} s") from error
     except StreamClosedError as error:
@@ -103,12 +98,41 @@ async def http_get(url: str, path: str, headers: Mapping[str, str], credentials:
     return response
 
 
-async def _connect(address: Address, credentials: Credentials) -> IOStream:
+async def _get_from_any_address(
+    url: str, path: str, headers: Mapping[str, str], credentials: Credentials
+) -> tuple[IOStream, Response]:
+    """Race the connections to a name's addresses, but send the request on one at a time.
+
+    A member replaces a peer's connection with its newer one, so a second upgrade could end the one that has won.
+    """
+    address = address_of(url)
+    async with asyncio.timeout(limits.PEER_DIAL_SECONDS):
+        hosts = [""] if address.path else await resolve(address.host, address.port)
+
+    async def connect(host: str) -> tuple[str, IOStream]:
+        return host, await _connect(address, host, credentials)
+
+    while True:
+        deadline = asyncio.get_running_loop().time() + limits.PEER_DIAL_SECONDS
+        async with asyncio.timeout_at(deadline):
+            host, stream = await connect_to_any(hosts, connect, lambda unused: unused[1].close())
+        hosts.remove(host)
+        try:
+            async with asyncio.timeout_at(deadline):
+                return stream, await _exchange(stream, url, path, headers)
+        except BaseException as error:
+            stream.close()
+            if not (hosts and isinstance(error, TimeoutError)):
+                raise
+
+
+async def _connect(address: Address, host: str, credentials: Credentials) -> IOStream:
     if address.path:
         stream = IOStream(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
         await stream.connect(address.path)
     else:
-        stream = await TCPClient().connect(address.host, address.port)
+        # Only its own timeout makes Tornado close a pending socket; a cancellation does not.
+        stream = await TCPClient().connect(host, address.port, timeout=limits.PEER_DIAL_SECONDS)
         if not stream.closed():  # otherwise its first use reports why
             configure_tcp(stream.socket)
     if not address.secure:

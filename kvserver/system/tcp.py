@@ -1,15 +1,67 @@
-"""Socket options for the TCP connections of the server, the library and ``kvctl``."""
+"""Addresses and socket options for the TCP connections of the server, the library and ``kvctl``."""
 
 from __future__ import annotations
 
+import errno
 import socket
 import sys
+from collections import deque
+from collections.abc import Iterable
+from typing import Any
 
 KEEPALIVE_SECONDS = 30
 """Idle time before the first keep-alive probe, and between probes, as in etcd.
 
 NATs and load balancers drop a connection after a few idle minutes, and the system default is two hours.
 """
+
+FAILED_ADDRESSES_MAX = 16
+
+_NO_ROUTE = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.ENETUNREACH})
+
+
+def addresses_in(entries: Iterable[tuple[Any, ...]]) -> list[str]:
+    """Return the distinct IP addresses in a result of ``getaddrinfo``, with the zone of a link-local one."""
+    addresses = []
+    for *_, (address, _port, *ipv6) in entries:
+        zone = ipv6[1] if ipv6 else 0
+        addresses.append(f"{address}%{zone}" if zone and "%" not in address else address)
+    return list(dict.fromkeys(addresses))
+
+
+class FailedAddresses:
+    """The addresses of one host name that have failed most recently.
+
+    >>> failed = FailedAddresses()
+    >>> for address in ("a", "gone", "b", "a"):
+    ...     failed.add(address)
+    >>> failed.order(["a", "b", "c"])
+    ['c', 'b', 'a']
+    """
+
+    def __init__(self) -> None:
+        self._addresses: deque[str] = deque(maxlen=FAILED_ADDRESSES_MAX)
+
+    def add(self, address: str) -> None:
+        """Make an address the last choice."""
+        if address in self._addresses:
+            self._addresses.remove(address)
+        self._addresses.append(address)
+
+    def order(self, addresses: Iterable[str]) -> list[str]:
+        """Return the addresses with those that have failed at the end, and otherwise in the given order."""
+        ranks = {address: rank for rank, address in enumerate(self._addresses)}
+        return sorted(addresses, key=lambda address: ranks.get(address, -1))
+
+
+def connect_progress(error: BaseException) -> int:
+    """Rank how far a failed connection attempt came. A rejected certificate says more than a closed port."""
+    cause = getattr(error, "real_error", None) or error  # Tornado wraps the socket's error.
+    if isinstance(cause, OSError) and cause.errno in _NO_ROUTE:
+        return 0
+    if isinstance(cause, ConnectionRefusedError):
+        return 1
+    return 2 if isinstance(cause, TimeoutError) else 3
 
 
 def configure_tcp(sock: socket.socket) -> None:

@@ -19,7 +19,8 @@ from contextvars import Context
 from typing import NamedTuple, Self, cast
 
 from kvserver.errors import Code
-from kvserver.system.tcp import configure_tcp
+from kvserver.system._dialing import connect_to_any, resolve
+from kvserver.system.tcp import FailedAddresses, configure_tcp
 from kvserver.version import KVSERVER_VERSION
 from kvserver.wire.client_connection import CallStream, ClientConnection
 from kvserver.wire.errors import GrpcError, UsageError
@@ -256,6 +257,7 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         "_silence_seconds",
         "_tick_timer",
         "_transport",
+        "address",
     )
 
     def __init__(
@@ -290,6 +292,8 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         self._silence_seconds = 0.0
         self._activity: asyncio.Event | None = None
         self._ping_at_last_tick: float | None = None
+        self.address = ""
+        """The IP address that was dialed, if any."""
 
     @classmethod
     async def connect(
@@ -301,26 +305,31 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         server_name: str | None = None,
         authority: str | None = None,
         timeout_seconds: float | None = 5.0,
+        accepted_timeout_seconds: float | None = None,
         keepalive_seconds: float | None = None,
         keepalive_timeout_seconds: float = _KEEPALIVE_TIMEOUT_SECONDS,
         limits: WireLimits | None = None,
         socket_file: str = "",
         connected: socket.socket | None = None,
+        failed_addresses: FailedAddresses | None = None,
     ) -> GrpcConnection:
         """Connect and wait for the server's connection preface.
 
         Args:
-            host: the host name or address.
+            host: the host name or address. Of a name's addresses, the first whose server responds is used.
             port: the TCP port.
             ssl: a TLS context with ``h2`` as its ALPN protocol.
             server_name: the name that the server's certificate must match; defaults to ``host``.
             authority: the ``:authority`` of requests; defaults to ``host:port``.
-            timeout_seconds: the total connect timeout.
+            timeout_seconds: the timeout for resolving the name, and for connecting to each of its addresses.
+            accepted_timeout_seconds: replaces that timeout once the TCP handshake is complete, because a busy server
+                has then queued the connection. Under uvloop it applies from the start.
             keepalive_seconds: ping after this much silence while calls are open; etcd requires at least 5 s.
             keepalive_timeout_seconds: how long to wait for the ping's acknowledgement.
             limits: the connection's limits.
             socket_file: a Unix socket to connect to instead of the port.
             connected: a connected, non-blocking socket to take over instead; only without TLS.
+            failed_addresses: the addresses to try last.
 
         Raises:
             GrpcError: UNAVAILABLE (not ``sent``): the connection failed or timed out, or the server is not HTTP/2.
@@ -331,43 +340,61 @@ class GrpcConnection(ClientConnection, asyncio.Protocol):
         if authority is None:
             authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
         scheme = "http" if ssl is None else "https"
-        connection: GrpcConnection | None = None
         bounds = limits
         name = authority
+        shown = None if ssl is None else host if server_name is None else server_name
 
-        greeted: asyncio.Future[None] = loop.create_future()
-        greeted.add_done_callback(_mark_retrieved)  # never awaited if the connect fails earlier
+        async def attempt(address: str) -> GrpcConnection:
+            connection: GrpcConnection | None = None
+            greeted: asyncio.Future[None] = loop.create_future()
+            greeted.add_done_callback(_mark_retrieved)  # never awaited if the connect fails earlier
+            timeout = asyncio.timeout(timeout_seconds)
 
-        def make() -> GrpcConnection:
-            return cls(loop, greeted, name, scheme, bounds, keepalive_seconds, keepalive_timeout_seconds)
+            def make() -> GrpcConnection:
+                if accepted_timeout_seconds is not None and not timeout.expired():
+                    timeout.reschedule(loop.time() + accepted_timeout_seconds)
+                return cls(loop, greeted, name, scheme, bounds, keepalive_seconds, keepalive_timeout_seconds)
+
+            try:
+                async with timeout:
+                    if connected is not None:
+                        is_tcp = connected.family == socket.AF_INET
+                        take_over = loop.create_connection if is_tcp else loop.create_unix_connection
+                        _, connection = await take_over(make, sock=connected)
+                    elif socket_file:
+                        if sys.platform == "win32":
+                            raise OSError("Unix sockets are not available on Windows")
+                        _, connection = await loop.create_unix_connection(
+                            make, socket_file, ssl=ssl, server_hostname=shown
+                        )
+                    else:
+                        link, connection = await loop.create_connection(
+                            make, address, port, ssl=ssl, server_hostname=shown
+                        )
+                        if not link.is_closing():  # otherwise the wait for the preface reports why
+                            configure_tcp(link.get_extra_info("socket"))
+                    await greeted
+            except BaseException as error:
+                if connection is not None:
+                    connection.abort()
+                if isinstance(error, OSError):
+                    _drop_tracebacks(error)
+                raise
+            connection.address = address
+            return connection
 
         try:
+            if connected is not None or socket_file:
+                return await attempt("")
             async with asyncio.timeout(timeout_seconds):
-                shown = None if ssl is None else host if server_name is None else server_name
-                if connected is not None:
-                    is_tcp = connected.family == socket.AF_INET
-                    take_over = loop.create_connection if is_tcp else loop.create_unix_connection
-                    _, connection = await take_over(make, sock=connected)
-                elif socket_file:
-                    if sys.platform == "win32":
-                        raise OSError("Unix sockets are not available on Windows")
-                    _, connection = await loop.create_unix_connection(make, socket_file, ssl=ssl, server_hostname=shown)
-                else:
-                    link, connection = await loop.create_connection(make, host, port, ssl=ssl, server_hostname=shown)
-                    if not link.is_closing():  # otherwise the wait for the preface reports why
-                        configure_tcp(link.get_extra_info("socket"))
-                await greeted
-        except (OSError, TimeoutError) as error:
-            if connection is not None:
-                connection.abort()
+                addresses = await resolve(host, port)
+            if failed_addresses is not None:
+                addresses = failed_addresses.order(addresses)
+            return await connect_to_any(addresses, attempt, cls.abort)
+        except OSError as error:
             reason = _describe_connect_error(error, secure=ssl is not None)
             _drop_tracebacks(error)
             raise GrpcError(Code.UNAVAILABLE, f"connecting to {host}:{port}: {reason}", sent=False) from error
-        except BaseException:
-            if connection is not None:
-                connection.abort()
-            raise
-        return connection
 
     # -- calls ---------------------------------------------------------------------------------------------------------
 
@@ -656,7 +683,8 @@ def _drop_tracebacks(error: BaseException | None) -> None:
     """
     while error is not None:
         error.__traceback__ = None
-        error = error.__cause__
+        is_timeout = isinstance(error.__context__, asyncio.CancelledError)  # Early Python 3.11 sets no cause for it.
+        error = error.__context__ if is_timeout else error.__cause__
 
 
 def _describe_connect_error(error: OSError, *, secure: bool) -> str:

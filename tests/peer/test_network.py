@@ -454,9 +454,9 @@ async def test_peer_network_redials_after_any_dial_failure(mishap: str, monkeypa
     module, name = (TCPClient, "connect") if mishap == "closed after connecting" else (network, "upgrade")
     original = getattr(module, name)
 
-    async def once(*arguments):
+    async def once(*arguments, **options):
         monkeypatch.setattr(module, name, original)
-        result = await original(*arguments)
+        result = await original(*arguments, **options)
         stream = result if module is TCPClient else result.stream
         stream.close()  # as Tornado does when the other side closes before the caller is woken
         if mishap == "a defect":

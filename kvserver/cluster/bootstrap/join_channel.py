@@ -37,6 +37,7 @@ from kvserver.errors import Code, KvError, StartupError
 from kvserver.security.handshake_errors import describe_handshake_error
 from kvserver.security.issuing import replace_file, self_signed
 from kvserver.security.tls_connection import RECORD_BYTES_MAX, TlsConnection
+from kvserver.system._dialing import connect_to_any, resolve
 from kvserver.web.handshakes import spawn_for_socket
 from kvserver.web.protocols import JOIN_GREETING
 
@@ -115,7 +116,11 @@ async def call(url: str, token: JoinToken, request: Json, seconds: float = limit
     address, place = address_of(url), url.partition("://")[2]
     try:
         async with asyncio.timeout(limits.JOIN_CONNECT_SECONDS):
-            reader, writer = await asyncio.open_connection(address.host, address.port)
+            reader, writer = await connect_to_any(
+                await resolve(address.host, address.port),
+                lambda host: asyncio.open_connection(host, address.port),
+                lambda unused: unused[1].transport.abort(),
+            )
         try:
             async with asyncio.timeout(seconds):
                 body = await _exchange(reader, writer, token, orjson.dumps(request))

@@ -5,9 +5,9 @@ else the one whose failure is oldest. A failed endpoint is avoided with exponent
 open for its calls in flight, and is reused if its endpoint is chosen again, unless it stopped responding or its member
 has no leader. The endpoint may be a load balancer, which sends a new connection to a healthy member.
 
-Connection attempts are staggered, as in Happy Eyeballs: each starts shortly after the previous one, or as soon as that
-one fails, and the first to succeed wins. A refused connection therefore costs nothing, and a black-holed endpoint costs
-250 ms. The first endpoint is random, which spreads clients across the members.
+Connection attempts are staggered (:mod:`kvserver.system._dialing`). The first endpoint is random, which spreads clients
+across the members. A host name is one endpoint, however many addresses it has. Each new connection resolves it again,
+and tries those addresses last whose connections have failed.
 
 Calls, deadlines and retries belong in ``channel``.
 
@@ -20,11 +20,12 @@ from __future__ import annotations
 import asyncio
 import random
 import ssl
-from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 
 from kvserver.errors import Code
+from kvserver.system._dialing import first_to_connect
+from kvserver.system.tcp import FailedAddresses
 from kvserver.wire.client import GrpcConnection, GrpcError
 from kvserver.wire.client_connection import Completion
 from kvserver.wire.limits import WireLimits
@@ -48,13 +49,6 @@ from recipes.errors import UnavailableError
 
 logger = get_logger("recipes.client.pool")
 
-STAGGER_SECONDS = 0.25
-"""How long a connection attempt may take before the next endpoint is tried concurrently."""
-
-STAGGER_STEPS = 5
-"""The stagger is split into this many timers, so that it lasts at least as many loop iterations as connecting does.
-Otherwise a busy loop would blame the server for its own delay, and dial every endpoint."""
-
 AVOID_SECONDS_MIN = 0.25
 AVOID_SECONDS_MAX = 30.0
 """Bounds of the exponential backoff during which a failed endpoint is the last choice."""
@@ -74,6 +68,10 @@ member, and until then sends it a share of the new connections."""
 RESTART_DIAL_TIMEOUTS = 3
 """How many dial timeouts the only endpoint gets after it has refused or closed a connection. A restarted server accepts
 all its clients in order. One that gave up would rejoin that queue at its end, and could lose its leases there."""
+
+ACCEPTED_DIAL_TIMEOUTS_MAX = 8
+"""Each time that all endpoints time out, the next connections may wait twice as long in their servers' accept queues,
+up to this many dial timeouts. Otherwise a slow server spends its time on connections that a fleet has given up."""
 
 SPARE_SECONDS = 30.0
 """How long an unused connection stays open; longer if it has calls in flight."""
@@ -106,12 +104,22 @@ class _LimitedConnection(GrpcConnection):
 class Server:
     """An endpoint with its connection and failure state."""
 
-    __slots__ = ("avoid_until", "connection", "endpoint", "failed_at", "failures", "redial_at", "redials")
+    __slots__ = (
+        "avoid_until",
+        "connection",
+        "endpoint",
+        "failed_addresses",
+        "failed_at",
+        "failures",
+        "redial_at",
+        "redials",
+    )
 
     def __init__(self, endpoint: Endpoint) -> None:
         self.endpoint = endpoint
         self.connection: GrpcConnection | None = None
         self.failures = 0
+        self.failed_addresses = FailedAddresses()
         self.failed_at = 0.0
         self.avoid_until = 0.0
         self.redial_at = 0.0
@@ -165,6 +173,7 @@ class Pool:
         self._closing: set[asyncio.Task[None]] = set()
         self._ping_seconds_min = 0.0
         self._awaits_restart = False
+        self._rounds_timed_out = 0
         self.in_use: Server | None = None
         first = config.endpoints[0]
         self.embedded = EmbeddedDialer(first.data_dir) if isinstance(first, EmbeddedEndpoint) else None
@@ -201,41 +210,32 @@ class Pool:
         return await self._dial(candidates)
 
     async def _dial(self, candidates: Sequence[Server]) -> Server:
-        waiting = deque(candidates)
-        dialing: dict[asyncio.Task[None], Server] = {}
         reasons = []
-        hint = self._hint()
-        loop = asyncio.get_running_loop()
-        try:
-            while waiting or dialing:
-                if waiting:
-                    server = waiting.popleft()
-                    dialing[loop.create_task(self._open(server))] = server
-                step = STAGGER_SECONDS / STAGGER_STEPS if waiting else None
-                for _ in range(STAGGER_STEPS):
-                    done, _pending = await asyncio.wait(dialing, timeout=step, return_when=asyncio.FIRST_COMPLETED)
-                    if done:
-                        break
-                for task in done:
-                    server = dialing.pop(task)
-                    error = task.exception()
-                    if error is None:
-                        return server
-                    if not isinstance(error, TimeoutError | OSError | GrpcError):
-                        raise error
-                    server.failed(lease_clock.now())
-                    reasons.append(f"{server.endpoint} ({_reason(error, server.endpoint)})")
-                    if isinstance(error.__cause__, ssl.SSLError):
-                        hint = ""
-        finally:
-            if dialing:
-                for task in dialing:
-                    task.cancel()
-                await asyncio.wait(dialing)
-                for task, server in dialing.items():
-                    if not task.cancelled() and task.exception() is None and server.connection is not None:
-                        self._spare(server.connection)
-        raise UnavailableError(f"no server reached: {', '.join(reasons) or 'no other endpoint'}{hint}")
+        causes: list[type] = []
+
+        async def open_connection(server: Server) -> Server:
+            await self._open(server)
+            return server
+
+        def keep_as_spare(server: Server) -> None:
+            if server.connection is not None:
+                self._spare(server.connection)
+
+        def record_failure(server: Server, error: BaseException) -> None:
+            if not isinstance(error, OSError | GrpcError):
+                raise error
+            server.failed(lease_clock.now())
+            reasons.append(f"{server.endpoint} ({_reason(error, server.endpoint)})")
+            causes.append(type(error.__cause__))
+
+        server = await first_to_connect(candidates, open_connection, keep_as_spare, record_failure)
+        if len(candidates) == len(self._servers):  # Otherwise this is a hedge, and the active server is left out.
+            has_timed_out = server is None and set(causes) == {TimeoutError}
+            self._rounds_timed_out = self._rounds_timed_out + 1 if has_timed_out else 0
+        if server is None:
+            hint = "" if any(issubclass(cause, ssl.SSLError) for cause in causes) else self._hint()
+            raise UnavailableError(f"no server reached: {', '.join(reasons) or 'no other endpoint'}{hint}")
+        return server
 
     def _hint(self) -> str:
         if self.embedded is not None:
@@ -259,15 +259,20 @@ class Pool:
         connected = None if self.embedded is None else await self.embedded.dial()
         timeout = config.dial_timeout_seconds * (RESTART_DIAL_TIMEOUTS if self._awaits_restart else 1)
         self._awaits_restart = False
+        accepted_timeout = None
+        if self._rounds_timed_out:
+            accepted_timeout = timeout * _doubled(1, self._rounds_timed_out, ACCEPTED_DIAL_TIMEOUTS_MAX)
         try:
             connection = await kind.connect(
                 endpoint.host,
                 endpoint.port,
                 socket_file=endpoint.path if isinstance(endpoint, SocketFile) else "",
                 connected=connected,
+                failed_addresses=server.failed_addresses,
                 ssl=context,
                 server_name=config.server_name,
                 timeout_seconds=timeout,
+                accepted_timeout_seconds=accepted_timeout,
                 keepalive_seconds=max(ping_seconds, self._ping_seconds_min),
                 keepalive_timeout_seconds=ping_timeout_seconds,
                 limits=WireLimits(message_bytes_max=config.response_bytes_max) if config.response_bytes_max else None,
@@ -283,6 +288,7 @@ class Pool:
         try:
             await self._prepare(connection)
         except BaseException:
+            server.failed_addresses.add(connection.address)
             await _close_quietly(connection)
             raise
         if server.open_connection is not None:  # a hedge and a failover have dialed concurrently
@@ -294,7 +300,11 @@ class Pool:
 
     async def dial_again(self) -> GrpcConnection:
         """Open a second connection to the only endpoint. The caller aborts it or passes it to :meth:`adopt`."""
-        server = Server(self._servers[0].endpoint)
+        (only,) = self._servers
+        if only.connection is not None:
+            only.failed_addresses.add(only.connection.address)
+        server = Server(only.endpoint)
+        server.failed_addresses = only.failed_addresses
         await self._open(server)
         assert server.connection is not None
         return server.connection
@@ -328,6 +338,7 @@ class Pool:
             if server.connection is not connection:
                 continue
             server.failed(now)
+            server.failed_addresses.add(connection.address)
             if has_no_leader and self.in_use is server and server.take_redial(now, immediate_redials):
                 is_discarded = True
                 if len(self._servers) == 1:

@@ -13,9 +13,11 @@ import sys
 import time
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
+from functools import partial
 
 from hpack import Decoder, Encoder, HPACKError
 
+from kvserver.system._dialing import connect_to_any, resolve
 from kvserver.wire import frames
 from recipes.client.lease_clock import now
 from recipes.client.transport.endpoints import Endpoint
@@ -67,12 +69,17 @@ async def read_date(config: ChannelConfig, endpoint: Endpoint) -> DateReading:
     if isinstance(endpoint, EmbeddedEndpoint):  # it has this machine's clock, and may not be running yet
         sent_at = now()
         return DateReading(int(time.time()), sent_at, now())
+    addresses = [""] if isinstance(endpoint, SocketFile) else await resolve(endpoint.host, endpoint.port)
+    return await connect_to_any(addresses, partial(_read_at, config, endpoint), lambda _: None)
+
+
+async def _read_at(config: ChannelConfig, endpoint: Endpoint, address: str) -> DateReading:
     context = config.tls_for(endpoint)
     name = None if context is None else config.server_name or endpoint.host
     if isinstance(endpoint, SocketFile) and sys.platform != "win32":
         reader, writer = await asyncio.open_unix_connection(endpoint.path, ssl=context, server_hostname=name)
     else:
-        reader, writer = await asyncio.open_connection(endpoint.host, endpoint.port, ssl=context, server_hostname=name)
+        reader, writer = await asyncio.open_connection(address, endpoint.port, ssl=context, server_hostname=name)
     try:
         secured: ssl.SSLObject | None = writer.get_extra_info("ssl_object")
         over_http2 = secured is not None and secured.selected_alpn_protocol() == "h2"

@@ -25,14 +25,20 @@ from google.protobuf.message import Message
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from kvserver.system.tcp import configure_tcp
+from kvserver.system.tcp import FailedAddresses, addresses_in, configure_tcp, connect_progress
 from kvserver.version import KVSERVER_VERSION
 from kvserver.wire.client_connection import CallStream, ClientConnection
 from kvserver.wire.errors import GrpcError
 from kvserver.wire.limits import WireLimits
 from kvserver.wire.messages import frame_message
 from recipes._base.environment import DEFAULT_ENDPOINT, EMBEDDED_HINT, embedded_data_dir
-from recipes._base.error_classification import AUTH_DISABLED_TEXT, LEARNER_TEXT, needs_failover, needs_new_token
+from recipes._base.error_classification import (
+    AUTH_DISABLED_TEXT,
+    LEARNER_TEXT,
+    NO_LEADER_TEXT,
+    needs_failover,
+    needs_new_token,
+)
 from recipes.ctl.core.exit_codes import EXIT_BAD_CONNECTION, CommandError
 
 if TYPE_CHECKING:
@@ -210,7 +216,7 @@ class Stream(CallStream):
 class Target:
     """A parsed endpoint."""
 
-    __slots__ = ("address", "data_dir", "secure", "text")
+    __slots__ = ("address", "data_dir", "failed_addresses", "secure", "text")
 
     def __init__(self, text: str, tls_configured: bool) -> None:
         self.text = text
@@ -220,6 +226,7 @@ class Target:
             rest = text
         self.secure = scheme in ("https", "unixs") or (tls_configured and scheme not in ("http", "unix"))
         self.address: str | tuple[str, int] | None = None
+        self.failed_addresses = FailedAddresses()
         self.data_dir = embedded_data_dir(text)
         if self.data_dir is not None:
             self.secure = False
@@ -248,8 +255,15 @@ class Connection:
         timeout: float,
         response_bytes_max: int,
         connected: socket.socket | None = None,
+        *,
+        ip_address: str = "",
+        has_alternative: bool = False,
     ) -> None:
         """Connect, unless a ``connected`` socket is given.
+
+        Args:
+            ip_address: The one to use among the addresses of the target's host.
+            has_alternative: Another address is left to try, so wait until this server has responded.
 
         Raises:
             OSError: The connection failed or timed out.
@@ -266,7 +280,7 @@ class Connection:
             self.socket.settimeout(timeout)
             self.socket.connect(address)
         else:
-            self.socket = socket.create_connection(address, timeout)
+            self.socket = socket.create_connection((ip_address, address[1]), timeout)
             configure_tcp(self.socket)
         if target.secure:
             if tls is None:
@@ -281,6 +295,7 @@ class Connection:
                 self.socket.close()
                 raise
         self.target = target
+        self.ip_address = ip_address
         self.machine = ClientConnection(
             target.authority,
             scheme="https" if target.secure else "http",
@@ -289,7 +304,7 @@ class Connection:
             clock=time.monotonic,
             completion_type=_Unary,
         )
-        if target.secure:
+        if target.secure or has_alternative:
             try:
                 self._await_acceptance()
             except BaseException:
@@ -301,6 +316,8 @@ class Connection:
         """Wait for the server's first bytes: in TLS 1.3, the client certificate is verified after the handshake."""
         self.flush()
         data = self.socket.recv(READ_BYTES)
+        if not data and not self.target.secure:
+            raise OSError("connection closed")
         if not data:
             raise OSError("connection closed after the TLS handshake; if --cert was rejected, see the server log")
         self.machine.receive(data)
@@ -547,7 +564,7 @@ class Client:
         Raises:
             CallError: The credentials were rejected.
         """
-        if self._has_other_member_for(message):
+        if self._has_other_member_for(message) or message.endswith(NO_LEADER_TEXT):  # A name may lead to several.
             if self._connection is not None:
                 self._disconnect(self._connection)
             return True
@@ -654,8 +671,7 @@ class Client:
                 if deadline is not None:
                     limit = min(limit, max(0.001, deadline - time.monotonic()))
                 try:
-                    connected = None if target.data_dir is None else self._dial_embedded(target.data_dir, deadline)
-                    self._connection = Connection(target, self.tls, limit, self._response_bytes_max, connected)
+                    self._connection = self._dial(target, limit, deadline)
                     return self._connection
                 except OSError as error:
                     self._next += 1
@@ -664,6 +680,37 @@ class Client:
                         self._warn_unreachable(target, error)
                     failed.add(target.text)
             self.backoff(deadline)
+
+    def _dial(self, target: Target, timeout: float, deadline: float | None) -> Connection:
+        """Connect to the first of a target's addresses that responds. All but the last share one ``timeout``.
+
+        Raises:
+            OSError: None did.
+        """
+        if not isinstance(target.address, tuple):
+            connected = None if target.data_dir is None else self._dial_embedded(target.data_dir, deadline)
+            return Connection(target, self.tls, timeout, self._response_bytes_max, connected)
+        found = addresses_in(socket.getaddrinfo(*target.address, type=socket.SOCK_STREAM))
+        errors: list[OSError] = []
+        for ip_address in target.failed_addresses.order(found):
+            has_alternative = len(errors) + 1 < len(found)
+            seconds = timeout / len(found) if has_alternative else timeout
+            if deadline is not None:
+                seconds = min(seconds, max(0.001, deadline - time.monotonic()))
+            try:
+                return Connection(
+                    target,
+                    self.tls,
+                    seconds,
+                    self._response_bytes_max,
+                    ip_address=ip_address,
+                    has_alternative=has_alternative,
+                )
+            except OSError as error:
+                errors.append(error)
+                if isinstance(error, TimeoutError):  # It may be merely slow, and gets the whole timeout next time.
+                    target.failed_addresses.add(ip_address)
+        raise max(errors, key=connect_progress)
 
     def _dial_embedded(self, data_dir: str, deadline: float | None) -> socket.socket:
         """Connect to a directory's server, which is started if none runs.
@@ -707,6 +754,7 @@ class Client:
         if self._connection is connection:
             self._connection = None
             self._next += 1
+            connection.target.failed_addresses.add(connection.ip_address)
         fault = connection.machine.fault
         if fault is not None and not connection.machine.greeted:  # not a gRPC server, or it expects TLS
             self._warn_misconfigured(connection.target, fault.message)

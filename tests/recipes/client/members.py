@@ -27,16 +27,18 @@ class _AsBytes:
         return getattr(self._protocol, name)
 
 
-async def listen(grpc: GrpcServer) -> asyncio.Server:
-    """Return a server on a free port of the test's own loop."""
-    return await asyncio.get_running_loop().create_server(lambda: _AsBytes(grpc.protocol()), "127.0.0.1", 0)
+async def listen(grpc: GrpcServer, host: str = "127.0.0.1", port: int = 0) -> asyncio.Server:
+    """Return a server on the test's own loop, by default on a free port."""
+    return await asyncio.get_running_loop().create_server(lambda: _AsBytes(grpc.protocol()), host, port)
 
 
 class FakeMember:
     """A server with Range, Put and MemberList; every key has its member's name as value."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, host: str = "127.0.0.1", port: int = 0) -> None:
         self.name = name
+        self.port = port
+        self._host = host
         self.mood: Mood = "answer"
         self.calls = 0
         self.cluster_size = 3
@@ -52,8 +54,7 @@ class FakeMember:
 
     @property
     def endpoint(self) -> str:
-        assert self._server is not None
-        return f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+        return f"{self._host}:{self.port}"
 
     def _range(self, connection: Responder, stream_id: int, head: RequestHead, body: bytes) -> None:
         request = rpc_pb2.RangeRequest.FromString(body)
@@ -79,7 +80,8 @@ class FakeMember:
             connection.fail(stream_id, Code.UNAVAILABLE, "etcdserver: no leader")
 
     async def __aenter__(self) -> Self:
-        self._server = await listen(self._grpc)
+        self._server = await listen(self._grpc, self._host, self.port)
+        self.port = self._server.sockets[0].getsockname()[1]
         return self
 
     async def __aexit__(

@@ -28,6 +28,7 @@ class Network:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.outcomes: dict[str, object] = {}
         self.dials: list[tuple[float, str]] = []
+        self.options: list[dict[str, object]] = []
         self.connections: list[Mock] = []
         self.prepare = script(None)
         monkeypatch.setattr(GrpcConnection, "connect", self._dial)
@@ -38,6 +39,7 @@ class Network:
 
     async def _dial(self, host: str, port: int, **options: object) -> Mock:
         self.dials.append((elapsed(), host))
+        self.options.append(options)
         await script(self.outcomes.get(host))()
         connection = Mock(spec=GrpcConnection, host=host, dialed_with=options, closed=False, stream_count=0)
         connection.transport = None
@@ -84,6 +86,24 @@ async def test_connection_that_is_discarded_while_it_is_being_chosen_is_replaced
 
     pool._open = open_and_discard
     assert await pool.connect() is network.connections[1]
+
+
+@pytest.mark.parametrize(("second", "waits"), [(TimeoutError, [4, 8, 16, 16]), (ConnectionRefusedError, [None] * 4)])
+@virtual
+async def test_accepted_connections_wait_longer_while_all_endpoints_time_out(network: Network, second, waits) -> None:
+    pool = network.pool("ab")
+    for host, cause in (("a", TimeoutError), ("b", second)):
+        network.outcomes[host] = GrpcError(Code.UNAVAILABLE, "failed")
+        network.outcomes[host].__cause__ = cause()
+    for _ in range(4):
+        with pytest.raises(UnavailableError):
+            await pool.connect()
+    network.outcomes = {}
+    pool.leave(await pool.connect(), silent=True)
+    await pool.connect()
+    assert [options["accepted_timeout_seconds"] for options in network.options[:10:2]] == [None, *waits]
+    assert network.options[-1]["accepted_timeout_seconds"] is None
+    assert {options["timeout_seconds"] for options in network.options} == {2}
 
 
 @virtual

@@ -29,7 +29,7 @@ async def read(monkeypatch: pytest.MonkeyPatch, response: bytes, protocol: str =
     writer = Mock()
     writer.get_extra_info.return_value.selected_alpn_protocol.return_value = protocol
     monkeypatch.setattr(asyncio, "open_connection", AsyncMock(return_value=(reader, writer)))
-    config = ChannelConfig.parse("member:1")
+    config = ChannelConfig.parse("127.0.0.1:1")
     try:
         return (await http_date.read_date(config, config.endpoints[0])).seconds
     finally:
