@@ -3,7 +3,7 @@
 They stay pending in their shard's record, and each delays only its own key. That ends in one of three ways:
 
 - a rebalance moves the shard, as in an ordinary rolling deploy;
-- the last member with the kind leaves, so the messages are delivered again, and ignored;
+- the last member with the kind leaves and does not return soon, so the messages are delivered again, and ignored;
 - they have waited for long, or fill half of the record, so the owner hands the shard to a member that handles them.
 
 That member must also handle all of the owner's kinds, so a shard cannot bounce between two releases. If there is no
@@ -13,6 +13,7 @@ such member, that is a problem.
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import dataclass, field
 
 from recipes._base.lifecycle import start_detached
@@ -36,6 +37,9 @@ CHECK_SECONDS = 0.5
 WAIT_SECONDS_MAX = 60.0
 """How long a shard's messages wait for a deploy to move it."""
 
+RETURN_SECONDS = 60.0
+"""How long a kind with deferred messages is kept after its last member has left, which may only be restarting."""
+
 
 @dataclass(slots=True)
 class _Waiting:
@@ -54,12 +58,20 @@ class DeferredKinds:
         self._group = group
         self._problem = ProblemReporter(client, logger, "kind_unhandled", group.subject)
         self._shards: dict[Shard, _Waiting] = {}
+        self._kept_until: dict[str, float] = {}
+        """By kind, when its messages are no longer deferred. That is infinity while a member declares it."""
         self._task: asyncio.Task[None] | None = None
+
+    def is_kept(self, kind: str) -> bool:
+        """Return whether the messages of a kind are deferred even if no live member declares it."""
+        return now() < self._kept_until.get(kind, -math.inf)
 
     def add(self, delivery: Delivery, kind: str) -> None:
         """Defer a message. ``kind`` is what the log calls its kind."""
         shard = defer_delivery(delivery)
         self._shards.setdefault(shard, _Waiting(now())).examples[kind] = delivery.message
+        if not self.is_kept(kind):
+            self._kept_until[kind] = math.inf
         if self._task is None or self._task.done():
             self._task = start_detached(self._watch(), name=f"recipes-kinds {self._group.subject}")
 
@@ -83,13 +95,16 @@ class DeferredKinds:
                 retry.reset()
 
     async def _check(self) -> None:
+        self._shards = {shard: waiting for shard, waiting in self._shards.items() if shard.has_deferred}
+        self._update_kept_kinds()
         stranded: set[str] = set()
         for shard, waiting in list(self._shards.items()):
             messages = list(waiting.examples.values())
-            if not shard.has_deferred or not all(map(self._group.member_for, messages)):
+            is_due = shard.is_half_full or now() - waiting.since >= WAIT_SECONDS_MAX
+            if not all(map(self.is_kept, waiting.examples)):
                 del self._shards[shard]
                 shard.free_deferred()
-            elif shard.is_half_full or now() - waiting.since >= WAIT_SECONDS_MAX:
+            elif is_due and all(map(self._group.member_for, messages)):
                 if successors := self._group.successors(self._own, messages):
                     await self._hand_over(shard, successors)
                 else:
@@ -102,6 +117,18 @@ class DeferredKinds:
             )
         else:
             self._problem.clear()
+
+    def _update_kept_kinds(self) -> None:
+        """Start the countdown of each kind that has no member, or no deferred message any more."""
+        deadline = now() + RETURN_SECONDS
+        kept_until = {kind: min(until, deadline) for kind, until in self._kept_until.items() if self.is_kept(kind)}
+        for shard, waiting in self._shards.items():
+            for kind, message in waiting.examples.items():
+                if self._group.member_for(message) is not None:
+                    kept_until[kind] = math.inf
+                elif shard.is_half_full:  # a kind that was removed on purpose must not stop the shard
+                    kept_until.pop(kind, None)
+        self._kept_until = kept_until
 
     async def _hand_over(self, shard: Shard, successors: list[str]) -> None:
         if (member := await self._subscriber.hand_over(shard, successors)) is not None:

@@ -1,7 +1,8 @@
 """What a member does with a message of a kind for which it has no handler.
 
 If no live member declares the kind, the message is acknowledged. Otherwise it is deferred until its shard moves to a
-member with a handler: :mod:`recipes.service.topics._deferred_kinds`.
+member with a handler: :mod:`recipes.service.topics._deferred_kinds`. A kind with deferred messages also survives a
+restart of its last member.
 """
 
 from __future__ import annotations
@@ -58,10 +59,10 @@ class UnmatchedMessages:
     async def _settle(self, delivery: Delivery) -> None:
         kind = f"{self._own.names[0]}={self._own.kind_of(delivery.message)!r:.80}"
         member = self._group.member_for(delivery.message)
-        if member is None:
+        if member is None and not self._deferred.is_kept(kind):
             self._ignore(delivery, kind)
             return
-        if _add_new(self._awaited, kind):
+        if member is not None and _add_new(self._awaited, kind):
             logger.warning(
                 "%s: this member has no handler for %s, but member %s has; such messages and their keys wait until "
                 "their shard moves, so finish the deploy",

@@ -150,14 +150,42 @@ async def test_releases_that_each_lack_a_kind_keep_their_shards_and_report_a_pro
     await eventually(lambda: not causes(old, "kind_unhandled"))
 
 
-async def test_removed_kind_is_ignored_once_its_last_member_has_left(group, caplog):
+@pytest.mark.parametrize(
+    "limit",
+    [
+        ("recipes.service.topics._deferred_kinds.RETURN_SECONDS", 0.05),
+        ("recipes.pubsub.consumer_group._backlog.backlog.LEFT_MAX", 4),
+    ],
+    ids=["time", "messages"],
+)
+async def test_removed_kind_is_ignored_once_its_last_member_has_left(group, limit, monkeypatch, caplog):
+    monkeypatch.setattr(_deferred_kinds, "RETURN_SECONDS", 600)
+    monkeypatch.setattr(*limit)
     await group.start_owner()
-    leaving = await group.start(New)
+    leaving = await group.start(OnlyRefunds)  # it cannot take over the shard
     await group.publish("refunded", "placed")
     await eventually(lambda: WAIT_WARNING in caplog.text or group.handled)
     await leaving.drain()  # its lease stays alive
     await group.expect("placed")
     assert "the last member with a handler for kind='refunded' has left" in caplog.text
+
+
+async def test_deferred_kind_survives_a_restart_of_its_only_member(group, reads, monkeypatch, caplog):
+    monkeypatch.setattr(_deferred_kinds, "RETURN_SECONDS", 600, raising=False)
+    old = await group.start_owner()
+    canary = await group.start(New)
+    await group.publish("refunded", "placed")
+    await eventually(lambda: WAIT_WARNING in caplog.text or group.handled)
+    await canary.stop()
+    reads.clear()
+    await eventually(lambda: len(reads) > 2 or group.handled)
+    await group.topic.publish({"kind": "refunded"}, key=8)
+    await group.topic.publish({"kind": "placed"}, key=9)
+    await group.expect("placed")
+    await group.start(New)
+    await old.stop()
+    await eventually(lambda: len(group.handled) == 3)
+    assert group.handled == ["refunded", "placed", "refunded"]
 
 
 @pytest.mark.parametrize(("model", "waits"), [(New, True), (Old, False)])
