@@ -10,7 +10,18 @@ import pytest
 
 from recipes.pubsub.consumer_group._backlog.batch_room import BatchRoom
 from recipes.pubsub.consumer_group.offsets import ShardProgress
-from tests.recipes.pubsub.backlogs import MIB, admit_all, message, messages, take, take_batch, take_over
+from tests.recipes.pubsub.backlogs import (
+    MIB,
+    OWNER,
+    admit_all,
+    admit_none,
+    commit,
+    message,
+    messages,
+    take,
+    take_batch,
+    take_over,
+)
 
 
 @pytest.mark.parametrize(
@@ -165,3 +176,52 @@ def test_failed_probe_changes_neither_the_attempts_nor_the_split_in_progress() -
         backlog.put_last(one)
     assert [[one.offset for one in take_batch(backlog)] for _ in range(3)] == [[1], [2, 3], [6, 4, 5]]
     assert not any(map(backlog.tries, stored))
+
+
+def crashed(**fields: object) -> ShardProgress:
+    """Return the record of an owner that has died with any of the next ten messages in flight."""
+    return replace(ShardProgress(0, owner=OWNER, ahead=10), **fields)
+
+
+def test_probe_of_suspects_is_stored_before_it_starts_and_they_stay_suspects() -> None:
+    stored = [message(1), *messages(2, key=0, first=2)]
+    backlog = take_over(stored, crashed(), tries_max=1, batch=10)
+    assert backlog.take_batch(BatchRoom(10), admit_none) == []
+    assert backlog.probe_candidates() == stored[:2]
+    backlog.isolate_probe(backlog.take_probe(stored[1], BatchRoom(2)), admit_all)
+    assert backlog.has_isolated_probe
+    assert backlog.take_batch(BatchRoom(2), admit_all) == []
+    record = commit(backlog)
+    assert (record.tries, record.split) == ({}, {one.id: 1 for one in stored[1:]})
+    assert backlog.take_batch(BatchRoom(2), admit_all) == stored[1:]
+    assert not backlog.has_isolated_probe
+    for one in reversed(stored[1:]):
+        backlog.put_last(one)
+    assert commit(backlog).split == {}
+    assert all(map(backlog.is_suspect, stored))
+
+
+def test_probe_of_suspects_is_put_back_if_it_gets_no_consent() -> None:
+    stored = messages(2, key=0)
+    backlog = take_over(stored, crashed(), batch=10)
+    [first] = backlog.probe_candidates()
+    backlog.isolate_probe(backlog.take_probe(first, BatchRoom(2)), admit_none)
+    assert not backlog.has_isolated
+    assert not backlog.in_flight
+    assert take_batch(backlog) == stored
+
+
+def test_suspect_that_has_to_run_alone_is_not_in_a_probe() -> None:
+    stored = messages(3)
+    backlog = take_over(stored, crashed(split={stored[1].id: 1}), batch=10)
+    assert backlog.probe_candidates() == [stored[0], stored[2]]
+
+
+def test_cancelled_call_is_removed_from_the_record_and_keeps_its_place() -> None:
+    stored = [*messages(2, key=0), message(3)]
+    backlog = take_over(stored, crashed(), batch=10)
+    assert backlog.take_batch(BatchRoom(10), admit_all) == []
+    assert commit(backlog).split
+    backlog.cancel_isolated()
+    assert commit(backlog).split == {}
+    assert take_batch(backlog) == [stored[0], stored[2], stored[1]]

@@ -16,7 +16,17 @@ from tests.campaigns.engine_model.config import Release as ConfigRelease
 from tests.campaigns.engine_model.examples import EXAMPLES
 from tests.campaigns.engine_model.permissions import Revoke
 from tests.campaigns.engine_model.pubsub.script import POISON, Burst, Downtime, Limits, Publish, Release
-from tests.campaigns.engine_model.script import ClockStep, Deploy, Kill, Outage, Script, shrink
+from tests.campaigns.engine_model.script import (
+    ClockStep,
+    DelayWatches,
+    Deploy,
+    Drain,
+    Kill,
+    LateWrite,
+    Outage,
+    Script,
+    shrink,
+)
 from tests.campaigns.engine_model.tasks.script import Lane, Send, TaskScript, generate
 from tests.support.suites import in_release
 
@@ -111,6 +121,11 @@ PUBSUB_REGRESSIONS = {
     ),
     "bad messages are spread over all shards": Script(
         0, Release(shards=8, retry_delay=1, max_tries=1, batch=500), (Burst(0, "fails", 120, 200, is_spread=True),)
+    ),
+    "bad messages are among the suspects of a lost session": Script(
+        599,
+        Release(shards=8, concurrency=3, retry_delay=1, max_tries=1, batch=500),
+        (Burst(0, "fails", 120, 200, is_spread=True), DelayWatches(0), Drain(0), LateWrite(0.049, worker=1)),
     ),
     "a canary adds a frequent kind": Script(
         0,

@@ -214,16 +214,47 @@ class Backlog:
             return []
         while self._admit_next(LEFT_MAX):
             pass
-        return [message for message in self._queues.free if self._size_limit(message, PROBE_SIZE) >= PROBE_SIZE]
+        self._suspects.stop_waiting(self._queues.free)
+        return [message for message in self._queues.free if self._may_be_paired(message)]
+
+    def _may_be_paired(self, message: Message) -> bool:
+        size_limit = self._suspect_size_limit if self.is_suspect(message) else self._size_limit
+        return size_limit(message, PROBE_SIZE) >= PROBE_SIZE
+
+    def is_suspect(self, message: Message) -> bool:
+        """Return whether a call with this message has to be counted in advance."""
+        return message.id in self._suspects.marked
 
     def take_probe(self, first: Message, room: BatchRoom) -> list[Message]:
         """Take one of the :meth:`probe_candidates` out of turn, with the next message of its key if that fits."""
         self._queues.free.remove(first)
         room.add(first, room.size)
-        take = partial(_take_while, partial(self._joins, room))
-        messages = [first, *self._queues.take_followers([first], room, take)]
+        joins = partial(self._joins_suspect, first, room) if self.is_suspect(first) else partial(self._joins, room)
+        messages = [first, *self._queues.take_followers([first], room, partial(_take_while, joins))]
         self.in_flight.update({message.id: message for message in messages})
         return messages
+
+    def isolate_probe(self, messages: list[Message], admit: Admit) -> None:
+        """Keep the suspects from :meth:`take_probe` for :meth:`take_batch`, or put them back if there is no consent."""
+        if admit(messages[0], max(map(self._suspects.suspicion, messages))):
+            for message in messages:
+                del self.in_flight[message.id]
+            self._suspects.isolate(messages, is_batch=True, is_probe=True)
+        else:
+            for message in reversed(messages):
+                self.put_last(message)
+
+    @property
+    def has_isolated_probe(self) -> bool:
+        """Whether :meth:`take_batch` returns a probe next."""
+        return self._suspects.has_probe
+
+    def cancel_isolated(self) -> None:
+        """Put back the messages of the call that is counted in advance. They stay suspects."""
+        for message in reversed(self._suspects.start()):
+            self._suspects.end_call(message.id)
+            self._queues.put_first(message)
+        self._apply_skips()
 
     @property
     def _is_calm(self) -> bool:
@@ -300,20 +331,21 @@ class Backlog:
 
     def _with_other_suspects(self, first: Message, size: int) -> list[Message]:
         """Return a batch of up to ``size`` suspects. Most crashes are not a message's fault."""
-        suspects = self._suspects
-        queues = self._queues
         room = BatchRoom(size)
+        room.add(first, self._suspect_size_limit(first, size))
+        self._suspects.stop_waiting(self._queues.free)
+        return self._gather(first, room, partial(_take_while, partial(self._joins_suspect, first, room)))
 
-        def fits(message: Message) -> bool:
-            return room.add(message, suspects.size_limit(message, queues.size_limits.get(message.id, size)))
+    def _joins_suspect(self, first: Message, room: BatchRoom, message: Message) -> bool:
+        """Like :meth:`_joins`, for a batch that begins with the suspect ``first``."""
+        may_join = self._suspects.may_join(first, message)
+        return may_join and room.add(message, self._suspect_size_limit(message, room.capacity))
 
-        def joins(message: Message) -> bool:
-            return suspects.may_join(first, message) and not queues.must_wait(message) and fits(message)
-
-        fits(first)
-        queues.free.extendleft(reversed(suspects.waiting))
-        suspects.waiting.clear()
-        return self._gather(first, room, partial(_take_while, joins))
+    def _suspect_size_limit(self, message: Message, size: int) -> int:
+        """Like :meth:`_size_limit`, for a batch of suspects."""
+        if self._queues.must_wait(message):
+            return 0
+        return self._suspects.size_limit(message, self._queues.size_limits.get(message.id, size))
 
     def _next_free(self, admit: Admit, call_size: int = 1) -> Message | None:
         """Return the first message of the next call. Every second call is for the returned messages, if any wait."""
@@ -492,8 +524,8 @@ class Backlog:
         self._apply_skips()
 
     def put_last(self, message: Message) -> None:
-        """Like :meth:`requeue`, but behind the other free messages."""
-        self._let_go(message)
+        """Like :meth:`requeue`, but behind the other free messages. This is for a probe, so a suspect stays one."""
+        self._let_go(message, stays_suspect=True)
         self._queues.put_last(message)
         self._apply_skips()
 

@@ -50,6 +50,7 @@ class CrashSuspects:
         marked: By id, the messages whose next attempt is stored in advance, and whether they may have been in a crash.
         waiting: Those that are the first of their key, and wait for consent.
         isolated: The call that has the consent, until it is delivered.
+        has_probe: Whether that call is a probe.
     """
 
     def __init__(self, progress: ShardProgress, attempts: AttemptCounts) -> None:
@@ -59,6 +60,7 @@ class CrashSuspects:
         self.marked: dict[str, bool] = {}
         self.waiting: deque[Message] = deque()
         self.isolated: list[Message] = []
+        self.has_probe = False
         self._attempts = attempts
         self._may_guess = has_died and not progress.alone
         self._ahead = progress.ahead
@@ -104,6 +106,11 @@ class CrashSuspects:
         first = self.waiting[0]
         return self.waiting.popleft() if admit(first, self.suspicion(first)) else None
 
+    def stop_waiting(self, free: deque[Message]) -> None:
+        """Move the waiting messages back to the front of the free ones, where a batch can find them."""
+        free.extendleft(reversed(self.waiting))
+        self.waiting.clear()
+
     def may_join(self, first: Message, message: Message) -> bool:
         """Return whether the consent for a batch's first message also covers another one."""
         return self.marked.get(message.id) == self.marked[first.id]
@@ -112,9 +119,10 @@ class CrashSuspects:
         """Return ``size``, or less if the message was in a batch that crashed."""
         return min(size, self._split.get(message.id, size))
 
-    def isolate(self, messages: list[Message], *, is_batch: bool = False) -> None:
+    def isolate(self, messages: list[Message], *, is_batch: bool = False, is_probe: bool = False) -> None:
         """Count a call in the next record."""
         self.isolated = messages
+        self.has_probe = is_probe
         call = _Call(messages[0].id, len(messages), is_batch)
         self._counted |= {message.id: call for message in messages}
 
@@ -127,6 +135,7 @@ class CrashSuspects:
         """Remove and return the isolated call."""
         call = self.isolated
         self.isolated = []
+        self.has_probe = False
         return call
 
     def keep_split(self, messages: list[Message]) -> None:

@@ -151,6 +151,11 @@ class KeyQueues:
         else:
             self.free.appendleft(message)
 
+    def put_first(self, message: Message) -> None:
+        """Undo the taking of a message. A batch returns its newest message first."""
+        if not self._return_behind(message):
+            self.free.appendleft(message)
+
     def put_last(self, message: Message) -> None:
         """Like :meth:`requeue`, but behind all free messages."""
         if not self._return_behind(message):

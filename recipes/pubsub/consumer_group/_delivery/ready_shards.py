@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from recipes._core.attempt import Attempt, Handler
 from recipes._core.handler_runner import Runner
@@ -78,30 +78,68 @@ class ReadyShards:
         room = BatchRoom(size)
         while self._shards:
             first = self._shards.popleft()
+            is_probe = first.has_isolated_probe  # the backoff has ended during its commit
             if messages := first.take_batch(room):
                 parts = {first: messages}
                 for shard in self._shards:
                     if not room.is_full and (messages := shard.take_batch(room)):
                         parts[shard] = messages
                 self._shards.append(first)
-                return Batch(parts)
+                return Batch(parts, is_probe=is_probe)
             first.offered = False
         return None
 
     def take_probe(self, pacing: BatchPacing) -> Batch | None:
-        """Return the two messages that ``pacing`` prefers among those of all shards, or None if there are fewer."""
-        candidates = [(message, shard) for shard in self._shards for message in shard.probe_candidates()]
-        room = BatchRoom(PROBE_SIZE)
-        parts: dict[Shard, list[Message]] = {}
-        for place in pacing.choose_probe([message.offset for message, _ in candidates]):
-            message, shard = candidates[place]
-            if not room.is_full:
-                parts.setdefault(shard, []).extend(shard.take_probe(message, room))
-        if room.count == PROBE_SIZE:
-            return Batch(parts, is_probe=True)
-        for shard, [message] in parts.items():
-            shard.put_last(message)
+        """Return the two messages that ``pacing`` prefers among those of all shards, or None if no pair may start.
+
+        A pair of crash suspects is counted in its shard's record first, so a later call returns it.
+        """
+        for shard in self._shards:
+            if shard.has_isolated_probe:
+                messages = shard.take_batch(BatchRoom(PROBE_SIZE))
+                return Batch({shard: messages}, is_probe=True) if messages else None
+        candidates = [
+            _Candidate(message, shard, shard if shard.is_suspect(message) else None)
+            for shard in self._shards
+            for message in shard.probe_candidates()
+        ]
+        while candidates:
+            counted_in = _choose(candidates, pacing)[0].counted_in
+            parts = _take_pair(_choose([one for one in candidates if one.counted_in is counted_in], pacing))
+            if not parts:
+                candidates = [one for one in candidates if one.counted_in is not counted_in]
+            elif counted_in is None:
+                return Batch(parts, is_probe=True)
+            else:
+                counted_in.isolate_probe(parts[counted_in])
+                break
         return None
+
+
+class _Candidate(NamedTuple):
+    """A message for a probe. Both messages of a pair must be counted in the same shard's record, or in none."""
+
+    message: Message
+    shard: Shard
+    counted_in: Shard | None
+
+
+def _choose(candidates: list[_Candidate], pacing: BatchPacing) -> list[_Candidate]:
+    return [candidates[place] for place in pacing.choose_probe([one.message.offset for one in candidates])]
+
+
+def _take_pair(chosen: list[_Candidate]) -> dict[Shard, list[Message]]:
+    """Take two messages from their shards, or none."""
+    room = BatchRoom(PROBE_SIZE)
+    parts: dict[Shard, list[Message]] = {}
+    for message, shard, _ in chosen:
+        if not room.is_full:
+            parts.setdefault(shard, []).extend(shard.take_probe(message, room))
+    if room.count == PROBE_SIZE:
+        return parts
+    for shard, [message] in parts.items():
+        shard.put_last(message)
+    return {}
 
 
 NextAttempt: TypeAlias = Callable[[ReadyShards, Runner[Any]], Attempt[Any] | None]
@@ -125,11 +163,13 @@ def in_batches(handler: Handler[Batch], size: int, is_retried: Callable[[Excepti
     def next_attempt(ready: ReadyShards, runner: Runner[Any]) -> Attempt[Any] | None:
         if runner.loop.time() >= pacing.resume_at:
             batch = ready.take_batch(pacing.size)
-        elif pacing.may_probe and (batch := ready.take_probe(pacing)) is not None:
-            pacing.probed(batch.messages[-1].offset)
-        else:
+        elif not pacing.may_probe or (batch := ready.take_probe(pacing)) is None:
             ready.wake_at(pacing.resume_at)
             return None
-        return None if batch is None else BatchAttempt(runner, handler, batch, is_retried, pacing)
+        if batch is None:
+            return None
+        if batch.is_probe:
+            pacing.probed(batch.messages[-1].offset)
+        return BatchAttempt(runner, handler, batch, is_retried, pacing)
 
     return next_attempt
