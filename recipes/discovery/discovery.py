@@ -30,6 +30,7 @@ from recipes.client.client import Client
 from recipes.client.event_loops.cross_thread import run_on_loop
 from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.key_ranges import to_bytes, to_text
+from recipes.discovery._missed_calls import MissedCalls
 from recipes.discovery._opening import Opening
 from recipes.discovery.instance_set import InstanceSet, without
 from recipes.discovery.load_balancing import Strategy, default_strategy, pick_with
@@ -110,6 +111,7 @@ class Discovery(Openable):
         self._outstanding: dict[str, int] = {}
         self._lock = _thread.RLock()  # for _outstanding. Native: an interrupt can leave gevent's held
         self._listeners = Listeners(client, "listener", f"the view of service {service!r}", recipe="discovery")
+        self._missed_calls = MissedCalls(client, service)
         self._opening: Opening | None = None
         self._loop: asyncio.AbstractEventLoop | None = None  # set if the view was opened for a caller on any thread
         self._mirror = Mirror(
@@ -205,6 +207,7 @@ class Discovery(Openable):
         if known.last_resort is not None and not (without(matching, exclude) if exclude else matching):
             matching = known.last_resort.available(wanted) or matching
         if not matching:
+            self._add_missed_call()
             raise NoInstanceError(self._no_instance_message(known, wanted))
         candidates = matching if self._outliers is None else self._outliers.keep(matching)
         if exclude:
@@ -213,6 +216,14 @@ class Discovery(Openable):
                 raise NoInstanceError(f"service {self.service!r} has no instance besides the excluded ones")
         chosen = pick_with(strategy or self._strategy, candidates, self._outstanding.copy(), key)
         return chosen if type(chosen) is Instance else call_inline(lambda: chosen)  # rejects an async strategy
+
+    def _add_missed_call(self) -> None:
+        """A call whose tags match no instance does not count, since its caller may fall back to the others."""
+        if self._known.available() or self._mirror.closed:
+            return
+        self._missed_calls.add()
+        if self._known.available():  # the loop has added an instance meanwhile
+            self._missed_calls.clear()
 
     def _no_instance_message(self, known: InstanceSet, tags: frozenset[str]) -> str:
         text = f"service {self.service!r} has no instance"
@@ -346,6 +357,8 @@ class Discovery(Openable):
         events += self._apply(self._grace.take_replaced(instances.values()), instances)
         self._grace.review_soon()
         self._known = InstanceSet(instances, self._known.view_key, self._grace.last_resort)
+        if self._missed_calls.has_any and self._known.available():
+            self._missed_calls.clear()
         self._mirror.publish_revision()
         if self._cache is not None:
             self._cache.save(self._grace.records | self._mirror.state)
@@ -429,6 +442,7 @@ class Discovery(Openable):
         self._loop = None
         self._listeners.close()
         self._grace.close()
+        self._missed_calls.discard()
         self._condition.close(repr(self))
         await self._mirror.close()
         if self._cache is not None:

@@ -22,6 +22,16 @@ def end_call(view: Discovery, instance: Instance, counts: dict[str, int], failed
     view._release(instance, counts, failed)
 
 
+def add_missed_call(view: Discovery) -> None:
+    """Record a call that has failed for lack of an instance without picking one."""
+    view._add_missed_call()
+
+
+def inherit_missed_calls(view: Discovery, replaced: Discovery) -> None:
+    """Let a view that is not open yet continue the record of the one that it replaces."""
+    view._missed_calls = replaced._missed_calls
+
+
 def counts_as_failure(view: Discovery, error: BaseException, *, by_default: bool | None) -> bool | None:
     """Return True if an error counts towards outlier ejection, else None. The view's settings override the default."""
     return view._is_failure(error, by_default=by_default)

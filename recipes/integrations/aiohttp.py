@@ -66,7 +66,7 @@ class Middleware:
             except aiohttp.ClientConnectorDNSError as error:
                 if upstream is None or request.proxy is not None:
                     raise
-                raise _unavailable(request, upstream.unknown_host_message()) from error
+                raise _unavailable(request, upstream.record_unknown_host()) from error
         request.update_proxy(None, None, None)
         request.headers.popall(PROXY_CREDENTIALS_HEADER, None)
         call = _AiohttpCall(upstream, request, began)

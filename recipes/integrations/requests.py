@@ -78,7 +78,7 @@ class Adapter(HTTPAdapter):
             except requests.ConnectionError as error:
                 is_direct = not isinstance(error, requests.exceptions.ProxyError)
                 if upstream is not None and is_direct and is_unknown_host(error):
-                    raise requests.ConnectionError(upstream.unknown_host_message(), request=request) from error
+                    raise requests.ConnectionError(upstream.record_unknown_host(), request=request) from error
                 raise
         self._close_departed(upstream)
         call = _RequestsCall(upstream, request, has_own_retries=self.max_retries.total != 0)

@@ -193,7 +193,7 @@ class _BaseTransport:
 
     def _explain(self, error: Exception, upstream: Upstream | None, request: Any) -> None:
         if upstream is not None and is_unknown_host(error):
-            raise self._library.ConnectError(upstream.unknown_host_message(), request=request) from error
+            raise self._library.ConnectError(upstream.record_unknown_host(), request=request) from error
 
 
 class BlockingTransport(_BaseTransport):

@@ -21,7 +21,7 @@ from recipes.client.event_loops.cross_thread import run_blocking, run_on_loop
 from recipes.client.event_loops.forking import keep, notice_fork, register_after_fork
 from recipes.client.lease_clock import now
 from recipes.discovery.discovery import Discovery
-from recipes.discovery.internals import eject_by_default, is_opening, wait_until_open
+from recipes.discovery.internals import eject_by_default, inherit_missed_calls, is_opening, wait_until_open
 from recipes.discovery.outlier_ejection import Ejection
 from recipes.errors import ClientError
 from recipes.formats import Native
@@ -161,6 +161,8 @@ class Resolver:
     async def _open(self, host: str) -> Upstream:
         service = self._names.get(host, host)
         view = Discovery(self._client, service, ejection=Ejection(), cache=self._caches.get(service), wait=False)
+        if (rejected := self._opened.get(host)) is not None:
+            inherit_missed_calls(view, rejected.view)
         error = None
         try:
             await view.open()

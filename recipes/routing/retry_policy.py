@@ -13,7 +13,7 @@ from recipes._base.callables import comes_from_signal
 from recipes._base.instance import Instance
 from recipes.client.lease_clock import now
 from recipes.discovery.discovery import Discovery
-from recipes.discovery.internals import begin_call, counts_as_failure, end_call
+from recipes.discovery.internals import add_missed_call, begin_call, counts_as_failure, end_call
 from recipes.errors import ClientError, NoInstanceError
 from recipes.routing.failures import Failure, Fault, Retried, Sent, causes
 
@@ -98,8 +98,9 @@ class Upstream:
             return f"{text}: the cluster is unreachable"
         return f"{text}: {len(self.view.instances)} registered, none up"
 
-    def unknown_host_message(self) -> str:
-        """Return the error message for a name that neither the registry nor DNS knows."""
+    def record_unknown_host(self) -> str:
+        """Record a call to a name that neither the registry nor DNS knows, and return its error message."""
+        add_missed_call(self.view)
         return f"{self.no_instance_message()}; DNS does not know the name either"
 
 
@@ -139,6 +140,8 @@ class Attempts(ABC):
         self._counts: dict[str, int] | None = None
         self._is_streaming = False
         if upstream.error is not None or not self._pick([]):
+            if upstream.error is not None:
+                add_missed_call(upstream.view)
             raise self.unavailable(upstream.no_instance_message())
         upstream.budget.deposit()
 

@@ -102,7 +102,7 @@ class ServiceHTTPClient:
             return await Exchange(request).send(self._client())
         except OSError as error:
             if upstream is not None and is_unknown_host(error):
-                raise ConnectionError(upstream.unknown_host_message()) from error
+                raise ConnectionError(upstream.record_unknown_host()) from error
             raise
 
     def _client(self) -> ExchangeClient:
