@@ -1,8 +1,8 @@
 """Keeps a :class:`~recipes.inventory.catalog.Catalog` of the whole store up to date.
 
 The keys are scanned once, without values and skipping backlogs, and then tracked with one watch. Backlogs and the
-versions of rejected configurations are read again when they change. A user with restricted read access gets one scan
-and one watch per permitted range.
+state of configurations are read again when they change. A user with restricted read access gets one scan and one
+watch per permitted range.
 
 This is not a :class:`~recipes._core.prefix_mirror.Mirror`, although both list and then watch. A mirror keeps every key
 and value of one prefix, because it reports the diff after a relist. A copy of the whole store with its backlogs would
@@ -17,6 +17,7 @@ import time
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from itertools import compress
 
 from kvserver.proto import kv_pb2, rpc_pb2
 from kvserver.proto.conventions import EVERY_KEY
@@ -30,6 +31,7 @@ from recipes.config._reports.reports import ConfigRefusal, read_refusal
 from recipes.config.keys import STAGED, refusals_prefix
 from recipes.config.reader import ConfigReader
 from recipes.errors import ClientError, CompactedError, ConfigInvalidError
+from recipes.inventory._deleted_configurations import has_readers_and_history, is_deleted
 from recipes.inventory.access import if_permitted, read_permitted
 from recipes.inventory.backlog import Backlog, pool_backlog, queue_backlog, topic_backlog, written_by
 from recipes.inventory.catalog import READ_PARTS, Catalog, Resource
@@ -79,7 +81,8 @@ class LiveCatalog(WatchSink):
     Attributes:
         catalog: The indexed keys.
         refused: The rejected configurations, by key.
-        problem: The reason why ``catalog`` and ``refused`` are out of date, or "".
+        deleted: The keys of the configurations that were deleted, although processes read them.
+        problem: The reason why these attributes are out of date, or "".
         tried: Set once the first listing has succeeded or failed.
     """
 
@@ -89,6 +92,8 @@ class LiveCatalog(WatchSink):
         self._ranges: list[KeyRange] = []
         self._with_reports: tuple[str, ...] = ()
         """Configurations that have rejection reports. Reports outlive their version if a plain put replaces it."""
+        self._in_use: tuple[str, ...] = ()
+        """Configurations whose deletion is noted."""
         self._changed: set[str] = set()
         self._error: ClientError | None = None
         self._wake = asyncio.Event()
@@ -96,6 +101,7 @@ class LiveCatalog(WatchSink):
         self._timeline = Timeline()
         self.catalog = Catalog()
         self.refused: dict[str, RefusedConfiguration] = {}
+        self.deleted: set[str] = set()
         self.problem = "the keys are still being listed"
         self.tried = asyncio.Event()
 
@@ -149,8 +155,8 @@ class LiveCatalog(WatchSink):
         """List and count; return the revision at which each range was listed."""
         self._ranges = await self._readable_ranges()
         revisions = await self._list()
-        self._changed = {*self.refused, *self._find_with_reports()}
-        await self._read_refusals()
+        self._changed = {*self.refused, *self.deleted, *(one.name for one in self._configurations())}
+        await self._read_configurations()
         await self._count(self.catalog.stale(time.time()))
         await asyncio.gather(*map(self._read_history, self.catalog.all(RecipeKind.QUEUE)))
         return revisions
@@ -187,7 +193,7 @@ class LiveCatalog(WatchSink):
         """Do the reads that watch events have made necessary."""
         self.check()
         self._timeline.saw(self._revision, time.time())
-        await self._read_refusals()
+        await self._read_configurations()
         await self._count([one for one in self.catalog.stale(time.time()) if one.recount_at <= time.monotonic()])
         self.catalog.forget(time.time())
 
@@ -246,11 +252,12 @@ class LiveCatalog(WatchSink):
 
         return await read_permitted(self._client, self._prefix, check)
 
-    def _find_with_reports(self) -> tuple[str, ...]:
-        return tuple(one.name for one in self.catalog.all(RecipeKind.CONFIGURATION) if one.parts["refused"])
+    def _configurations(self) -> list[Resource]:
+        return self.catalog.all(RecipeKind.CONFIGURATION)
 
-    async def _read_refusals(self) -> None:
-        self._with_reports = self._find_with_reports()
+    async def _read_configurations(self) -> None:
+        self._with_reports = tuple(one.name for one in self._configurations() if one.parts["refused"])
+        self._in_use = tuple(one.name for one in self._configurations() if has_readers_and_history(one))
         changed = self._changed
         self._changed = set()  # events that arrive during the reads belong to the next round
         for key in changed:
@@ -258,18 +265,27 @@ class LiveCatalog(WatchSink):
                 self.refused[key] = found
             else:
                 self.refused.pop(key, None)
+        self.deleted = (self.deleted - changed) | await self._find_deleted(sorted(changed.intersection(self._in_use)))
+
+    async def _find_deleted(self, keys: Sequence[str]) -> set[str]:
+        deleted: set[str] = set()
+        for start in range(0, len(keys), COUNTS_CONCURRENT_MAX):
+            some = keys[start : start + COUNTS_CONCURRENT_MAX]
+            deleted.update(compress(some, await asyncio.gather(*(is_deleted(self._client, key) for key in some))))
+        return deleted
 
     # WatchSink
 
     def on_events(self, events: Sequence[kv_pb2.Event]) -> None:
         now = time.time()
+        documents = self._with_reports + self._in_use
         for event in events:
             kv = event.kv
             key = to_text(kv.key)
             role = role_of(key)
             if role is None:
-                if key.startswith(self._with_reports):
-                    self._changed.update(name for name in self._with_reports if f"{key}/".startswith(f"{name}/"))
+                if key.startswith(documents):
+                    self._changed.update(name for name in documents if f"{key}/".startswith(f"{name}/"))
                 continue
             if role.kind is RecipeKind.ONCE:
                 continue

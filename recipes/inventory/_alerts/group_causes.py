@@ -24,7 +24,7 @@ def group_cause(
     """
     if not state.is_stuck:
         return None
-    detail = f"{many(state.waiting, 'message is', 'messages are')} waiting, the oldest for {oldest_age(state)}"
+    detail = waiting_messages(state)
     if state.name == NO_MEMBER:
         return Cause(state.name, "has no member", detail, memberless_advice(namespace, topic, group))
     call = min(calls, key=lambda call: call.overdue_at, default=None)
@@ -38,6 +38,11 @@ def group_cause(
     return Cause(
         state.name, "makes no progress" if is_overdue else "waits for a long call", detail, f"{advice}.", is_overdue
     )
+
+
+def waiting_messages(state: GroupState) -> str:
+    """Say how many messages wait for a group, and for how long."""
+    return f"{many(state.waiting, 'message is', 'messages are')} waiting, the oldest for {oldest_age(state)}"
 
 
 def describe_call(call: LongCall, now: float) -> str:

@@ -14,11 +14,11 @@ from recipes._core._long_calls import UNKNOWN_HANDLER_SECONDS
 from recipes.config._reading.reload_problems import rejected_key
 from recipes.inventory import growth, statistics
 from recipes.inventory._alerts.cluster_alerts import NOT_CHECKED, Alert
-from recipes.inventory._alerts.group_causes import group_cause
+from recipes.inventory._alerts.group_causes import group_cause, waiting_messages
 from recipes.inventory._alerts.queue_causes import absence_advice, causes
 from recipes.inventory.catalog import Catalog, Resource
 from recipes.inventory.cron_state import ALERT_SECONDS
-from recipes.inventory.group_state import NO_MEMBER
+from recipes.inventory.group_state import NO_MEMBER, PAUSED
 from recipes.inventory.key_classifier import RecipeKind, roots_of
 from recipes.inventory.live_catalog import LiveCatalog
 from recipes.inventory.problems import problems_in
@@ -79,6 +79,7 @@ def recipe_alerts(live: LiveCatalog, below: str, now: float) -> list[Alert]:
         *checks.services(),
         *checks.processes(),
         *checks.configurations(),
+        *checks.deleted_configurations(),
         *checks.queues(),
         *checks.groups(),
         *checks.retention(),
@@ -194,6 +195,26 @@ class _Checks:
                 reports=tuple(namespaces),
             )
 
+    def deleted_configurations(self) -> Iterator[Alert]:
+        reported = {
+            _rejected_configuration(service, report)
+            for service in self._all(RecipeKind.WORKERS)
+            for report in problems_in(service)
+        }
+        for key in sorted(self._live.deleted - reported):  # a process that keeps its version reports the deletion
+            if key.startswith(self._below):
+                history = kvctl_command("config history", key, namespace="")
+                yield Alert(
+                    "info",
+                    f"The configuration {key} was deleted, but processes still read it",
+                    f"If that was a mistake, publish it again. “{history}” lists its earlier versions.",
+                    PAGES[RecipeKind.CONFIGURATION],
+                    {"key": key.removeprefix(self._below)},
+                    kind="config_deleted",
+                    subject=f"configuration {key.removeprefix(self._below)}",
+                    namespace=self._below,
+                )
+
     def queues(self) -> Iterator[Alert]:
         for queue, state in states_in(self._live.catalog, self._now).items():
             cause = next((cause for cause in causes(queue.name, state) if cause.is_alert), None)
@@ -210,6 +231,10 @@ class _Checks:
     def groups(self) -> Iterator[Alert]:
         for topic in self._all(RecipeKind.TOPIC):
             for group, state in statistics.group_states(self._live.catalog, topic, self._now).items():
+                if state.name == PAUSED and state.waiting:
+                    what = f"Group {group} of topic {_name(topic)} is paused"
+                    advice = f"{waiting_messages(state)}. To resume it, run {_command('topics resume', topic, group)}."
+                    yield replace(self._alert("group_paused", topic, what, advice, group=group), level="info")
                 calls = [shard.long_call for shard in topic.backlog.shards[group] if shard.long_call is not None]
                 if (cause := group_cause(topic.namespace, topic.name, group, state, calls, self._now)) is None:
                     continue

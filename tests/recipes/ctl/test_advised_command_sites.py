@@ -35,6 +35,7 @@ RUN_ELSEWHERE = {
     "loss_report: topics resume": "ctl/test_problems.py",
     "problems: problems": "ctl/test_problems.py",
     "recipe_alerts: *": "console/test_alerts_in_browser.py",
+    "recipe_alerts: config history": "ctl/test_problems.py",
     "recipe_alerts: del": "console/test_alerts_in_browser.py",
     "_replay: topics seek": "ctl/plan/test_topics.py",
     "stranded: topics delete": "ctl/plan/test_topics.py",

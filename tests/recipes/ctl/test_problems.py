@@ -9,8 +9,9 @@ from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
+from pydantic import BaseModel
 
-from recipes import Client, Message, Queue, Service, Topic
+from recipes import Client, ConfigStore, Message, Queue, Service, Topic
 from recipes._core import _long_calls, function_monitor
 from recipes.ctl.cli import main
 from recipes.errors import UnavailableError
@@ -321,3 +322,72 @@ async def test_group_reports_its_losses_while_it_does_not_read(svc, kv, endpoint
             calls.clear()
             await follow(endpoint, problem.remedy)
             await eventually(lambda: calls)
+
+
+async def follow_note(endpoint, note):
+    output, _ = await run(endpoint, *shlex.split(note.partition("“kvctl ")[2].partition("”")[0]))
+    return output
+
+
+async def notes_on_terminal(endpoint, namespace, word):
+    """Return the lines with a word, and check that they are notes which a script does not get."""
+    output = await on_terminal(endpoint, "problems", "--namespace", namespace)
+    lines = [line for line in output.splitlines() if word in line]
+    assert all(line.startswith("Note: ") for line in lines)
+    if lines:
+        assert await listed(endpoint, namespace) == ([], "")
+    return lines
+
+
+async def test_paused_group_is_a_note_only_while_messages_wait(kv, endpoint, namespace):
+    topic = Topic(kv, "orders")
+    async with topic.consume("billing", shards=1, ttl=600) as member:
+        await topic.publish("first")
+        await (await member.next()).ack()
+    await run(endpoint, "topics", "pause", "orders", "billing", "--namespace", namespace)
+    assert await notes_on_terminal(endpoint, namespace, "is paused") == []
+    await topic.publish("second")
+    [note] = await notes_on_terminal(endpoint, namespace, "is paused")
+    assert "1 message is waiting" in note
+    await follow_note(endpoint, note)
+    assert await kv.get(KEYS.pause("billing")) is None
+
+
+class Limits(BaseModel):
+    pool: int = 1
+
+
+async def test_deleted_settings_are_a_note_while_a_process_reads_them(svc, kv, endpoint, namespace):
+    store = ConfigStore(kv, "config/billing")
+    svc.config("config/billing", Limits, default=Limits())
+    async with svc:
+        await eventually(lambda: kv.range("config/billing@readers/processes/", prefix=True))
+        await store.stage({"pool": 2})
+        await store.abort()
+        assert await notes_on_terminal(endpoint, namespace, "was deleted") == []
+        await store.publish({"pool": 3}, why="more traffic")
+        await kv.delete("config/billing")
+        [note] = await notes_on_terminal(endpoint, namespace, "was deleted")
+        assert "more traffic" in await follow_note(endpoint, note)
+    assert await notes_on_terminal(endpoint, namespace, "was deleted") == []
+
+
+@pytest.mark.parametrize("is_tree", [False, True], ids=["document", "tree"])
+async def test_console_follows_the_deletion_and_the_return_of_settings(kv, endpoint, namespace, is_tree, monkeypatch):
+    monkeypatch.setattr("recipes.inventory.live_catalog.REREAD_SECONDS", 0)
+    await ConfigStore(kv, "limits", tree=is_tree).publish({"pool": 3})
+    await kv.put("limits@readers/processes/digest/web1", "{}")
+    key = "limits/pool" if is_tree else "limits"
+    async with Client(endpoint) as root:
+        live = LiveCatalog(root, prefix=namespace.encode())
+        following = asyncio.create_task(live.run())
+        try:
+            await live.tried.wait()
+            assert not live.deleted
+            await kv.delete(key)
+            await eventually(lambda: live.deleted == {f"{namespace}limits"})
+            await kv.put(key, "{}")
+            await eventually(lambda: not live.deleted)
+        finally:
+            following.cancel()
+            await asyncio.wait({following})
