@@ -357,12 +357,13 @@ class Limits(BaseModel):
     pool: int = 1
 
 
+@pytest.mark.slow
 async def test_deleted_settings_are_a_note_while_a_process_reads_them(svc, kv, endpoint, namespace):
     store = ConfigStore(kv, "config/billing")
     svc.config("config/billing", Limits, default=Limits())
     async with svc:
         await eventually(lambda: kv.range("config/billing@readers/processes/", prefix=True))
-        await store.stage({"pool": 2})
+        await store.stage({"pool": 2}, percent=50)
         await store.abort()
         assert await notes_on_terminal(endpoint, namespace, "was deleted") == []
         await store.publish({"pool": 3}, why="more traffic")
