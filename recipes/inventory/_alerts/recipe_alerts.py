@@ -203,7 +203,7 @@ class _Checks:
         }
         for key in sorted(self._live.deleted - reported):  # a process that keeps its version reports the deletion
             if key.startswith(self._below):
-                history = kvctl_command("config history", key, namespace="")
+                history = kvctl_command("config history", key.removeprefix(self._below), namespace=self._below)
                 yield Alert(
                     "info",
                     f"The configuration {key} was deleted, but processes still read it",
