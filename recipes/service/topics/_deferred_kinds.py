@@ -37,7 +37,7 @@ CHECK_SECONDS = 0.5
 WAIT_SECONDS_MAX = 60.0
 """How long a shard's messages wait for a deploy to move it."""
 
-RETURN_SECONDS = 60.0
+RETURN_SECONDS = 20.0
 """How long a kind with deferred messages is kept after its last member has left, which may only be restarting."""
 
 
