@@ -60,11 +60,15 @@ class BackgroundWork:
 
     async def open(self) -> None:
         """Move the work to the service's loop."""
-        await self.close()
+        await self._cancel()
         self._start()
 
     async def close(self) -> None:
-        """Stop the work."""
+        """Stop the work, and close its connections. The relay has already stopped, so that includes the relay's."""
+        await self._cancel()
+        await self._database.disconnect()
+
+    async def _cancel(self) -> None:
         for loop, (task, _) in self._running.copy().items():
             if loop is asyncio.get_running_loop():
                 task.cancel()

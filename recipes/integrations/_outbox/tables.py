@@ -9,10 +9,13 @@ from typing import NamedTuple, Protocol, TypeVar
 
 from recipes._base.callables import ABANDONED
 from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
 from recipes._core.threads import OnThread
 from recipes.client.event_loops.thread_pool import ThreadPool
 from recipes.errors import RecipeError
 from recipes.integrations._outbox.rows import Row, digest
+
+logger = get_logger("recipes.outbox")
 
 T = TypeVar("T")
 
@@ -100,6 +103,11 @@ class IdRows(NamedTuple):
 class OutboxTable(Protocol):
     """The operations on an outbox's table. They block, and each ends its own transaction before it returns.
 
+    A replica that lags still has rows that the relay has deleted, and the relay would store them again. On PostgreSQL,
+    :meth:`sizes`, :meth:`rows` and a :meth:`count` without a limit therefore begin with a ``WITH`` clause that deletes
+    nothing. A proxy sends such a query to the primary, and a standby rejects it. Unlike ``FOR UPDATE``, the clause
+    locks no rows and needs no privilege that the relay lacks. MariaDB has no such clause.
+
     Attributes:
         shortest_name: The table's name, without a schema that can be omitted. Reading the identity determines that.
         released_identity: The identity that release 0.8.0 computes, if that differs. It is determined in the same way.
@@ -148,10 +156,12 @@ class Database(NamedTuple):
     Attributes:
         label: What messages call it. It contains no credentials.
         spawn: For an async driver: runs blocking code on the current event loop. Otherwise a thread runs it.
+        close_connections: The operation that closes the connections which background work has opened.
     """
 
     label: str
     spawn: Callable[[Callable[[], object]], Awaitable[object]] | None = None
+    close_connections: Callable[[], None] | None = None
 
     async def call(self, operation: Callable[..., T], *args: object) -> T:
         """Run an operation without blocking the event loop.
@@ -185,6 +195,16 @@ class Database(NamedTuple):
             raise error
         first_line = str(error).strip().partition("\n")[0]  # the rest may repeat the statement and its parameters
         raise DatabaseError(f"{type(error).__name__}: {first_line}") from error
+
+    async def disconnect(self) -> None:
+        """Close the connections that background work has opened. An unreachable database does not fail the stop."""
+        if self.close_connections is None:
+            return
+        try:
+            async with asyncio.timeout(CANCELLED_SECONDS):
+                await self.call(self.close_connections)
+        except (DatabaseError, TimeoutError) as error:
+            logger.info("the connections to %s were not closed: %r", self.label, error)
 
 
 def _retrieve_error(task: asyncio.Task[None]) -> None:

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, Table
 from sqlalchemy.exc import DBAPIError
@@ -24,7 +25,7 @@ from recipes.integrations._outbox.tables import (
 )
 from recipes.integrations.sqlalchemy._engine_function import EngineFunction
 from recipes.integrations.sqlalchemy._isolation import background_mode
-from recipes.integrations.sqlalchemy._pools import replace_inherited_pool
+from recipes.integrations.sqlalchemy._pools import borrow_connection, close_opened_connections, replace_inherited_pool
 from recipes.service.base import BaseService
 
 _TABLE_NAME = re.compile(r"[a-z_][a-z0-9_]{0,39}")
@@ -73,7 +74,8 @@ class Binding:
         if is_async and service._runtime.is_blocking:
             raise TypeError(f"{owner} needs the event loop of an async service: import Service from recipes")
         self.function = self._source if isinstance(self._source, EngineFunction) else None
-        self.database = Database(label, greenlet_spawn if is_async else None)
+        self._used_engines: WeakSet[Engine] = WeakSet()
+        self.database = Database(label, greenlet_spawn if is_async else None, self._close_connections)
         register_after_fork(self)
 
     def _check_result(self, result: object) -> Engine:
@@ -118,10 +120,16 @@ class Binding:
 
     @contextmanager
     def own_connection(self, table: Table) -> Iterator[Connection]:
-        """Yield a connection for background work, and commit. It returns to the pool as it was."""
-        with explain_missing(table), self._background_engine.connect() as connection, background_mode(connection):
+        """Yield a connection for background work, and commit. Unless it fails, it returns to the pool as it was."""
+        engine = self._background_engine
+        self._used_engines.add(engine)
+        with explain_missing(table), borrow_connection(engine) as connection, background_mode(connection):
             yield connection
             connection.commit()
+
+    def _close_connections(self) -> None:
+        while self._used_engines:
+            close_opened_connections(self._used_engines.pop())
 
     @property
     def locks_scanned_rows(self) -> bool:

@@ -5,7 +5,8 @@ caller may commit it later, so only its end shows the mistake. Two ends are repo
 
 - The session is garbage-collected, or the process exits, while the transaction is open.
 - The session had committed before, has changed no object since, and is closed without an exception. In every other
-  case, ``close()`` is an ordinary way to roll back.
+  case, ``close()`` is an ordinary way to roll back. An ``AsyncSession`` closes in a task of its own, where the
+  exception is not visible, so its ``close()`` is never reported.
 
 A listener for ``do_orm_execute`` would also show other writes, but with SQLAlchemy 2.0 it makes the application's
 queries fail if they combine ``yield_per`` and ``selectinload``.
@@ -18,11 +19,12 @@ import sys
 from weakref import WeakKeyDictionary, WeakSet, finalize
 
 from sqlalchemy import Connection, event
+from sqlalchemy.ext.asyncio import async_session
 from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from recipes._base.loggers import get_logger
 from recipes.integrations._outbox.rows import Envelope, Row
-from recipes.integrations.sqlalchemy._session_binds import binds_of
+from recipes.integrations.sqlalchemy._flushes import binds_of
 
 logger = get_logger("recipes.outbox")
 
@@ -69,7 +71,7 @@ class _Watch:
         """Watch the current transaction, unless this is not its first row."""
         if self._report is None:
             self._report = finalize(session, _warn, row.envelope, os.getpid())
-            self._is_close_a_mistake = True
+            self._is_close_a_mistake = async_session(session) is None
 
     def _allow_close(self, *_: object) -> None:
         self._is_close_a_mistake = False

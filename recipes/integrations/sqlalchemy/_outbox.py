@@ -16,6 +16,7 @@ from recipes._base.loggers import get_logger
 from recipes.integrations._outbox.outbox import OutboxCore
 from recipes.integrations._outbox.rows import Row, job_id_of, job_row, message_row
 from recipes.integrations.sqlalchemy._engines import Binding, table_name
+from recipes.integrations.sqlalchemy._expired_fields import ExpiredFieldLoader
 from recipes.integrations.sqlalchemy._lost_events import warn_if_never_committed
 from recipes.integrations.sqlalchemy._tables import OutboxTables
 from recipes.integrations.sqlalchemy._transactions import (
@@ -46,6 +47,7 @@ class _Writer:
         self._core = OutboxCore(
             service, binding.database, self._tables, self._tables.table.fullname, pool, binding.function
         )
+        self._expired_fields = ExpiredFieldLoader()
         self._observed: WeakSet[Connection] = WeakSet()
         self._has_warned = False
 
@@ -70,7 +72,8 @@ class _Writer:
 
     def _write(self, transaction: Transaction, payload: object, encode: Callable[[], Row]) -> Row:
         session = unscoped(transaction)
-        connection = self.transactions.connection_of(session, self._tables.table, payload)
+        connection = self.transactions.connection_of(session, self._tables.table)
+        self._expired_fields.load(payload)
         row = encode()  # only now, because the flush has given new objects their ids
         if commits_each_statement(connection):
             self._warn_of_autocommit()
@@ -152,8 +155,10 @@ class Outbox:
     ) -> str:
         """Publish a message when the transaction commits, and return the ``publish_id`` that consumers will see.
 
-        The session's pending changes are flushed before the value is encoded, so a new object in it has its id. For
-        the other arguments and the errors that they cause, see :meth:`recipes.Topic.publish`.
+        The session's pending changes are flushed before the value is encoded, so a new object in it has its id.
+        Fields that a flush or a commit has expired are loaded again, with one query for each such object. For a
+        detached or deleted object that is impossible, and the outbox logs a warning. For the other arguments and the
+        errors that they cause, see :meth:`recipes.Topic.publish`.
 
         Args:
             session: The ``Session`` or ``Connection`` of the transaction.

@@ -7,19 +7,18 @@ other. That holds even for two variants of one engine. A row must therefore use 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeAlias
+from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, Table, inspect
+from sqlalchemy import Table, inspect
 from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, SessionTransaction
 
 from recipes._base.loggers import get_logger
 from recipes.integrations.sqlalchemy._engines import Binding, address_of
+from recipes.integrations.sqlalchemy._flushes import Bind, as_in_flush, binds_of, changed_binds, note_changes
 
 logger = get_logger("recipes.outbox")
-
-Bind: TypeAlias = Engine | Connection
 
 
 class BindChooser:
@@ -37,7 +36,8 @@ class BindChooser:
     def choose(self, session: Session, table: Table) -> Bind:
         """Return the engine or connection that the caller's changes use. Warn if that is not certain."""
         try:
-            default = session.get_bind(clause=table.insert())  # a session may route reads to a replica
+            with as_in_flush(session):
+                default = session.get_bind(clause=table.insert())
         except UnboundExecutionError:
             default = None
         binds = binds_of(session)
@@ -49,7 +49,11 @@ class BindChooser:
         configured = {bind for bind in (default, *binds.values()) if bind is not None}
         candidates = {bind for bind in configured if location_of(bind, table) == location} or configured & {default}
         transaction = session.get_transaction()
-        if changed := _changed_binds(session):
+        changed = changed_binds(session)
+        if session._flushing and not candidates & changed:  # The calling listener may have just changed an object.
+            note_changes(session)
+            changed = changed_binds(session)
+        if changed:
             likely = candidates & changed
         elif transaction is not None and transaction in self._chosen:
             return self._chosen[transaction]
@@ -76,23 +80,6 @@ def _advice(table: Table) -> str:
         f"add metadata.tables[{table.fullname!r}] to the session's binds, with the engine of the models that you "
         "change, or pass session.connection(bind_arguments={'mapper': YourModel})"
     )
-
-
-def binds_of(session: Session) -> Mapping[Any, Bind]:
-    """Return a session's ``binds``, which are private before SQLAlchemy 2.1."""
-    attributes = vars(session)
-    binds: Mapping[Any, Bind] = attributes.get("_Session__binds") or getattr(session, "binds", {})
-    return binds
-
-
-def _changed_binds(session: Session) -> set[Bind]:
-    """Return the binds of the objects that the current transaction has changed, as far as those still exist."""
-    states = [inspect(pending) for pending in (*session.new, *session.dirty, *session.deleted)]
-    transaction = session.get_nested_transaction() or session.get_transaction()
-    while transaction is not None:
-        states += [*transaction._new, *transaction._dirty, *transaction._deleted]  # no public API lists flushed objects
-        transaction = transaction.parent
-    return {session.get_bind(mapper) for mapper in {state.mapper for state in states}}
 
 
 def _binds_of_base(binds: Mapping[Any, Bind], table: Table) -> set[Bind]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 from sqlalchemy import (
     BigInteger,
@@ -14,10 +14,12 @@ from sqlalchemy import (
     Integer,
     LargeBinary,
     MetaData,
+    Select,
     String,
     Table,
     Text,
     bindparam,
+    false,
     func,
     literal_column,
     select,
@@ -29,6 +31,8 @@ from sqlalchemy.schema import SchemaItem
 from recipes.integrations._outbox.rows import DIGEST_CHARS, ID_CHARS_MAX, Row, new_id
 from recipes.integrations._outbox.tables import DATABASE_NAME_QUERIES, NOW_MS_EXPRESSIONS, IdRows, Oldest, identity_of
 from recipes.integrations.sqlalchemy._engines import Binding, explain_missing
+
+Query = TypeVar("Query", bound=Select[Any])
 
 _PAYLOAD = LargeBinary().with_variant(mysql.MEDIUMBLOB(), "mysql", "mariadb")
 """MariaDB's plain BLOB holds 64 KiB."""
@@ -94,6 +98,7 @@ class OutboxTables:
             kind: self.table.insert().inline().values(created_ms=literal_column(now_ms))
             for kind, now_ms in NOW_MS_EXPRESSIONS.items()
         }
+        self._empty_delete = self.table.delete().where(false()).cte("on_primary")
         self._sizes = select(columns.seq, columns.size).order_by(columns.seq)
         self._rows = select(*(columns[field] for field in Row._fields)).order_by(columns.seq)
 
@@ -137,6 +142,10 @@ class OutboxTables:
 
     # On connections of their own.
 
+    def _on_primary(self, connection: Connection, query: Query) -> Query:
+        """Return a query that no replica of PostgreSQL runs; see ``OutboxTable``."""
+        return query.add_cte(self._empty_delete) if connection.dialect.name == "postgresql" else query
+
     def check_exists(self) -> None:
         self.oldest()
         with self._binding.own_connection(self._id_table) as connection:
@@ -167,11 +176,12 @@ class OutboxTables:
         if lanes:
             query = query.where(self.table.c.lane.not_in(lanes))
         with self._binding.own_connection(self.table) as connection:
-            return [(seq, size) for seq, size in connection.execute(query)]
+            return [(seq, size) for seq, size in connection.execute(self._on_primary(connection, query))]
 
     def rows(self, seqs: Sequence[int]) -> list[Row]:
+        query = self._rows.where(self.table.c.seq.in_(seqs))
         with self._binding.own_connection(self.table) as connection:
-            return list(map(Row._make, connection.execute(self._rows.where(self.table.c.seq.in_(seqs)))))
+            return list(map(Row._make, connection.execute(self._on_primary(connection, query))))
 
     def delete(self, rows: Sequence[tuple[int, str]]) -> None:
         columns = self.table.c
@@ -194,9 +204,9 @@ class OutboxTables:
             return int(connection.execute(text(f"SELECT {NOW_MS_EXPRESSIONS[connection.dialect.name]}")).scalar_one())
 
     def count(self, limit: int | None) -> int:
-        counted = select(self.table.c.seq).limit(limit).subquery()
+        query = select(func.count()).select_from(select(self.table.c.seq).limit(limit).subquery())
         with self._binding.own_connection(self.table) as connection:
-            return connection.execute(select(func.count()).select_from(counted)).scalar_one()
+            return connection.execute(self._on_primary(connection, query) if limit is None else query).scalar_one()
 
 
 class InboxTable:

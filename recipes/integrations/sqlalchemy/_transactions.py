@@ -9,11 +9,10 @@ with the same warning.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import is_dataclass
+from collections.abc import Callable
 from typing import Any, TypeAlias, TypeVar
 
-from sqlalchemy import Connection, Engine, Table, inspect, text
+from sqlalchemy import Connection, Engine, Table, text
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession, async_scoped_session
 from sqlalchemy.orm import Session, scoped_session
 
@@ -47,18 +46,15 @@ class TransactionFinder:
         self._storage_engine = StorageEngineCheck()
         self._has_warned = False
 
-    def connection_of(self, transaction: Transaction, table: Table, payload: object = None) -> Connection:
+    def connection_of(self, transaction: Transaction, table: Table) -> Connection:
         """Return the connection of the caller's transaction, once the ORM's pending changes have been sent on it.
 
         Those changes lock the application's rows. A transaction that waits for such a lock thus inserts its outbox row
         after the other has committed, which puts their events in the order of their changes.
-
-        Args:
-            payload: What the caller will encode. The mapped objects in it get the values that the database computes.
         """
         transaction = unscoped(transaction)
         if isinstance(transaction, Session):
-            transaction = self._connection_of_session(transaction, table, payload)
+            transaction = self._connection_of_session(transaction, table)
         if not isinstance(transaction, Connection):
             is_async = isinstance(transaction, AsyncSession | async_scoped_session | AsyncConnection)
             fix = f"use Async{self._binding.owner}" if is_async else "pass the one that makes your other changes"
@@ -85,12 +81,9 @@ class TransactionFinder:
             )
         return await transaction.run_sync(operation)
 
-    def _connection_of_session(self, session: Session, table: Table, payload: object) -> Connection:
-        # After the flush, the session has only weak references to these objects, which the choice of the bind needs.
-        pending = [*session.new, *session.dirty, *session.deleted]
+    def _connection_of_session(self, session: Session, table: Table) -> Connection:
         if not session._flushing:  # a listener for a flush cannot start another
             session.flush()
-            _load_expired(session, pending, payload)
         return session.connection(bind_arguments={"bind": self._binds.choose(session, table)})
 
     def _warn_if_other_table(self, engine: Engine, connection: Connection, table: Table) -> None:
@@ -109,34 +102,6 @@ class TransactionFinder:
         names = {"schema": schema_of(connection, table), "table": table.name}
         database = location_of(connection, table)
         self._storage_engine.run(database, table.name, lambda: connection.execute(_STORAGE_ENGINE, names).first())
-
-
-def _load_expired(session: Session, flushed: list[Any], payload: object) -> None:
-    """Load the columns of a payload's objects that the flush has expired, since pydantic would silently omit them."""
-    incomplete = {id(instance) for instance in flushed if inspect(instance).expired_attributes}
-    if not incomplete:
-        return
-    for part in _parts(payload, set()):
-        if id(part) in incomplete and inspect(part).persistent:
-            session.refresh(part, list(inspect(part).expired_attributes))
-
-
-def _parts(value: Any, seen: set[int]) -> Iterator[Any]:
-    """Yield the models and dataclasses in a value, at any depth."""
-    if id(value) in seen:
-        return
-    seen.add(id(value))
-    if is_dataclass(type(value)) or hasattr(type(value), "model_dump_json"):
-        yield value
-        members = list(getattr(value, "__dict__", {}).values())
-    elif isinstance(value, Mapping):
-        members = list(value.values())
-    elif isinstance(value, list | tuple | set | frozenset):
-        members = list(value)
-    else:
-        return
-    for member in members:
-        yield from _parts(member, seen)
 
 
 def commits_each_statement(connection: Connection) -> bool:

@@ -27,9 +27,10 @@ from sqlalchemy import make_url
 
 from recipes.errors import RecipeError
 from recipes.integrations._outbox import ownership
-from recipes.integrations._outbox.tables import MissingTableError
+from recipes.integrations._outbox.tables import DatabaseError, MissingTableError
 from recipes.integrations.django.backend import worker_service
 from recipes.integrations.django.outbox import Inbox, Outbox
+from recipes.integrations.django.outbox._tables import OutboxTables, database_of
 from recipes.integrations.django.tasks_api import TaskResultDoesNotExist, backends, base, signals
 from recipes.sync import Delivery, Job, Queue, Service, Topic
 from tests.support.processes import refusing_port
@@ -364,6 +365,46 @@ def test_data_migration_can_enqueue_with_the_dependency_that_the_error_names(svc
     migrate(("kvserver_outbox", "0001_initial"))
     assert rows() == 2
     django.apps.apps.get_model("kvserver_outbox", "OutboxRow").objects.all().delete()
+
+
+@pytest.mark.parametrize("read", [("sizes", 5, [], []), ("rows", [1]), ("count", None)], ids=lambda read: read[0])
+def test_read_of_the_relay_needs_the_primary_and_removes_a_demoted_one_from_the_pool(read, monkeypatch):
+    if connections["default"].vendor != "postgresql":
+        pytest.skip("only PostgreSQL has a pool")
+    pytest.importorskip("psycopg_pool")
+    pooled = {**connections.settings["default"], "OPTIONS": {"pool": {"min_size": 1, "max_size": 1}}}
+    monkeypatch.setitem(connections.settings, "pooled", pooled)
+    name, *arguments = read
+
+    def call() -> None:
+        asyncio.run(database_of("pooled").call(getattr(OutboxTables("pooled"), name), *arguments))
+
+    try:
+        with connections["pooled"].cursor() as cursor:
+            cursor.execute("SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY")
+        connections["pooled"].close()
+        with pytest.raises(DatabaseError, match="in a read-only transaction"):
+            call()
+        call()
+    finally:
+        asyncio.run(database_of("pooled").disconnect())
+        connections["pooled"].close_pool()
+
+
+def test_stop_closes_the_connection_of_the_relay(svc, monkeypatch):
+    monkeypatch.setattr("recipes.client.event_loops.thread_pool.IDLE_SECONDS", 3600)
+    monkeypatch.setattr("recipes.integrations._outbox.monitor.CHECK_SECONDS", 3600)
+    count, used = OutboxTables.count, []
+
+    def count_and_note(tables: OutboxTables, limit: int | None) -> int:
+        used.append(connections["default"])
+        return count(tables, limit)
+
+    monkeypatch.setattr(OutboxTables, "count", count_and_note)  # The stop counts the rows that are left.
+    Outbox(svc)
+    with svc:
+        pass
+    assert used[-1].connection is None
 
 
 def test_table_without_transactions_is_warned_of(svc, caplog):

@@ -5,12 +5,13 @@ from __future__ import annotations
 import gc
 import json
 import runpy
+import sys
 from contextlib import suppress
 from dataclasses import dataclass
 
 import pytest
 import sqlalchemy
-from sqlalchemy import Column, ForeignKey, Integer, Table, event, literal_column, select
+from sqlalchemy import Column, Delete, ForeignKey, Integer, Table, Update, create_engine, event, literal_column, select
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, mapped_column, registry, relationship, selectinload
 
@@ -128,6 +129,92 @@ def test_binds_without_an_engine_for_the_table_are_warned_of_and_the_event_is_ke
         shop.outbox.publish(session, "events", "opened")
     (warning,) = warnings()
     assert ("may commit without your changes" in warning, shop.rows()) == (True, 1)
+
+
+@pytest.mark.parametrize("has_binds", [False, True])
+def test_event_and_claim_follow_the_flush_of_a_routing_session(impatient_shop, warnings, has_binds):
+    shop, replica = impatient_shop, create_engine("sqlite://")
+
+    class RoutingSession(Session):
+        """As in SQLAlchemy's manual, which does not name inserts."""
+
+        def get_bind(self, mapper=None, clause=None):
+            if self._flushing or isinstance(clause, Update | Delete):
+                return super().get_bind(mapper, clause=clause)
+            return replica
+
+    used = connections_that_insert(shop)
+    with RoutingSession(shop.engine, binds={shop.Account: variant_of(shop)} if has_binds else None) as session:
+        session.add(shop.Account(id=1))
+        assert shop.inbox.claim(session, delivery_of(shop))
+        shop.outbox.publish(session, "events", "opened")
+        assert session.get_bind() is replica
+        session.commit()
+    assert (len(used), shop.rows(), warnings()) == (1, 1, [])
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+def test_changes_of_a_savepoint_choose_the_engine_unless_it_is_rolled_back(shop, is_released):
+    variant = variant_of(shop)
+    chooser = shop.outbox._writer.transactions._binds
+    with Session(shop.engine, binds={shop.Account: variant}) as session:
+        savepoint = session.begin_nested()
+        session.add(shop.Account(id=1))
+        session.flush()
+        savepoint.commit() if is_released else savepoint.rollback()
+        assert chooser.choose(session, shop.table) is (variant if is_released else shop.engine)
+
+
+@pytest.mark.parametrize("publishes_in_listener", [False, True])
+def test_object_that_a_listener_adds_chooses_the_engine(
+    impatient_shop, open_shop, tmp_path, warnings, publishes_in_listener
+):
+    shop, other = impatient_shop, open_shop(f"sqlite:///{tmp_path / 'other.db'}")
+    used = connections_that_insert(shop)
+    with Session(shop.engine, binds={shop.Account: variant_of(shop), other.Account: other.engine}) as session:
+
+        @event.listens_for(session, "before_flush")
+        def audit(*_) -> None:
+            session.add(shop.Account(id=1))
+            if publishes_in_listener:
+                shop.outbox.publish(session, "events", "audited")
+
+        session.add(other.Account(id=1))
+        shop.outbox.publish(session, "events", "opened")
+    assert (len(used), warnings()) == (1, [])
+
+
+def calls_for_one_event(shop: Shop, objects: int, moment: str) -> int:
+    """Count the function calls of a publish in a transaction that has changed so many objects."""
+    calls = []
+
+    def publish(*_) -> None:
+        shop.outbox.publish(session, "events", "fills the caches")
+        previous = sys.getprofile()
+        sys.setprofile(lambda _frame, kind, _: calls.append(kind))
+        try:
+            shop.outbox.publish(session, "events", "counted")
+        finally:
+            sys.setprofile(previous)
+
+    with Session(shop.engine, binds={shop.Account: variant_of(shop)}) as session:
+        accounts = [shop.Account(id=number) for number in range(objects)]
+        session.add_all(accounts)
+        if moment == "later":
+            publish()
+        else:
+            event.listen(session, moment, publish)
+            session.flush()
+    return calls.count("call")
+
+
+@pytest.mark.parametrize("moment", ["later", "before_flush", "after_flush"])
+def test_cost_of_an_event_does_not_grow_with_the_changed_objects(shop, moment):
+    gc.disable()  # A collection would run finalizers, whose calls would be counted.
+    try:
+        assert calls_for_one_event(shop, 300, moment) < 1.1 * calls_for_one_event(shop, 30, moment)
+    finally:
+        gc.enable()
 
 
 def test_autocommit_is_warned_of_once_and_the_event_is_kept(open_shop, url, warnings):
@@ -328,6 +415,24 @@ async def test_async_event_has_the_new_id_and_stays_in_the_bound_transaction(url
     finally:
         await engine.dispose()
         await svc.client.close()
+
+
+@pytest.mark.asyncio
+async def test_async_session_that_an_exception_rolls_back_is_not_reported(shop, sqlite_url, node, namespace, warnings):
+    svc = recipes.Service("shop", endpoints=node.endpoint, namespace=namespace)
+    engine = create_async_engine(async_url(sqlite_url))
+    outbox = AsyncOutbox(svc, engine, metadata=shop.metadata)
+    try:
+        with suppress(KeyError):
+            async with AsyncSession(engine) as session:
+                session.add(shop.Account(id=1))
+                await session.commit()
+                await outbox.publish(session, "events", "rolled back")
+                raise KeyError
+    finally:
+        await engine.dispose()
+        await svc.client.close()
+    assert (shop.rows(), warnings()) == (0, [])
 
 
 def test_sqlalchemy_1_4_is_refused_with_the_minimum_version(monkeypatch):

@@ -1,4 +1,4 @@
-"""Keeps a forked child from using the pooled connections of its parent.
+"""Keeps a forked child from using the pooled connections of its parent, and a failed connection out of the pool.
 
 Django's connections belong to a thread, so background work opens new ones in a child. The exception is PostgreSQL's
 ``pool`` option, whose pool all threads share. A child inherits its connections, but not the threads that add new ones.
@@ -7,6 +7,7 @@ Django's connections belong to a thread, so background work opens new ones in a 
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 from recipes.client.event_loops.forking import after_fork_in_child, keep
 
@@ -16,6 +17,15 @@ _aliases: set[str] = set()
 def replace_pool_after_fork(using: str) -> None:
     """Let each forked child create a pool of its own for the database with this alias."""
     _aliases.add(using)
+
+
+def discard_if_pooled(connection: Any) -> None:
+    """Close a failed connection, which may lead to a demoted primary, so that the pool replaces it.
+
+    The thread of a failed operation exits and calls Django's ``close()``, which only returns a pooled connection.
+    """
+    if connection.connection is not None and getattr(connection, "pool", None) is not None:
+        connection.connection.close()
 
 
 def _forget_pools() -> None:

@@ -13,8 +13,9 @@ from typing import Any
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, IntegrityError, connections, transaction
-from django.db.models.expressions import RawSQL
+from django.db.models.expressions import Func, RawSQL
 
+from recipes._base.django_connections import close_connections
 from recipes.integrations._outbox.rows import Row, new_id
 from recipes.integrations._outbox.tables import (
     DATABASE_NAME_QUERIES,
@@ -27,7 +28,7 @@ from recipes.integrations._outbox.tables import (
     identity_of,
     is_missing_table,
 )
-from recipes.integrations.django.outbox._pools import replace_pool_after_fork
+from recipes.integrations.django.outbox._pools import discard_if_pooled, replace_pool_after_fork
 
 APP_NAME = "recipes.integrations.django.outbox"
 APP_LABEL = "kvserver_outbox"
@@ -41,7 +42,7 @@ def database_of(using: str) -> Database:
     if not isinstance(using, str):
         raise TypeError(f'using={using!r}: expected an alias in DATABASES, such as "default"')
     replace_pool_after_fork(using)
-    return Database(f"DATABASES[{using!r}]")
+    return Database(f"DATABASES[{using!r}]", close_connections=close_connections)
 
 
 @contextmanager
@@ -72,12 +73,27 @@ def _own_transaction(model: str, using: str) -> Iterator[Any]:
     """Like :func:`_objects`, for background work. It leaves no transaction open, also with ``AUTOCOMMIT`` off."""
     with _objects(model, using) as objects:
         connection = connections[using]
-        if connection.vendor == "mysql":
-            with connection.cursor() as cursor:
-                cursor.execute(READ_COMMITTED)
-        yield objects
-        if not connection.get_autocommit():
-            connection.commit()
+        try:
+            if connection.vendor == "mysql":
+                with connection.cursor() as cursor:
+                    cursor.execute(READ_COMMITTED)
+            yield objects
+            if not connection.get_autocommit():
+                connection.commit()
+        except DatabaseError:
+            discard_if_pooled(connection)
+            raise
+
+
+def _read_on_primary(query: Any) -> list[Any]:
+    """Evaluate a ``values_list`` of the outbox's rows so that no replica of PostgreSQL runs it; see ``OutboxTable``."""
+    connection = connections[query.db]
+    if connection.vendor != "postgresql":
+        return list(query)
+    select, parameters = query.query.get_compiler(query.db).as_sql()
+    with connection.cursor() as cursor:
+        cursor.execute(f"WITH on_primary AS (DELETE FROM {OUTBOX_TABLE} WHERE false) {select}", parameters)
+        return list(cursor.fetchall())
 
 
 class OutboxTables:
@@ -144,11 +160,12 @@ class OutboxTables:
     def sizes(self, limit: int, destinations: Collection[str], lanes: Collection[str]) -> Sequence[tuple[int, int]]:
         with _own_transaction("OutboxRow", self._using) as objects:
             free = objects.exclude(destination__in=destinations).exclude(lane__in=lanes)
-            return list(free.order_by("seq").values_list("seq", "size")[:limit])
+            return _read_on_primary(free.order_by("seq").values_list("seq", "size")[:limit])
 
     def rows(self, seqs: Sequence[int]) -> list[Row]:
         with _own_transaction("OutboxRow", self._using) as objects:
-            found = map(Row._make, objects.filter(seq__in=seqs).order_by("seq").values_list(*Row._fields))
+            query = objects.filter(seq__in=seqs).order_by("seq").values_list(*Row._fields)
+            found = map(Row._make, _read_on_primary(query))
             return [row._replace(payload=bytes(row.payload)) for row in found]  # psycopg2 returns a memoryview
 
     def delete(self, rows: Sequence[tuple[int, str]]) -> None:
@@ -167,7 +184,10 @@ class OutboxTables:
 
     def count(self, limit: int | None) -> int:
         with _own_transaction("OutboxRow", self._using) as objects:
-            return int(objects.values("seq")[:limit].count())
+            if limit is not None:
+                return int(objects.values("seq")[:limit].count())
+            [(rows,)] = _read_on_primary(objects.values_list(Func("seq", function="COUNT")))
+            return int(rows)
 
 
 class InboxTable:
