@@ -18,10 +18,13 @@ forks. Its two workers write in their requests, and are candidates for the relay
 - The relay of a second store: It competes for the table during all other faults.
 - The store, which has one member: It is killed, and the writers must keep committing.
 - The database: It is killed. SQLite is locked by another program instead.
+- PostgreSQL: It switches over to its streaming standby, and becomes the standby itself. The database's address changes
+  only after a relay has reconnected to the demoted server, and open connections stay there.
 
 Every committed event must take effect once and in its key's order, and no other event may take effect. Because the
 inbox would hide a duplicate, the campaign applies the same check to the messages that reach the store. No event may
-reach the second store, and no worker may use a connection that another process has opened. A run also fails if one of
-its faults never occurs. ``python -m tests.campaigns.outbox --planted`` fails unless the checks catch two faulty relays:
-one that skips rows below a high-water mark, and one that writes without its guard.
+reach the second store, no worker may use a connection that another process has opened, and no relay may keep one that
+the demoted server has rejected a statement on. A run also fails if one of its faults never occurs.
+``python -m tests.campaigns.outbox --planted`` fails unless the checks catch two faulty relays: one that skips rows
+below a high-water mark, and one that writes without its guard.
 """

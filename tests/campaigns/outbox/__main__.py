@@ -2,8 +2,9 @@
 
 Concurrent writers commit out of sequence order, and roll back, also to savepoints. Writers, relays, consumers, the
 store and the database are killed, and relays and consumers are paused beyond their leases. Handlers nack or time out
-after their claim, and the relay of a second store competes for the table. The processes use SQLAlchemy's blocking and
-async classes, Django, and on PostgreSQL also ``gunicorn --preload``. Exits with 1 after a violation.
+after their claim, and the relay of a second store competes for the table. PostgreSQL also switches over to a standby.
+The processes use SQLAlchemy's blocking and async classes, Django, and on PostgreSQL also ``gunicorn --preload``. Exits
+with 1 after a violation.
 """
 
 from __future__ import annotations

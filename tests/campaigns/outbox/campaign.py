@@ -13,7 +13,7 @@ import shutil
 import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import ExitStack, closing
+from contextlib import AsyncExitStack, ExitStack, closing
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -25,9 +25,10 @@ from tests.campaigns.outbox.databases import SQLite, create_tables
 from tests.campaigns.outbox.fleet import COMPETITOR, SLOTS, WEB, WEB_WORKERS, Fleet
 from tests.campaigns.outbox.history import History
 from tests.campaigns.outbox.observers import JOBS, OVERTAKEN, DatabaseObserver, StoreObserver
+from tests.campaigns.outbox.replication import Address, ReplicatedPostgreSQL
 from tests.campaigns.outbox.schema import HANDLER_TIMEOUT_SECONDS, PATIENCE_SECONDS, TASK, TTL, Note
 from tests.campaigns.outbox.traps import Point, Traps
-from tests.support.databases import MariaDB, PostgreSQL
+from tests.support.databases import MariaDB
 from tests.support.processes import ServerProcess
 
 POLL_SECONDS = 0.2
@@ -74,9 +75,9 @@ class Campaign:
         self._is_short = is_short
         self._directory = directory
         self._rng = Random(seed)
-        servers = {"postgresql": PostgreSQL, "mariadb": MariaDB, "sqlite": partial(SQLite, directory / "bank.db")}
-        self._database = servers[database]()
-        self._has_web = isinstance(self._database, PostgreSQL)
+        sqlite = partial(SQLite, directory / "bank.db")
+        self._database = {"postgresql": ReplicatedPostgreSQL, "mariadb": MariaDB, "sqlite": sqlite}[database]()
+        self._has_web = self._has_standby = database == "postgresql"
         self._store = store
         self._second_store = type(store)()
         self._proxy = Proxy([store.endpoint])
@@ -97,13 +98,20 @@ class Campaign:
             stack.callback(self._fleet.kill_all)
             self._url = self._database.create_database()
             create_tables(self._url)
-            self._in_database = stack.enter_context(closing(DatabaseObserver(self._url)))
-            asyncio.run(self._run(seconds))
+            asyncio.run(self._connect_and_run(seconds))
         for note, count in self._fleet.notes().items():
             if not note.startswith(("ready ", "violation ", "timed out: ")):
                 self._history.counts[note] = count
         self._history.faults.update(self._proxy.injected)
         return self._history
+
+    async def _connect_and_run(self, seconds: float) -> None:
+        async with AsyncExitStack() as stack:
+            if self._has_standby:
+                self._address = await stack.enter_async_context(Address(self._database.primary))
+                self._url = self._address.in_url(self._url)
+            self._in_database = stack.enter_context(closing(DatabaseObserver(self._url)))
+            await self._run(seconds)
 
     async def _run(self, seconds: float) -> None:
         async with self._kv, self._proxy, Client(self._second_store.endpoint, timeout=PATIENCE_SECONDS) as second_kv:
@@ -193,7 +201,8 @@ class Campaign:
     def _missing_situations(self) -> list[str]:
         """Return what has not occurred yet, and without which a clean run would prove little."""
         seen = self._fleet.notes() + self._history.counts
-        needed = [JOBS, *(note.value for note in Note if self._has_web or note not in (Note.WEB_COMMIT, Note.FORK))]
+        impossible = () if self._has_web else (Note.WEB_COMMIT, Note.FORK, Note.READ_ONLY)
+        needed = [JOBS, *(note.value for note in Note if note not in impossible)]
         if not isinstance(self._database, SQLite):  # which has one writer at a time
             needed.append(OVERTAKEN)
         return [situation for situation in needed if not seen[situation]]
@@ -214,6 +223,8 @@ class Campaign:
             timeouts += [partial(self._time_out, Point.ASYNC_TIMEOUT)]
         if self._has_web:
             writers += [partial(self._kill, Point.WORKER_BEFORE_COMMIT)]
+        if self._has_standby:
+            servers += [self._switch_over]
         groups = [writers, relays, consumers, timeouts, servers]
         for faults in groups:
             self._rng.shuffle(faults)
@@ -281,6 +292,16 @@ class Campaign:
         await asyncio.to_thread(self._database.kill)
         await asyncio.sleep(seconds)
         await asyncio.to_thread(self._database.start)
+
+    async def _switch_over(self) -> None:
+        """Promote the standby. The address follows only once a relay has connected to the demoted primary."""
+        self._count("switchover: the database")
+        before = self._fleet.notes()[Note.READ_ONLY]
+        await asyncio.to_thread(self._database.switch_over)
+        await self._until(lambda: self._fleet.notes()[Note.READ_ONLY] > before, f"never seen: {Note.READ_ONLY}")
+        self._address.point_to(self._database.primary)
+        self._in_database.close()  # It reconnects, and so does not read from the standby, which may lag.
+        await self._new_events_take_effect()
 
     async def _disturb_network(self) -> None:
         """Drop the response to a relay's txn, or deliver that txn after its retry."""

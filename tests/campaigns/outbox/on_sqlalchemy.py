@@ -14,6 +14,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from sqlalchemy import create_engine, select
+from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.event import listen
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
@@ -50,6 +52,7 @@ OVERRUN_SECONDS = HANDLER_TIMEOUT_SECONDS + 0.5
 
 SKIPPED = "redeliveries that the inbox skipped"
 REFUSAL_PROBLEM = "outbox_has_other_store"
+READ_ONLY_CODE = "25006"
 
 
 class HandlerError(Exception):
@@ -68,6 +71,18 @@ class SQLAlchemyApplication(Application):
         observer = logging.Handler(logging.ERROR)
         observer.emit = self._note_timeout
         logging.getLogger("recipes").addHandler(observer)
+
+    def on_database_error(self, context: ExceptionContext) -> None:
+        """Leave a demoted primary, as an application has to. A process that only relays must do so without help."""
+        if getattr(context.original_exception, "sqlstate", None) != READ_ONLY_CODE:
+            return
+        if self.settings.role != "relay":
+            context.is_disconnect = True
+        elif context.connection.info.get("was_rejected"):
+            self.note(f"violation demoted primary: relay {os.getpid()} has used a read-only connection again")
+        else:
+            context.connection.info["was_rejected"] = True
+            self.note(Note.READ_ONLY)
 
     def record(self, session: Session, step: Step, account: int) -> Event:
         """Make the application's own changes for an event. The account's row lock orders its events."""
@@ -131,6 +146,7 @@ class BlockingApplication(SQLAlchemyApplication):
     def __init__(self, settings: Settings) -> None:
         super().__init__(settings, sync.Service)
         self.engine = create_engine(settings.url)
+        listen(self.engine, "handle_error", self.on_database_error)
         self.outbox = Outbox(self.svc, self.engine, metadata=metadata, table=OUTBOX_TABLE, pool="relay")
         self.inbox = Inbox(self.svc, self.engine, metadata=metadata)
 
@@ -196,6 +212,7 @@ class AsyncApplication(SQLAlchemyApplication):
     def __init__(self, settings: Settings) -> None:
         super().__init__(settings, recipes.Service)
         self.engine = create_async_engine(settings.url)
+        listen(self.engine.sync_engine, "handle_error", self.on_database_error)
         self.outbox = AsyncOutbox(self.svc, self.engine, metadata=metadata, table=OUTBOX_TABLE, pool="relay")
         self.inbox = AsyncInbox(self.svc, self.engine, metadata=metadata)
 

@@ -72,6 +72,7 @@ class Note(StrEnum):
     FORK = "forks with a connection in the pool"
     MESSAGE_NACK = "nacks of a message after its claim"
     JOB_NACK = "nacks of a job after its claim"
+    READ_ONLY = "statements of a relay that the demoted primary rejected"
     REFUSAL = "reports by the second store's relay that the table is taken"
 
 
