@@ -1,4 +1,7 @@
-"""The rows that the store rejects, and which other rows must wait for them. No I/O."""
+"""The rows that the store rejects, and which other rows must wait for them. No I/O.
+
+A held row's latest retry decides which cause the problem reports, and which rows wait.
+"""
 
 from __future__ import annotations
 

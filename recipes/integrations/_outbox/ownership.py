@@ -2,7 +2,8 @@
 
 The database records which store's relay serves the table, and when it last did. While that record is fresh, a relay of
 another store takes nothing. Afterwards it takes over, so a store that was moved or wiped recovers by itself. A store is
-known by a random id that it holds, since stores with the default settings all have the same cluster id.
+known by a random id that it holds, since stores with the default settings all have the same cluster id. A
+store that was restored from a backup therefore counts as the original.
 
 The record is in the table of the outbox's random id, whose columns are ``slot`` and ``id``. Release 0.8.0 takes the id
 from whichever row the database returns first. So every row repeats the id, and the record is in the slots:
@@ -14,8 +15,9 @@ from whichever row the database returns first. So every row repeats the id, and 
 A renewal only adds a time and deletes older ones, so one that a pause has delayed cannot undo a takeover. It needs no
 transaction, and no permission to update.
 
-A relay takes only the rows of its own namespace, so it does not compete with an owner in another one. A test's
-temporary store respects the record but never writes it, or the next test's store would have to wait.
+A relay takes only the rows of its own namespace, so it does not compete with an owner in another one. If several
+namespaces share a table, the record protects only the one that wrote it first. A test's temporary store respects the
+record but never writes it, or the next test's store would have to wait.
 """
 
 from __future__ import annotations

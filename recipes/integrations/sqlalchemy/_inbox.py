@@ -90,7 +90,8 @@ class Inbox:
         metadata: The inbox adds its table to this, so that ``create_all`` and Alembic create it.
         table: The table's name. All consumer groups and tasks can share one.
         keep: How long a claim is kept. It must be longer than the ``keep`` of the handlers' dead letters, and than the
-            age of any message that you may replay.
+            age of any message that you may replay. Each process that makes claims deletes the expired ones every few
+            minutes.
         strict: Roll back and raise ``RuntimeError`` at the commit if the handler has written anything between a claim
             and a nack or a release. This is recommended, because the redelivery would otherwise be skipped.
 
@@ -124,13 +125,33 @@ class Inbox:
         A rollback removes the claim, so the next attempt gets True again. If another transaction has an uncommitted
         claim for the same item, this call waits for its outcome.
 
+        The inbox identifies a message by its topic, its consumer group and its id, and a job by its queue and its id.
+        If you choose ids yourself, use each only once, because this method returns False for a second job with the id
+        of a finished one. Each call of a debounced task has its own claim, even if it replaces the arguments of a
+        waiting job.
+
         If the handler nacks, rejects or releases the item before it writes, the claim is not committed, and this
         method returns False for the rest of the attempt. If it does so after a write, the claim commits with a
         warning, unless the inbox is ``strict``.
 
+        The inbox recognises a write by its SQL statement, or by the pending changes of the ``Session`` that you pass.
+        An ``UPDATE`` or a ``DELETE`` that matches no row is not a write. The inbox does not see a write inside a
+        function that a ``SELECT`` calls, or one that you send directly through the driver. Do not return an item after
+        such a write unless you roll it back.
+
+        If you return one message of a batch, the others keep their claims. Claim and apply one message at a time,
+        because a write for any message counts against all earlier claims. After a ``nack()`` or a ``release()``, the
+        batch's later messages with the same key are delivered again too, so skip them before you claim them. Otherwise
+        their claims are removed as well, and a strict inbox raises if any write has followed them. Call ``ack()`` only
+        after the commit: a transaction with an acknowledged message cannot be rolled back, so it keeps the claim and
+        logs a warning.
+
+        A timeout or a lost lease does not remove a claim. If the handler's thread still commits, its claim and its
+        changes commit together, and this method returns False for the next delivery.
+
         Args:
             session: The ``Session`` or ``Connection`` of the transaction that makes the handler's changes.
-            item: The handler's ``Delivery`` or ``Job``. Each consumer group and each queue has claims of its own.
+            item: The handler's ``Delivery`` or ``Job``.
 
         Raises:
             RuntimeError: The connection is in autocommit mode.

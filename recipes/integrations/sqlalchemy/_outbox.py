@@ -117,11 +117,27 @@ class Outbox:
     Args:
         service: The service, blocking or async.
         engine: The database. The relay uses one connection from its pool. If an application factory creates the engine,
-            pass a function that returns it, such as ``lambda: db.engine``. The function is called at each use, on any
-            thread. Where it raises, the engine that it last returned applies.
-        metadata: The outbox adds its two tables to this, so that ``create_all`` and Alembic create them.
+            pass a function that returns it, such as ``lambda: db.engine``.
+        metadata: The outbox adds its two tables to this, so that ``create_all`` and Alembic create them. If a
+            table is missing, a call raises a ``RecipeError`` whose message has the command that creates the table.
         table: The name of the table for the rows. The other table's name is this one followed by ``_id``.
         pool: Only processes that run this pool are candidates for the relay.
+
+    An engine function is called by each ``publish``, ``enqueue`` and ``claim``, by the start of a service that runs the
+    relay, and by background work on other threads. It must be quick, and must not create a new engine each time. Its
+    result is checked at those calls, and not at import.
+
+    - If it raises, as ``db.engine`` does outside an application context, the engine that it last returned applies.
+    - If it returns ``None``, or raises before it has ever returned an engine, a call raises a ``RecipeError``. The
+      relay reports the problem ``outbox_relay_failing``, and starts once there is an engine.
+    - If it returns an engine for another database, the outbox changes to that database. A running relay restarts, and
+      warns, because it leaves the rows of the old one.
+
+    An outbox serves one database at a time, so the function must not choose a tenant's database for each request. For
+    several databases, create an outbox for each, with functions that have different names.
+
+    If a parent process has never called the function, a forked child gets its new pool at the function's first call, so
+    start the service before the worker takes requests.
 
     ::
 
@@ -170,9 +186,13 @@ class Outbox:
 
         The session's pending changes are flushed first. The arguments are validated now, as by ``task.enqueue``.
 
+        A ``delay`` counts from this call, and includes the time that the row has waited. With ``at``, the job is due at
+        that time on the cluster's clock. A wrong clock on the writer, the relay or the database does not change when a
+        job runs.
+
         Args:
             session: The ``Session`` or ``Connection`` of the transaction.
-            task: A task, or the result of its ``options()`` without ``debounce``. A delay counts from this call.
+            task: A task, or the result of its ``options()`` without ``debounce``.
         """
         return self._writer.enqueue(session, task, args, kwargs)
 

@@ -74,7 +74,8 @@ class Inbox:
 
         If the handler nacks, rejects or releases the item before it writes, the claim is not committed, and this
         method returns False for the rest of the attempt. If it does so after a write, the claim commits with a
-        warning, unless the inbox is ``strict``.
+        warning, unless the inbox is ``strict``. The further rules of
+        :meth:`recipes.integrations.sqlalchemy.Inbox.claim` apply here too.
 
         Args:
             item: The handler's ``Delivery`` or ``Job``. Each consumer group and each queue has claims of its own.
