@@ -732,6 +732,7 @@
     - an … was used on a connection with AUTOCOMMIT
     - the table … in … uses the storage engine …
     - the outbox's row for the … … is lost
+    - the outbox cannot load the expired fields of …
     - autocommit is off on the SQLite database
     - the table was emptied or replaced
     - "…: this store takes over the table from another store"
