@@ -26,6 +26,10 @@ Waiters are admitted from a timer callback, never inside another request's call.
 
 The buffer takes a sixteenth of the member's memory budget and at most 96 MiB. A sender stalls if it sends less than 256
 KiB in half a second.
+
+Of the member's memory budget above 64 MiB, admitted requests may use up to 1/32, and waiting requests 1/8. A request of
+up to 64 KiB uses the lane for small requests. If a proxy blocks an admitted request for half a second, the server stops
+applying backpressure to that connection, and from then on rejects its requests that exceed the limit.
 """
 
 from __future__ import annotations

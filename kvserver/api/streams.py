@@ -1,4 +1,10 @@
-"""Base classes and checks shared by the handlers of streaming calls."""
+"""Base classes and checks shared by the handlers of streaming calls.
+
+A member without a leader rejects new calls that carry ``hasleader`` after one election timeout, and ends such streams
+after three. A voter that has heard from no other member for two election timeouts rejects new calls immediately. It
+also ends the library's watches and renewals, which carry the metadata ``kvserver-resumes`` and continue on another
+member.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Runs an ordinary single member for as long as it has users."""
+"""Runs an ordinary single member for as long as it has users.
+
+After SIGTERM, the server serves its remaining users for at most five seconds. That is why a systemd unit needs
+``KillMode=mixed``.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 Python cannot interrupt such a call. It therefore runs on a daemon thread: the threads of an executor would delay the
 exit of the process, and those of the loop's executor are needed for other work.
+
+A starting member waits at most ``limits.BACKUP_CHECK_SECONDS`` for the volume.
 """
 
 from __future__ import annotations

@@ -8,6 +8,14 @@ member's outgoing connection is the *incumbent*. Another process that connects w
   duplicate.
 
 Addresses are not compared, and a timeout never marks a caller as a duplicate. Releases up to 0.3.0 send no process id.
+
+A clone is detected by any member that is connected to the original. A rolled-back disk is detected by any running
+member to which it had acknowledged a write that it no longer has. These cases cannot be detected:
+
+- While all members that have a write are down or partitioned, a restored member and a lagging one can elect a leader
+  without it.
+- A clone that reaches only members partitioned from the original looks like an address change.
+- A running clone of the whole cluster can fence originals that are partitioned from each other.
 """
 
 from __future__ import annotations

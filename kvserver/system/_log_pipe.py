@@ -3,6 +3,9 @@
 A blocking write would stop the event loop. The descriptor cannot be made non-blocking, because other processes share
 that flag, so each write is preceded by a poll. While the reader keeps up, a line is written before its log call
 returns, and a crash loses nothing.
+
+While the reader stalls, 1 MiB of the log is buffered. Further lines are dropped, and their number is reported once the
+reader is back. On Windows, the server waits for the reader.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@
     await web.stop(grace_seconds)
 
 This module only assembles the listeners, sites and connections.
+
+At shutdown, a member first sends GOAWAY, and ends watches and lease keep-alive streams with ``UNAVAILABLE``.
 """
 
 from __future__ import annotations

@@ -9,6 +9,9 @@ Deferred requests are bounded twice. The shell stops reading from a connection t
 all connections, or a connection's peak limit, the oldest are handled immediately.
 
 Sans-I/O: the clock is injected, and the shell schedules :meth:`Scheduler.run`.
+
+A slice lasts 10 ms. A deferred request is not executed if it is cancelled, or if its ``grpc-timeout`` passes while it
+waits. The latency metrics do not include this wait.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 No fixed limit suits both a handler that takes milliseconds and one that takes minutes. So a call is compared with the
 longest successful call of its handler in this process. A handler with a timeout has declared its own limit, and its
 attempt enforces that.
+
+Before a call is overdue, work that waits behind it causes only a note in ``kvctl problems``. Jobs that wait behind a
+call of more than 15 minutes raise an alert in any case, because their queue needs more slots.
 """
 
 from __future__ import annotations

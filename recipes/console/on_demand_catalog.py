@@ -1,4 +1,8 @@
-"""A live catalog that runs only while in use. Its watch receives every write, a cost an idle console should avoid."""
+"""A live catalog that runs only while in use. Its watch receives every write, a cost an idle console should avoid.
+
+To find the alerts, the console scans the keys once. It then watches them and counts backlogs until ten minutes after
+the last page view. The first load of the overview or the locks therefore takes longer.
+"""
 
 from __future__ import annotations
 

@@ -17,6 +17,10 @@ The replicated settings used here:
 ``shrinking``  set by a resize until the number of voters no longer exceeds ``size``
 ``replaced``   recently replaced voters; each member expires them by its own clock
 =============  ==========================================================================================
+
+Machines that return after a disk loss do not count towards the hourly limit of replacements. A spare is removed when it
+has been unreachable for ``--replace-after``, but no sooner than after 5 minutes. All timers start again whenever the
+leader changes.
 """
 
 from __future__ import annotations

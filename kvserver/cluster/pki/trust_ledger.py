@@ -7,6 +7,9 @@
     expires/<serial>     the expiry as a Unix timestamp; missing for client certificates issued by 0.3.0
 
 Releases up to 0.2.0 exit on any setting, so the first one is written only after every member confirms support.
+
+After a restore, a certificate can be revoked by name only if it was issued before the last ``kvserver cert save``, or
+if a machine renewed its own from such a certificate.
 """
 
 from __future__ import annotations

@@ -5,6 +5,16 @@ blocks the connections that it opens. Its watches would then stay open and silen
 
 Each heartbeat carries the leader's commit index, and whether the leader hears this member, so the check needs no
 messages of its own. A leader of 0.7.0 or earlier sends only the commit index.
+
+A member becomes stale:
+
+- after one election timeout, if its disk is full;
+- after two, if its messages do not reach the leader;
+- after three, if it is behind the leader and applies nothing;
+- when it is ten election timeouts behind, if it makes progress too slowly.
+
+The time that it spends applying one large write, or loading a snapshot, does not count. A leader that is working
+through a backlog is not stale, and the only member of a cluster never is.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 In a mixed-version cluster, all members write only what the older release understands, so each can be rolled back. The
 version is raised once every member runs the new release, and older members are rejected from then on.
+
+Data format 1 is the log and the snapshots. Format 2 is the first snapshot of a restored member, whose later snapshots
+have format 1. Format 3 is the data of a cluster that has had a join token. A fully upgraded cluster stores space
+budgets, reserve writes and lease checkpoints in format 4, and disk limits and consumers' writes above the limit in
+format 5.
 """
 
 from __future__ import annotations

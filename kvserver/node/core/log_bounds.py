@@ -2,6 +2,11 @@
 
 On disk, a member keeps the log since its second-newest snapshot: two snapshot intervals rounded up to whole segments,
 plus the preallocated next segment. In memory, it keeps applied entries only for lagging members.
+
+A member saves a new snapshot after ``--snapshot-count`` entries, or after it has filled one segment. A segment is an
+eighth of the quota, but at least 1 MiB and at most 64 MiB. A large store saves snapshots less often, because it waits
+until the log has grown in proportion to the store. With less than 1 GiB of free disk space, a segment shrinks to a
+sixteenth of the free space.
 """
 
 from __future__ import annotations

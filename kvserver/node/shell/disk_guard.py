@@ -13,6 +13,8 @@ are gone, and the log could never be trimmed again.
 
 The guard also limits the size of one log write. A member that has fallen behind may have more entries to write than its
 disk can hold, and can only trim the log after it has applied some of them.
+
+Free space is short when it is less than the next snapshot plus an eighth of the volume.
 """
 
 from __future__ import annotations

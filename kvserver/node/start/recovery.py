@@ -4,6 +4,15 @@ Recovery uses the newest snapshot that has a marker in the log and passes verifi
 A later record of entries overwrites earlier ones from its first index on, as in Raft after a leader change. The log is
 read twice, so that it is never fully in memory: once to verify it and find the valid entries, and again to stream the
 entries after the snapshot.
+
+A single server notices the following kinds of loss only if one of its snapshots is newer than the end of its log:
+
+- Its files were replaced by an older copy.
+- Its last writes were replaced by zeros.
+- Its newest log segment is missing or truncated, and the tail marker does not name that segment.
+
+It then refuses to start. The exception is a log that is consistent with its tail marker, as after an older copy was
+restored over the directory: the server starts, and warns that later writes are lost.
 """
 
 from __future__ import annotations

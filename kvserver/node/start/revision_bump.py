@@ -6,6 +6,9 @@ counts from 2025, which keeps revisions within the 14 digits that Lua 5.1 and Lu
 
 Members restore the file independently and at different times, so they agree on one clock reading through the log: each
 proposes its own, and the first entry wins.
+
+Revisions keep those 14 digits until 2056. A restore waits while the clock shows a year before 2025, but it cannot
+detect smaller errors.
 """
 
 from __future__ import annotations

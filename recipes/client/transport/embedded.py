@@ -1,4 +1,10 @@
-"""Connects a channel to the server of an ``embedded:PATH`` endpoint, which is started if none runs."""
+"""Connects a channel to the server of an ``embedded:PATH`` endpoint, which is started if none runs.
+
+A relative path is resolved when the client is created, and ``kvctl`` passes the absolute path to the programs that it
+runs. A spawned child of ``multiprocessing`` resolves a relative path as its parent last did, even after a ``chdir``. A
+new client in a forked child, or in a program that was started with ``subprocess``, resolves it in its own working
+directory.
+"""
 
 from __future__ import annotations
 

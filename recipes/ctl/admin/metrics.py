@@ -1,4 +1,8 @@
-"""``metrics``: a Prometheus exporter for the recipes."""
+"""``metrics``: a Prometheus exporter for the recipes.
+
+The exporter watches the keys, and recounts a backlog when it changes. A scrape therefore sends no request to the
+cluster, and the exporter's memory does not grow with a backlog.
+"""
 
 from __future__ import annotations
 

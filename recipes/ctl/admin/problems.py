@@ -1,4 +1,8 @@
-"""``problems``: lists what does not do its job, in the applications and in the cluster."""
+"""``problems``: lists what does not do its job, in the applications and in the cluster.
+
+In the JSON of an alert, ``host`` is empty, ``pid`` is 0, and ``since`` is the time of the check. In a pipe and in JSON,
+the notes name only what was not checked, and the namespaces within this one that have problems.
+"""
 
 from __future__ import annotations
 

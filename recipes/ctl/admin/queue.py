@@ -1,4 +1,9 @@
-"""``queue``: lists work queues and manages their dead letters."""
+"""``queue``: lists work queues and manages their dead letters.
+
+The state ``failing`` considers up to five of the latest failures. Dead letters count as failures too, if at least three
+jobs were dead-lettered in the last 15 minutes, and the queue has at most 10,000 of them. In a long queue, retries are
+counted only among the jobs that are due first.
+"""
 
 from __future__ import annotations
 

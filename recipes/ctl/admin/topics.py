@@ -1,4 +1,12 @@
-"""``topics``: lists topics and the progress of their consumer groups, and steers a group."""
+"""``topics``: lists topics and the progress of their consumer groups, and steers a group.
+
+etcd does not record when a key was written. On etcd, a group's state therefore uses the publishers' clocks, and is
+``stalled`` only if a message was published after the group's last commit.
+
+Without an id, ``skip`` names a message that has been running for 20 seconds or more. If it lists only the oldest
+waiting offsets, no member has recorded a long call, and those messages may be healthy. A skip stays in effect until a
+member reaches its message, even after a seek.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The log of long-running commands. A thread writes it, so a stalled reader cannot block lease renewal."""
+"""The log of long-running commands. A thread writes it, so a stalled reader cannot block lease renewal.
+
+It buffers 10,000 lines, and drops further ones.
+"""
 
 from __future__ import annotations
 

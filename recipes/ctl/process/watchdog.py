@@ -7,6 +7,8 @@ kvctl extends a program's deadline after each renewal. If the extensions stop fo
 
 A renewal is due at a third of the TTL and is retried on another server at half; TERM leaves time for that retry. If
 kvctl exits, TERM is sent immediately. Nothing here may block or import slow modules.
+
+The watchdog finds a daemon that has detached itself only if this kvctl has run no other program.
 """
 
 from __future__ import annotations

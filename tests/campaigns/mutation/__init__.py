@@ -19,4 +19,10 @@ gives the reason for each.
 
 ``ONLY`` takes an area, or any part of a mutant's name. The first run records which lines each test executes, which
 takes several minutes. Later runs repeat that only for the test files that a change affects.
+
+The target is 90 %. The scores in ``docs/trust.md`` come from these samples:
+
+- The recipes and the outbox: 120 of 4,700 mutants, with seed 2026, on 0.9.0.dev0.
+- The client, health checks, leases and Raft: 60 of 6,300 mutants, with seed 2029, on 0.10.0.dev0. It used a subset of
+  the tests, without the Raft simulation. Two earlier samples scored 82 % and 83 %, before more tests were written.
 """

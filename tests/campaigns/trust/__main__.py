@@ -18,6 +18,7 @@ from tests.campaigns.trust.table import Run, load, render, save, write_table
 
 PAGE = ROOT / "docs/trust.md"
 RESULTS = ROOT / "tests/campaigns/trust/results.json"
+NETWORK_RESULTS = ROOT / "tests/campaigns/network/RESULTS.md"
 LOGS = ROOT / "build/trust"
 
 
@@ -28,7 +29,8 @@ def _git(*arguments: str) -> str:
 def new_run() -> Run:
     """Describe the code under test and the machine."""
     commit = _git("rev-parse", "--short=8", "HEAD")
-    if _git("status", "--porcelain", "--", ".", *(f":!{path.relative_to(ROOT)}" for path in (PAGE, RESULTS))):
+    without_results = [f":!{path.relative_to(ROOT)}" for path in (PAGE, RESULTS, NETWORK_RESULTS)]
+    if _git("status", "--porcelain", "--", ".", *without_results):
         commit += " with uncommitted changes"
     machine = f"{os.cpu_count()} {platform.system()} cores with Python {platform.python_version()}"
     return Run(__version__, commit, time.strftime("%Y-%m-%d", time.gmtime()), machine)

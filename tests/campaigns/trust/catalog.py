@@ -98,7 +98,7 @@ CAMPAIGNS = [
     Campaign(
         "network",
         "[The recipes recover from network faults within seconds](#network-faults)",
-        "python -m tests.campaigns.network --page docs/trust.md",
+        "python -m tests.campaigns.network --page tests/campaigns/network/RESULTS.md",
         Lane.BUSY,
     ),
     Campaign(

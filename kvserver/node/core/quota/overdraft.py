@@ -14,6 +14,16 @@ claim if it deletes its guard. The claim's companion was admitted on credit, so 
 it counts as a new key.
 
 These rules run on apply. Any change to them or to their limits needs a new entry kind.
+
+The recipes degrade as follows when one of their writes does not fit:
+
+- A job that is too large to move stays claimed until its retry is due.
+- A job's result, or ``ack(then=...)``, waits unless it adds at most 4 KiB more than the job occupied. In the overdraft
+  it may add nothing.
+- If the call of a dead-letter hook does not fit, dead-lettering is postponed by a minute.
+- A consumer group's dead letter is shortened, and postponed if it still does not fit. The shard continues with other
+  messages.
+- The record of a cron run replaces the oldest record, and may lack the run's outcome.
 """
 
 from __future__ import annotations

@@ -12,6 +12,10 @@ In the last part of the reserve, and in the overdraft beyond it, ``overdraft`` a
 
 This rule runs on apply. It reads only live keys, leases and published budgets, which are equal on all members. Any
 change to the rule or its limits therefore needs a new entry kind.
+
+"Small" and "a little" mean at most 4 KiB. A lease has little data while it holds less than a sixteenth of the reserve,
+which is at least 16 KiB and at most 1 MiB. A larger update needs room for both versions. A new lease with a TTL above
+five minutes is admitted only while usage is below 95 %.
 """
 
 from __future__ import annotations
