@@ -44,6 +44,7 @@ troubleshooting-applications: troubleshooting
 troubleshooting-clusters: troubleshooting
 tutorials/index: index
 
+console#performance: console
 console#what-needs-attention: console#alerts
 contributing#a-flag-of-the-server: contributing#add-a-feature
 contributing#add-a-console-page: contributing#add-a-feature
@@ -131,6 +132,7 @@ how-to/cron-jobs#schedules-and-time-zones: reference/jobs#schedules-and-time-zon
 how-to/deploy-a-cluster#behind-a-proxy: how-to/deploy-a-cluster#behind-a-reverse-proxy
 how-to/deploy-a-cluster#start: how-to/deploy-a-cluster#deploy-with-systemd
 how-to/deploy-a-cluster#what---join-does: how-to/deploy-a-cluster#bootstrap-with---join
+how-to/deploy-your-application#next-steps: how-to/deploy-your-application
 how-to/fastapi-with-a-database#how-long-a-publish-waits-in-an-outage: explanation/failures#the-store-is-down
 how-to/hand-off-work#attach-headers: reference/jobs#headers-and-hand-offs
 how-to/hand-off-work#commit-state-a-job-and-an-event-together: how-to/background-tasks#enqueue-in-a-transaction
@@ -164,6 +166,7 @@ how-to/run-any-program#give-it-settings-as-environment: kvctl#settings-as-enviro
 how-to/run-any-program#register-it-while-it-runs: kvctl#register-any-program
 how-to/run-any-program#registration-and-health-checks: kvctl#register-any-program
 how-to/run-any-program#rolling-restarts: kvctl#settings-as-environment-variables
+how-to/run-on-kubernetes#manifest-settings: how-to/run-on-kubernetes
 how-to/run-on-kubernetes#back-up: how-to/run-on-kubernetes#take-a-backup
 how-to/run-on-kubernetes#restore: how-to/run-on-kubernetes#restore-a-backup
 how-to/run-on-kubernetes#start: how-to/run-on-kubernetes#deploy-the-statefulset
@@ -236,6 +239,7 @@ reference/recipes#topics: reference/pubsub#topics
 reference/recipes#transactions-as-functions: reference/primitives#software-transactional-memory
 reference/recipes#waiting-for-each-other: reference/primitives#barriers-and-latches
 reference/recipes#what-they-have-in-common: reference/index#conventions
+reference/server#overload: reference/server#memory-for-requests
 reference/server#in-your-own-process: reference/server#embedding-the-server
 reference/server-benchmarks#dns: explanation/speed
 reference/server-benchmarks#scalability: sizing

@@ -10,6 +10,9 @@ charged, so the total may exceed the limit. The budget decides only whether a *n
 
 Waiters are admitted from a timer callback and never inside :meth:`Charge.resize`, whose callers are in the middle of
 writing to a connection. This module is sans-I/O: it is given its timer.
+
+A holder is stalled if its client reads less than 256 KiB in 3 seconds. The budget is nearly unused when at most a
+quarter of it is in use.
 """
 
 from __future__ import annotations

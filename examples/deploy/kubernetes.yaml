@@ -98,6 +98,7 @@ spec:
             - --name=$(POD)
             - --initial-advertise-peer-urls=https://$(POD).kvserver-members:2380
             - --tls-san=kvserver,kvserver.$(NAMESPACE),kvserver.$(NAMESPACE).svc
+            # Probes have no certificate. This plaintext port serves only health checks and metrics.
             - --listen-metrics-urls=http://0.0.0.0:2381
             - --auto-compaction-retention=1h
           ports:
