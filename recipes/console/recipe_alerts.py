@@ -1,9 +1,4 @@
-"""Per-namespace summaries of the recipes in use.
-
-A queue raises an alert if it is paused or failing, has had no worker for five seconds, or has started no job in its
-busy slots for a minute. A cron job or a stored schedule raises one if it was due in the past day, and no worker has run
-it.
-"""
+"""Per-namespace summaries of the recipes in use."""
 
 from __future__ import annotations
 

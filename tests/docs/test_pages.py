@@ -58,7 +58,7 @@ def test_every_docs_redirect_leads_from_a_removed_location_to_an_existing_one() 
 
 @pytest.mark.parametrize(
     "page",
-    [*pages(), ROOT / "CHANGELOG.md", ROOT / ".github" / "SECURITY.md"],
+    [*pages(), ROOT / "CHANGELOG.md", ROOT / ".github" / "SECURITY.md", *sorted(ROOT.glob("tests/**/RESULTS.md"))],
     ids=lambda page: str(page.relative_to(ROOT)),
 )
 def test_relative_links_in_the_docs_point_to_existing_files_and_headings(page: Path) -> None:

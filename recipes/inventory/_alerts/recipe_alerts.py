@@ -1,4 +1,9 @@
-"""Alerts about the applications, from a catalog of their keys. No I/O."""
+"""Alerts about the applications, from a catalog of their keys. No I/O.
+
+A queue raises an alert if it is paused or failing, has had no worker for five seconds, or has started no job in its
+busy slots for a minute. A cron job or a stored schedule raises one if it was due in the past day, and no worker has run
+it.
+"""
 
 from __future__ import annotations
 
