@@ -7,9 +7,6 @@ subtrees:
       - file: which-api
         title: Which API?
       - file: examples/index
-        entries:
-          - file: examples/applications
-            title: Applications
       - file: reference/index
         entries:
           - file: reference/service
@@ -27,8 +24,6 @@ subtrees:
           - file: reference/pubsub
           - file: reference/outbox
           - file: reference/primitives
-          - file: examples/bare-recipes
-            title: Examples of bare recipes
           - file: reference/client
           - file: reference/testing
           - file: reference/timeouts
@@ -55,8 +50,6 @@ subtrees:
           - file: how-to/publish-settings-from-git
       - file: tutorials/background-tasks
         title: Background tasks
-      - file: tutorials/build-a-shop
-        title: Build a shop
       - file: tutorials/use-a-database
         title: Use a database
   - caption: Write an application

@@ -61,12 +61,12 @@ async def discovery(demo: Supervisor, svc: Service) -> str:
 async def locking(demo: Supervisor, svc: Service) -> str:
     """Two workers contend; the holder dies; its token is fenced off."""
     demo.heading("2. Distributed lock: the holder is killed, the next gets a larger fencing token")
-    demo.code('async with svc.lock("jobs/nightly") as held:')
+    demo.code('async with svc.lock("locks/nightly") as held:')
     await demo.start("worker", "worker-1")
     first = int((await demo.expect("worker-1", "holds the lock")).split()[-1])
     await demo.expect("worker-1", "guarded write accepted")
-    lock = Lock(svc.client, "jobs/nightly")
-    async with asyncio.timeout(60), svc.client.watch("jobs/nightly/", prefix=True) as queue:
+    lock = Lock(svc.client, "locks/nightly")
+    async with asyncio.timeout(60), svc.client.watch("locks/nightly/", prefix=True) as queue:
         await demo.start("worker", "worker-2")
         async for _ in queue:
             if await lock.waiters():
@@ -144,7 +144,7 @@ async def configuration(demo: Supervisor, svc: Service) -> str:
 async def fencing(demo: Supervisor, svc: Service) -> str:
     """A write guarded by a token that is no longer valid."""
     demo.heading("6. Fencing: a former lock holder tries to write")
-    async with svc.lock("jobs/fenced") as held:
+    async with svc.lock("locks/fenced") as held:
         stale = held.guard()
     result = await svc.client.txn(when=[stale], then=[Put("results/fenced", "too late")])
     if result.succeeded:
@@ -156,7 +156,7 @@ async def fencing(demo: Supervisor, svc: Service) -> str:
 async def failover(demo: Supervisor, svc: Service, cluster: EmbeddedCluster) -> str:
     """The cluster loses its leader while a lock is held."""
     demo.heading("7. Failover: the cluster's leader is killed while a lock is held")
-    async with svc.lock("jobs/failover") as held:
+    async with svc.lock("locks/failover") as held:
         leader = await asyncio.to_thread(cluster.leader)
         demo.note(
             f"lock held with token {held.fencing_token}; {leader.name} leads the cluster: kill -9"

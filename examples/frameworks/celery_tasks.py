@@ -18,7 +18,7 @@ def start_service(**_: object) -> None:
 
 
 @app.task(name="charge", autoretry_for=[TimeoutError], retry_backoff=True)
-@svc.locked("customers/{customer}", timeout=10)
+@svc.locked("locks/customers/{customer}", timeout=10)
 def charge(held: HeldLock, customer: str, amount: int) -> None:
     item = svc.client.get(f"balances/{customer}")
     balance = (int(item.text) if item else 0) + amount

@@ -17,7 +17,7 @@ application = get_wsgi_application()
 svc = Service("billing", workers=False)
 
 
-@svc.task
+@svc.task(timeout=60)
 def send_invoice(order_id: int) -> None:
     svc.client.put(f"invoices/{order_id}", "sent")
 

@@ -14,7 +14,7 @@ class Settings(BaseModel):
 
 svc = Service("greeter")
 svc.register(port=int(os.environ.get("PORT", 8001)))
-settings = svc.config("config/greeter", Settings, default=Settings())
+settings = svc.config("config/greeter", Settings, default=Settings(), cache="settings-cache.json")
 app = FastAPI(lifespan=svc.lifespan)
 
 
@@ -24,11 +24,11 @@ async def greet(name: str) -> str:
     return f"{settings.current.greeting}, {name}"
 
 
-@svc.task
+@svc.task(timeout=60)
 async def remember(name: str) -> None:
     await svc.client.put(f"guests/{name}", "greeted")
 
 
-@svc.cron("0 3 * * *")
+@svc.cron("0 3 * * *", timeout=600)
 async def forget_guests() -> None:
     await svc.client.delete("guests/", prefix=True)

@@ -4,7 +4,7 @@ import os
 
 from flask import Flask
 
-from recipes.sync import HeldLock, Put, Service
+from recipes.sync import AcquireTimeoutError, HeldLock, Put, Service
 
 PORT = int(os.environ.get("PORT", 8000))
 
@@ -14,7 +14,7 @@ app = Flask(__name__)
 
 
 @app.post("/buy/<article>")
-@svc.locked("articles/{article}")
+@svc.locked("locks/articles/{article}", timeout=5)
 def buy(held: HeldLock, article: str) -> tuple[str, int]:
     item = svc.client.get(f"stock/{article}")
     left = int(item.text) if item else 100
@@ -22,6 +22,11 @@ def buy(held: HeldLock, article: str) -> tuple[str, int]:
         return "sold out", 409
     sold = svc.client.txn(when=[held.guard()], then=[Put(f"stock/{article}", str(left - 1))])
     return (f"{left - 1} left", 200) if sold else ("try again", 503)
+
+
+@app.errorhandler(AcquireTimeoutError)
+def busy(error: AcquireTimeoutError) -> tuple[str, int]:
+    return "try again", 503
 
 
 if __name__ == "__main__":

@@ -21,7 +21,8 @@ class Settings(BaseModel):
 
 
 svc = Service("search", namespace="examples/")
-settings = svc.config("config/search", Settings, default=Settings())
+# Without a default, the service starts only if the settings are stored.
+settings = svc.config("config/search", Settings)
 resized = Event()
 
 
@@ -35,7 +36,7 @@ def resize(old: int | None, new: int) -> None:
 
 
 if __name__ == "__main__":
-    svc.client.put("config/search", '{"pool_size": 4}')  # undoes an earlier run
+    svc.client.put("config/search", '{"pool_size": 4}')
     with svc:
         settings.update(pool_size=8)  # as `kvctl config set` does
         resized.wait()

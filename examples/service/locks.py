@@ -21,8 +21,8 @@ def read_balance() -> int:
     return int(item.text) if item else 0
 
 
-def deposit(amount: int, timeout: float | None = None) -> None:
-    with svc.lock("accounts/ada", timeout=timeout) as held:
+def deposit(amount: int, timeout: float = 60) -> None:
+    with svc.lock("locks/accounts/ada", timeout=timeout) as held:
         write = Put("balances/ada", str(read_balance() + amount))
         # The guard rejects the write if this process has lost the lock in the meantime.
         if not svc.client.txn(when=[held.guard()], then=[write]).succeeded:
@@ -35,7 +35,7 @@ if __name__ == "__main__":
         list(processes.map(deposit, [10] * 20))
         print(f"the balance is {read_balance()} after 20 deposits of 10")
 
-        with svc.lock("accounts/ada"):
+        with svc.lock("locks/accounts/ada", timeout=60):
             try:
                 processes.submit(deposit, 10, timeout=1).result()
             except AcquireTimeoutError:

@@ -27,7 +27,7 @@ billing = Service("billing", namespace="examples/")
 charged: SimpleQueue[Order] = SimpleQueue()
 
 
-@billing.subscribe("orders")
+@billing.subscribe("orders", group="billing", replay=True, timeout=60)
 def charge(order: Order) -> None:
     charged.put(order)
 

@@ -2,7 +2,7 @@
 
     python -m examples.shop
 
-It prints::
+With ``SHOP_TRACES=spans.jsonl``, it also records traces in that file. It prints::
 
     order 1: charged; killing the worker
     order 1: shipped, 50.00 charged
@@ -44,6 +44,7 @@ UNDECLARED = {
     "warehouse": "--write stock/,parcels/",
 }
 PASSWORD = "only-for-the-demo"
+SETTINGS = Settings(prices={"book": 1200, "lamp": 4500}, shipping_cents=500)
 
 
 def access_commands() -> list[str]:
@@ -83,9 +84,8 @@ class Shop(ExitStack):
             if done.returncode:
                 raise RuntimeError(f"kvctl {words}: {done.stderr}")
         self.kv = self.enter_context(Client(endpoint, user="root", password=PASSWORD, timeout=30))
-        self.config = self.enter_context(
-            HotConfig(self.kv, "config/shop", model=Settings, default=Settings())
-        )
+        self.kv.put("config/shop", SETTINGS)
+        self.config = self.enter_context(HotConfig(self.kv, "config/shop", model=Settings))
         self.web = self.enter_context(
             httpx.Client(base_url=f"http://127.0.0.1:{self.port}", timeout=30, trust_env=False)
         )

@@ -58,7 +58,7 @@ urlpatterns = [path("charges/<int:order_id>", charge)]
 
 
 # While the database is down, an order's events wait in order instead of becoming dead letters.
-@svc.subscribe("order-events", max_tries=None, replay=True)
+@svc.subscribe("order-events", group="billing", replay=True, max_tries=None, timeout=60)
 def write_invoice(delivery: Delivery, order: Order) -> None:
     """A redelivery only writes the same text again, so this handler needs no inbox."""
     if order.status == "shipped":
@@ -67,7 +67,7 @@ def write_invoice(delivery: Delivery, order: Order) -> None:
         Charge.objects.filter(order_id=order.id).update(invoice=invoice)
 
 
-@svc.cron("0 3 * * *", retry=True)
+@svc.cron("0 3 * * *", retry=True, timeout=600)
 def report_revenue(fire: Fire) -> None:
     paid = Charge.objects.filter(refunded=False).aggregate(cents=models.Sum("cents", default=0))
     svc.client.txn(when=[fire.guard()], then=[Put(f"revenue/{fire.time:%Y-%m-%d}", paid)])

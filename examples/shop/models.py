@@ -12,8 +12,8 @@ Status = Literal["placed", "reserved", "charged", "shipped", "cancelled"]
 class Settings(BaseModel):
     """Change them while the shop runs: ``kvctl config set config/shop prices.book=1500``."""
 
-    prices: dict[str, PositiveInt] = {"book": 1200, "lamp": 4500}
-    shipping_cents: PositiveInt = 500
+    prices: dict[str, PositiveInt]  # no default, so a start during an outage fails
+    shipping_cents: PositiveInt
     free_shipping: Flag = Flag()
     packing_seconds: NonNegativeFloat = 0
 

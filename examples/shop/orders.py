@@ -23,7 +23,7 @@ from recipes.integrations.grpc import AsyncChannel
 
 telemetry.configure("orders")
 svc = Service("orders", workers=False, ttl=5)
-settings = svc.config("config/shop", Settings, default=Settings())
+settings = svc.config("config/shop", Settings)
 http = svc.httpx(services=["billing"], timeout=30)
 warehouse = WarehouseStub(AsyncChannel(svc.client, "warehouse"))
 app = FastAPI(lifespan=svc.lifespan)
@@ -59,7 +59,7 @@ async def load(order_id: int) -> Order:
 
 
 @app.delete("/orders/{order_id}")
-@svc.locked("locks/orders/{order_id}")
+@svc.locked("locks/orders/{order_id}", timeout=30)
 async def cancel(held: HeldLock, order_id: int) -> Order:
     """Undo the reservation and the charge, unless the parcel has left."""
     order = await load(order_id)
@@ -77,8 +77,8 @@ async def compensate(letter: QueueItem) -> None:
 
 
 # The demo gives up within seconds; the default retries for seven minutes.
-@svc.task(max_tries=3, retry_delay=0.5, concurrency=8, on_dead_letter=compensate)
-@svc.locked("locks/orders/{order_id}")
+@svc.task(max_tries=3, retry_delay=0.5, concurrency=8, timeout=300, on_dead_letter=compensate)
+@svc.locked("locks/orders/{order_id}", timeout=60)
 async def fulfil(held: HeldLock, job: Job, order_id: int) -> None:
     order = await load(order_id)
     if order.status == "placed":

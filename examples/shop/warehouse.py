@@ -18,7 +18,7 @@ ADDRESS = os.environ.get("WAREHOUSE_ADDRESS", "127.0.0.1:8002")
 
 svc = Service("warehouse")
 svc.register(address=ADDRESS, drain=1)
-settings = svc.config("config/shop", Settings, default=Settings())
+settings = svc.config("config/shop", Settings)
 
 
 async def move(parcel: Parcel, target: str, restock: dict[str, int]) -> Reply:

@@ -32,7 +32,7 @@ class Settings(BaseModel):
 
 
 svc = Service("shop")
-settings = svc.config("config/shop", Settings, default=Settings())
+settings = svc.config("config/shop", Settings, default=Settings(), cache="settings-cache.json")
 stock = svc.discover("stock")
 http = ServiceHTTPClient(svc, services=[stock], defaults={"request_timeout": 10})
 browsers: set[WebSocketHandler] = set()  # those that are connected to this process
@@ -69,7 +69,7 @@ class Sales(WebSocketHandler):
         browsers.discard(self)
 
 
-@svc.subscribe("sales", broadcast=True)
+@svc.subscribe("sales", broadcast=True, timeout=10)
 async def push(sale: dict) -> None:
     for browser in list(browsers):
         with suppress(WebSocketClosedError):

@@ -64,6 +64,10 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
     It connects as ``Client.from_env()`` does, and uses the cluster's time if the local clock is wrong. Processes share
     their entries if these Celery settings are equal: ``recipes_beat_name``, which defaults to the application's name,
     and ``recipes_beat_namespace``, a prefix for the keys.
+
+    A process that cannot reach its broker leaves the run to one that can. If the broker has several failover URLs, the
+    process needs to reach only one. A changed schedule applies from the restart, without catching up. A removed entry's
+    key is deleted once it is an hour overdue.
     """
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.errors import TROUBLESHOOTING
 from tests.docs.messages import mismatched, unexplained
-from tests.docs.pages import REFERENCE, ROOT, TAKEN, documented, pages
+from tests.docs.pages import REFERENCE, ROOT, documented, pages
 from tests.docs.test_tutorials import DOCS
 
 
@@ -41,11 +41,11 @@ def test_old_troubleshooting_page_links_to_the_current_error_message_reference()
     assert f"]({TROUBLESHOOTING.removeprefix('docs/')})" in (DOCS / "troubleshooting.md").read_text()
 
 
-def test_site_displays_or_lists_every_example_program() -> None:
-    shown = {match[2] for page in pages() for match in TAKEN.finditer(page.read_text())}
-    shown.update(re.findall(r"^\| `(examples/\w+\.py)`", (DOCS / "examples/bare-recipes.md").read_text(), re.MULTILINE))
-    programs = [*ROOT.glob("examples/[!_]*.py"), *ROOT.glob("examples/service/[!_]*.py")]
-    assert {path.relative_to(ROOT).as_posix() for path in programs} - shown == {"examples/running.py"}
+def test_site_lists_every_example_program() -> None:
+    listed = re.findall(r"`(?:examples/)?([\w/]+\.py)`", (DOCS / "examples/index.md").read_text())
+    examples = ROOT / "examples"
+    programs = [*examples.glob("[!_]*.py"), *examples.glob("service/[!_]*.py")]
+    assert {path.relative_to(examples).as_posix() for path in programs}.difference(listed) == {"running.py"}
 
 
 def test_no_page_links_to_a_python_file() -> None:

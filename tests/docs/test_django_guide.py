@@ -87,17 +87,17 @@ def project(tmp_path: Path) -> Iterator[Project]:
 
 def test_new_django_project_runs_its_first_task_and_survives_a_killed_worker(project: Project) -> None:
     introduction = GUIDE.read_text().partition("\n## ")[0]
-    create, settings, tasks, enqueue, use = re.findall(r"```\w+\n(.*?)```", introduction, re.DOTALL)
+    create, settings, tasks, use, enqueue = re.findall(r"```\w+\n(.*?)```", introduction, re.DOTALL)
     for line in create.splitlines():
         project.type(line)
     project.append("mysite/settings.py", settings)
     project.append("shop/tasks.py", tasks if find_spec("django.tasks") else tasks.replace("django.", "django_"))
     project.append("shop/tasks.py", HANGS_ONCE)
-    list_queues, start_worker = use.splitlines()
+    migrate, start_worker = use.splitlines()
 
-    result_id = project.shell(enqueue)
-    assert "django.default" in project.type(list_queues)
+    project.type(migrate)
     project.type(start_worker)
+    result_id = project.shell(enqueue)
     assert project.shell(PRINT_RETURN_VALUE.format(task="send_invoice", id=result_id)) == "sent invoice 7"
 
     result_id = project.shell("from shop.tasks import hang_once; print(hang_once.enqueue().id)")

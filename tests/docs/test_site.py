@@ -136,6 +136,19 @@ def test_docs_site_search_ranks_a_method_of_service_first(browser: Browser, site
     assert search(browser, site, query)[0] == entry
 
 
+@pytest.mark.parametrize(
+    ("query", "page"),
+    [
+        ("subscribe to config changes", "tutorials/hot-configuration.html"),
+        ("leased keys", "tutorials/discover-services.html"),
+        ("take a lock", "tutorials/locks.html"),
+    ],
+)
+def test_docs_site_search_ranks_the_tutorial_first(browser: Browser, site: str, query: str, page: str) -> None:
+    hits = search(browser, site, query)
+    assert hits[0].startswith(page), hits[:5]
+
+
 @pytest.mark.parametrize("query", ["restore backup jobs", "change event schema", "embedded to cluster"])
 def test_index_of_messages_ranks_last_unless_the_query_quotes_one(browser: Browser, site: str, query: str) -> None:
     assert search(browser, site, query)[-1] == "reference/messages.html"

@@ -33,7 +33,7 @@ from recipes.testing import EmbeddedNode
 from tests.docs.pages import CODE, ROOT, TAKEN, pages
 from tests.support.embedded import end_servers
 from tests.support.library_warnings import NEW_STORE
-from tests.support.processes import refusing_port
+from tests.support.processes import free_port, refusing_port
 from tests.support.telemetry import reset_providers
 from tests.support.waiting import until
 
@@ -47,7 +47,7 @@ VARIES = re.compile(r"\b(?:(?=[0-9a-f]*\d)[0-9a-f]{4,}|[a-f]{8})\b|\d+")
 
 EXPECTED_WARNINGS = {
     # These pages have samples that are scripts, but this test runs them on an event loop.
-    "docs/etcd-client.md": ["blocking lock 'jobs/nightly' was used in async code"],
+    "docs/etcd-client.md": ["blocking lock 'locks/nightly' was used in async code"],
     "docs/explanation/sessions-and-fencing.md": ["blocking lock 'locks/report' was used in async code"],
     "docs/how-to/secure-a-cluster.md": ["blocking lock 'locks/report' was used in async code"],
     "docs/how-to/background-tasks.md": ["charge failed on attempt", "dead-lettered .*the card has expired"],
@@ -162,26 +162,25 @@ async def test_tutorial_code_blocks_and_commands_print_the_documented_output(
 
 
 @pytest.mark.usefixtures("terminal")
-def test_readme_sample_handles_events_elects_a_leader_and_runs_its_task(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_readme_sample_uses_all_five_recipes(monkeypatch: pytest.MonkeyPatch) -> None:
     readme = ROOT / "README.md"
     blocks = CODE.findall(readme.read_text())
-    Path("shop.py").write_text("".join(code for kind, code in blocks if kind == "python"))
-    (session,) = [code for _, code in blocks if code.startswith("kvctl serve")]
-    (serve, _), *others = re.findall(r"(?m)^(.*?)(?: &)? +# (.*)", session)
+    [sample] = [code for kind, code in blocks if kind == "python"]
+    Path("greeter.py").write_text(sample)
+    [session] = [code.replace("8001", str(free_port())) for _, code in blocks if "python greeter.py" in code]
+    _export, (serve, leading), *others = re.findall(r"(?m)^(.*?)(?: &)? +# (.*)", session)
     monkeypatch.setenv("KVCTL_ENDPOINTS", exported_endpoint(readme))
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
-    printed = Path("worker.out")
-    with printed.open("w") as output, subprocess.Popen(shlex.split(serve), stdout=output) as worker:
+    printed = Path("greeter.out")
+    with printed.open("w") as output, subprocess.Popen(shlex.split(serve), stdout=output) as server:
         try:
+            until(lambda: leading in printed.read_text(), "no leader was elected")
             for command, comment in others:
                 subprocess.run(shlex.split(command), check=True, timeout=60)
                 if "publish" in command:
-                    until(lambda line=comment: line in printed.read_text(), f"the worker did not print {comment!r}")
-            until(lambda: "leading" in printed.read_text(), "no leader was elected")
-            subprocess.run(["python", "-c", "import shop; shop.send_receipt.enqueue(1)"], check=True, timeout=60)
-            until(lambda: "receipt 1" in printed.read_text(), "the task did not run")
+                    until(lambda line=comment: line in printed.read_text(), f"the server did not print {comment!r}")
         finally:
-            worker.kill()
+            server.kill()
 
 
 def test_landing_page_shows_the_tested_sample_of_the_readme() -> None:

@@ -17,7 +17,8 @@ def add_error_responses(app: FastAPI) -> None:
     async def busy(request: Request, error: Exception) -> JSONResponse:
         return JSONResponse({"detail": "busy"}, 409)
 
-    @app.exception_handler(recipes.AcquireUnavailableError)  # or it would count as a timeout
+    # AcquireUnavailableError is an AcquireTimeoutError, and would get 409 without its line.
+    @app.exception_handler(recipes.AcquireUnavailableError)
     @app.exception_handler(recipes.UnavailableError)
     @app.exception_handler(recipes.DeadlineExceededError)
     @app.exception_handler(recipes.OutcomeUnknownError)

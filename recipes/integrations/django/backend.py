@@ -79,6 +79,28 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
     ``on_commit``, which holds a job back until the surrounding database transaction commits; and ``outbox``, which
     makes the job part of that transaction. By default, an exception is not retried, a result is kept for a day, and a
     job is enqueued immediately.
+
+    With ``outbox``, ``enqueue`` rejects a job that is too large before the commit, and ``task_enqueued`` is sent at the
+    commit. Until the relay has run, ``get_result`` reads the row. That works in every process after the commit, and
+    inside the transaction before it. After a rollback it raises ``TaskResultDoesNotExist``.
+
+    With ``on_commit``, ``enqueue`` validates the call immediately and returns a result with its final id. Until the
+    commit, only this process can read that result, and ``task_enqueued`` is not sent. These rules also apply:
+
+    - A rollback drops the job, including a rollback to a savepoint. If transactions are open on several databases, the
+      job waits for all of them, and a rollback of any drops it.
+    - If the store is unreachable or full, or the job exceeds the request limit, ``recipes.django`` logs an error with
+      the task and the job id, and the request goes on. The job is lost, unless the store had saved it and only the
+      response went missing. The transaction's other jobs are still tried, each with its own timeout.
+    - If autocommit is turned off, the job is enqueued immediately, and each process warns once. Enqueue after your
+      ``commit()``.
+
+    A result over the request limit (1.5 MiB, with the arguments) is not stored: the worker logs a warning, and
+    ``get_result`` raises ``TaskResultDoesNotExist``. ``kvctl queue`` shows the estimated size of the results, and warns
+    when those of one queue take a quarter of the store.
+
+    ``task_finished`` is not sent for a job that times out, or whose workers crash on every attempt. Stale database
+    connections are closed around each attempt, as around a request, and the query log is reset.
     """
 
     supports_defer = True

@@ -39,11 +39,14 @@ def serve(
     """Serve a Tornado application and run its service, until SIGTERM or Ctrl-C.
 
     Each process starts the service and then accepts requests. The processes share one registered instance. If one of
-    several processes exits, it is replaced, with a backoff if that keeps happening.
+    several processes exits, it is replaced, with a backoff of up to 30 seconds if that keeps happening. If the parent
+    is killed, each child deregisters without waiting for its requests, and is gone within five seconds.
 
-    At SIGTERM the instance is marked as draining, and the port closes after the delay of ``register(drain=)``. At
-    Ctrl-C the port closes immediately. Requests in flight then get the service's ``drain`` seconds to finish,
-    WebSockets are closed with the code 1001, the service stops, and the call returns. A second signal ends the waiting.
+    At SIGTERM the instance is marked as draining, and takes no more tasks or messages, except broadcasts. The port
+    closes after the delay of ``register(drain=)``, or immediately at Ctrl-C. Requests in flight then get the service's
+    ``drain`` seconds to finish, and WebSockets are closed with the code 1001. The service waits for its running tasks
+    and messages, and the call returns. A second signal ends the waiting, and a third Ctrl-C interrupts code that blocks
+    the event loop.
 
     Call it on the main thread, outside any event loop. It replaces the handlers of both signals while it runs.
 

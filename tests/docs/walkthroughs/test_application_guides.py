@@ -8,8 +8,6 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-import pytest
-
 from tests.docs.pages import CODE, ROOT
 from tests.docs.walkthroughs.walkthrough import MARKS, Walkthrough, follow, with_free_ports
 from tests.examples.project import copy_project
@@ -32,7 +30,6 @@ def test_guide_to_environments(tmp_path: Path) -> None:
     follow("how-to/environments.md", tmp_path)
 
 
-@pytest.mark.only_warnings("service 'archive' starts empty", "missing.sock")
 def test_guide_to_fastapi_with_a_database(tmp_path: Path) -> None:
     copy_project(tmp_path)
     follow("how-to/fastapi-with-a-database.md", tmp_path)

@@ -18,9 +18,7 @@ pytestmark = MARKS
 PAGE = ROOT / "docs/tutorials/use-a-database.md"
 
 
-@pytest.mark.only_warnings(
-    "award failed on attempt", "group 'loyalty' .* has failed at least", "group 'loyalty' .* is no longer held"
-)
+@pytest.mark.only_warnings("group 'loyalty' .* is no longer held")
 def test_database_tutorial(tmp_path: Path) -> None:
     # A walkthrough raises the timeout to a minute. The first shop has to time out, so it gets the default back.
     page = PAGE.read_text().replace("$ uvicorn", "$ env -u KVCTL_COMMAND_TIMEOUT uvicorn", 1)
@@ -32,7 +30,7 @@ def test_database_tutorial(tmp_path: Path) -> None:
 def test_every_version_of_the_application_passes_strict_mypy(tmp_path: Path) -> None:
     files: list[Path] = []
     for block in LABELLED.finditer(PAGE.read_text()):
-        if block["language"] == "python" and "test" not in block["label"]:
+        if block["language"] == "python":
             file = tmp_path / block["label"]
             while file in files:  # the page replaces this file, and no other imports it
                 file = file.with_stem(f"{file.stem}_next")

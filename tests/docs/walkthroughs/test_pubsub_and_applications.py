@@ -30,11 +30,7 @@ def test_getting_started(tmp_path: Path, form: str) -> None:
 
 @both_forms
 @pytest.mark.only_warnings(
-    "rejected version .*shipping", "welcome failed on attempt", "dead-lettered .*not an email address"
+    "rejected version .*page_size", "welcome failed on attempt", "dead-lettered .*not an email address"
 )
 def test_testing_guide(tmp_path: Path, form: str) -> None:
     follow("how-to/test-your-code.md", tmp_path, form)
-
-
-def test_shop_tutorial(tmp_path: Path) -> None:
-    follow("tutorials/build-a-shop.md", tmp_path)
