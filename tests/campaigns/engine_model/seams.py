@@ -87,6 +87,7 @@ def install() -> None:
     for create in (concurrency.new_latch, concurrency.new_wakeups, concurrency.new_pool_wakeups):
         _replace(create, Wakeups)
 
+    VirtualLoop.getaddrinfo = _resolve
     VirtualLoop.create_connection = lambda loop, create, host, port, **tls: _network.connect(loop, create, host)
 
     change_callbacks.CHANGES_MAX = 2  # A few changes behind a slow callback are then coalesced.
@@ -101,6 +102,11 @@ def _replace(original: object, replacement: object) -> None:
 
 def _now() -> float:
     return _world.now
+
+
+async def _resolve(loop: VirtualLoop, host: str, port: int, **_: Any) -> list[tuple[Any, ...]]:
+    """The network knows its members by name."""
+    return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (host, port))]
 
 
 async def _read_date(*_: Any) -> http_date.DateReading:
