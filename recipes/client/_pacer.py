@@ -84,7 +84,11 @@ class Pacer:
         loop = asyncio.get_running_loop()
         if (delay := self._next_probe_at - loop.time()) > 0:
             await asyncio.sleep(delay)
-        seconds = await _time_response(self._probe)
+        try:
+            seconds = await _time_response(self._probe)
+        except ClientError:  # Only the last response tells an overload from an outage, which needs no delay.
+            self._next_probe_at = loop.time() + self._delay_after(self._response_seconds)
+            raise
         # A single slow response, as at the end of an outage or an election, causes no delay.
         self._next_probe_at = loop.time() + self._delay_after(min(seconds, self._response_seconds))
         self._response_seconds = seconds

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable
 from functools import partial
 from random import Random
@@ -21,6 +22,7 @@ from recipes.client._pacer import (
     Pacer,
 )
 from recipes.client.retry import Retry
+from recipes.client.session import Attempts
 from recipes.errors import ClientError, DeadlineExceededError, UnavailableError
 from tests.recipes.client.scripted import after, fixed_random, script
 from tests.support.virtual_time import elapsed, in_virtual_time
@@ -98,6 +100,15 @@ async def test_server_that_has_recovered_from_a_stall_causes_no_delay() -> None:
 
 
 @virtual
+async def test_probe_that_times_out_on_a_slow_server_delays_the_next() -> None:
+    pacer = pacer_without_allowance(after(2.05, None), DeadlineExceededError("no response"), None)
+    await pacer.admit(SLOW_ALLOWANCE)
+    with pytest.raises(DeadlineExceededError):
+        await pacer.admit(1)
+    assert await admission_times(pacer, 1) == [2.05 + 9]
+
+
+@virtual
 async def test_rejected_probe_counts_as_a_response() -> None:
     pacer = pacer_without_allowance(ClientError(Code.PERMISSION_DENIED, "denied"))
     assert await admission_times(pacer, 2) == [0, 0]
@@ -124,6 +135,17 @@ async def test_retry_waits_for_a_probe_only_after_a_timeout_and_while_its_loop_h
         asyncio.get_running_loop().call_later(0.5, stop.set)
     await Retry(logger, "a loop", seconds=60 if case == "deadline" else None, stop=stop).after(error)
     assert elapsed() <= 0.5
+
+
+@pytest.mark.parametrize(("ends_at", "returns_at"), [(7, 7), (math.inf, 100)])
+@virtual
+async def test_retry_waits_for_its_turn_while_its_session_lives(ends_at: float, returns_at: float) -> None:
+    class RenewedSession:
+        remaining = property(lambda _: min(3, ends_at - elapsed()))
+
+    pacer = pacer_without_allowance(after(100, None))
+    await Attempts(RenewedSession()).after(pacer.note_timeout(DeadlineExceededError("late")))
+    assert elapsed() == pytest.approx(returns_at, abs=0.1)
 
 
 @pytest.mark.parametrize("error", [DeadlineExceededError("late"), RuntimeError("the client is closed")])

@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import pytest
 
 from recipes import Client, Election, Lock, Put, Queue, Session
+from recipes.errors import DeadlineExceededError
 from recipes.jobs.queue import idle_consumers
 from recipes.jobs.queue.idle_consumers import FRONT
 from recipes.jobs.queue.watcher import QueueWatcher
@@ -18,6 +19,7 @@ from tests.recipes.conftest import Connect
 from tests.recipes.jobs.test_queue import in_line
 from tests.recipes.lock_costs import Costs
 from tests.support.etcd import OLD, GenuineEtcd
+from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
@@ -51,6 +53,22 @@ async def add_stalled(stack: AsyncExitStack, kv: Client, count: int) -> list[Ses
 async def add_consumer(stack: AsyncExitStack, kv: Client) -> asyncio.Future[object]:
     jobs = await stack.enter_async_context(Queue(kv, "mail").consumer(ttl=TTL))
     return await stack.enter_async_context(running(jobs.claim()))
+
+
+async def test_first_consumer_keeps_its_place_when_a_scan_times_out(kv: Client, connect: Connect, monkeypatch):
+    worker = await connect()
+    watchers, follow = [], QueueWatcher.follow
+    monkeypatch.setattr(QueueWatcher, "follow", lambda *args: watchers.append(args[0]) or follow(*args))
+    async with AsyncExitStack() as stack:
+        claiming = await add_consumer(stack, worker)
+        await eventually(lambda: watchers)
+        requests = Requests(worker, monkeypatch)
+        requests.fail("Txn", DeadlineExceededError("late"))
+        watchers[0].on_resumed()
+        await eventually(lambda: len(watchers) > 1)
+        assert requests.sent == ["Txn", "Txn"]
+        await Queue(kv, "mail").put("hello")
+        await claiming
 
 
 async def test_idle_consumers_and_election_candidates_send_no_requests(kv: Client, connect: Connect, monkeypatch):
