@@ -31,8 +31,8 @@ from tests.support.clusters import OURS, ClusterProcesses
 
 RATIO_MAX = 1.5
 
-SHARES = {1: 0.016, 3: 0.05}
-"""Each member's share of a core after the outage, by cluster size. It is about twice what 40 idle instances need."""
+QUOTA_PER_IDLE_SHARE = 2
+"""By default, a member may use this many times the CPU that the idle fleet needs, whatever the machine's speed."""
 
 METHODS = ["Range", "Put", "Txn", "Watch", "LeaseGrant", "LeaseRevoke", "LeaseTimeToLive", "MemberList"]
 
@@ -52,7 +52,7 @@ class RejoinScenario(HandlerScenario):
 
     _counts = 0
 
-    def measure(self, share: float, seconds_max: float) -> bool:
+    def measure(self, share: float | None, seconds_max: float) -> bool:
         """Print the figures, and return whether the target is met."""
         self._declare()
         before = self._requests()
@@ -61,7 +61,9 @@ class RejoinScenario(HandlerScenario):
         started = self._requests()
         start = started - before - Counter(Range=self.pacing_requests * self._size)
         print(f"  start: {self._describe(start)}", flush=True)
-        print(f"  idle: {self._idle_share():.2%} of a core on the busiest member", flush=True)
+        idle_share = self._idle_share()
+        share = share or QUOTA_PER_IDLE_SHARE * idle_share
+        print(f"  the idle fleet needs {idle_share:.1%} of a core on a member, which now gets {share:.1%}", flush=True)
         joined, seconds = self._go_through_outage(share, seconds_max)
         rejoin = self._requests() - started
         ratio = rejoin.total() / start.total()
@@ -115,9 +117,9 @@ class RejoinScenario(HandlerScenario):
         return joined / wanted, changed_at - began
 
     def _count_handlers(self, since: int) -> tuple[int, int]:
-        """Return the number of the handlers' keys that were created after a revision, and the store's revision."""
+        """Return the number of the handlers' keys that were written after a revision, and the store's revision."""
         self._counts += 1
-        reads = [Get(prefix, prefix=True, keys_only=True, min_create_revision=since + 1) for prefix in PREFIXES]
+        reads = [Get(prefix, prefix=True, keys_only=True, min_mod_revision=since + 1) for prefix in PREFIXES]
         found = self._client.txn(then=reads, timeout=POLL_SECONDS)
         return sum(len(found.range(number)) for number in range(len(reads))), found.revision
 
@@ -125,21 +127,20 @@ class RejoinScenario(HandlerScenario):
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
     parser.add_argument("--size", type=int, default=40, help="the number of instances")
-    parser.add_argument("--members", type=int, nargs="+", choices=SHARES, default=[*SHARES], help="the cluster sizes")
-    parser.add_argument("--share", type=float, help=f"each member's share of a core, instead of {SHARES}")
+    parser.add_argument("--members", type=int, nargs="+", default=[1, 3], help="the cluster sizes")
+    parser.add_argument("--share", type=float, help="each member's share of a core, instead of twice its idle load")
     parser.add_argument("--seconds", type=float, default=600, help="how long the recovery may take")
     parser.add_argument("--released", action="store_true", help=f"run the instances on release {LATEST_VERSION}")
     arguments = parser.parse_args()
     library = checkout(LATEST) if arguments.released else None
     results = []
     for members in arguments.members:
-        share = arguments.share or SHARES[members]
-        print(f"{arguments.size} instances; members: {members}, each on {share:.1%} of a core", flush=True)
+        print(f"{arguments.size} instances on a cluster of {members}", flush=True)
         with (
             ClusterProcesses(OURS, members) as cluster,
             closing(RejoinScenario(cluster, arguments.size, library)) as scenario,
         ):
-            results.append(scenario.measure(share, arguments.seconds))
+            results.append(scenario.measure(arguments.share, arguments.seconds))
     return int(not all(results))
 
 
