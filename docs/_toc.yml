@@ -130,6 +130,8 @@ subtrees:
       - file: versions
         title: Versions and platforms
       - file: changelog
+        entries:
+          - file: earlier-releases
       - file: contributing
         entries:
           - file: architecture

@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 def test_documented_upgrade_commands_make_an_old_overly_wide_config_role_read_only(tmp_path: Path) -> None:
-    find, narrow = blocks("CHANGELOG#roles-that-are-too-wide")
+    find, narrow = blocks("earlier-releases#roles-that-are-too-wide")
     with EmbeddedNode() as node:
 
         def shell(script: str, **variables: str) -> str:
