@@ -41,7 +41,7 @@ def test_plan_has_no_warning_or_advice_for_either_service(tmp_path: Path, kv_nod
     for target in ("shop.web:svc", "pricing:svc"):
         plan = json.loads(run("recipes.ctl", "plan", target, "-w", "json"))
         assert (plan["warnings"], plan["advice"]) == ([], [])
-        assert {one["subject"] for one in plan["unchecked"]} <= {"the previous release"}
+        assert {one["subject"] for one in plan["unchecked"]} <= {"the previous release", "service 'pricing'"}
 
 
 def test_kubernetes_manifest_runs_the_plan_and_the_commands_of_the_compose_file() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from kvserver.system.textfile import readable
@@ -24,23 +24,27 @@ class StoredModels(NamedTuple):
     """What the reader records next to one key say about one service.
 
     Attributes:
-        deployed: The schema of the service's process that started last. It is empty if that process stores none, and
-            None if no process of the service reads the key.
+        deployed: The schemas of the service's process that started last, which may read the key with several models. A
+            schema is empty if the process stores none. There is none if no process of the service reads the key.
         is_in_namespace: Whether that process is known to run in the client's namespace, and not in one inside it.
+        running: The schemas of all the service's processes.
+        readers: The IDs of their configurations. The layers of one configuration share an ID.
         stopped: The schemas that no running process refers to. Nothing records which services they belong to.
     """
 
-    deployed: Schema | None
-    is_in_namespace: bool
-    stopped: Sequence[Schema]
+    deployed: Sequence[Schema] = ()
+    is_in_namespace: bool = False
+    running: Sequence[Schema] = ()
+    readers: Collection[str] = ()
+    stopped: Sequence[Schema] = ()
 
 
 class IgnoredFields(NamedTuple):
     """The dotted names of the stored fields of one key that a model ignores.
 
     Attributes:
-        dropped: Those that the deployed model reads.
-        uncertain: Those that it may read.
+        dropped: Those that a deployed model reads.
+        uncertain: Those that one may read.
     """
 
     key: str
@@ -63,10 +67,12 @@ async def read_models(client: Client, key: str, services: Collection[str]) -> St
     }
     running = set(digests.values())
     stopped = [schema for digest, schema in schemas.items() if digest not in running]
-    newest = max((one for one in own if one in digests), key=lambda one: one.created, default=None)
-    if newest is None:
-        return StoredModels(None, False, stopped)
-    return StoredModels(schemas.get(digests[newest], {}), bool(newest.key), stopped)
+    alive = {one: schemas.get(digests[one], {}) for one in own if one in digests}
+    if not alive:
+        return StoredModels(stopped=stopped)
+    newest = max(alive, key=lambda one: one.created)
+    deployed = [schema for one, schema in alive.items() if one.process == newest.process]
+    return StoredModels(deployed, bool(newest.key), list(alive.values()), {one.reader for one in alive}, stopped)
 
 
 def layouts_read_by(config: HotConfig[Any]) -> set[tuple[str, str]]:
@@ -86,18 +92,34 @@ async def is_stored(client: Client, key: str, layout: str) -> bool:
 
 
 async def ignored_fields(
-    config: HotConfig[Any], raws: Sequence[Raw], models: Sequence[StoredModels]
+    versions: Mapping[HotConfig[Any], Sequence[Raw]], models: Mapping[str, StoredModels]
 ) -> list[IgnoredFields]:
-    """Compare a configuration's model with the stored ones, given a valid version and the models of each layer."""
-    return await call_user_code(_ignored_fields, config, raws, models) if any(raws) else []
+    """Compare a release's models with the stored ones, given a valid version of each layer, and the models by key."""
+    by_key: dict[str, list[tuple[Schema, IgnoredFields]]] = {}
+    for config, raws in versions.items():
+        if any(raws):
+            for schema, fields in await call_user_code(_ignored_fields, config, raws, models):
+                by_key.setdefault(fields.key, []).append((schema, fields))
+    results = []
+    for key, found in by_key.items():
+        # The other processes of an unchanged service may read the key with other models.
+        if all(schema in models.get(key, StoredModels()).running for schema, _ in found):
+            continue
+        # A field is lost only if none of the release's configurations reads it.
+        ignored = set.intersection(*({*one.dropped, *one.uncertain} for _, one in found))
+        dropped = ignored & {name for _, one in found for name in one.dropped}
+        results.append(IgnoredFields(key, sorted(dropped), sorted(ignored - dropped)))
+    return results
 
 
-def _ignored_fields(config: HotConfig[Any], raws: Sequence[Raw], models: Sequence[StoredModels]) -> list[IgnoredFields]:
+def _ignored_fields(
+    config: HotConfig[Any], raws: Sequence[Raw], models: Mapping[str, StoredModels]
+) -> list[tuple[Schema, IgnoredFields]]:
     loader = config._loader
     binding = loader.binding
     own = binding.parse(raws[-1]) if raws[-1] else None
     merged = binding.merge(loader.inherited(raws[:-1]), own, loader.presets if own is None else None).plain
-    results = []
+    results: list[tuple[Schema, IgnoredFields]] = []
     for index, (layer, raw, schema) in enumerate(zip(config._layers, raws, config._schemas(), strict=True)):
         if not raw or schema is None:
             continue
@@ -105,29 +127,31 @@ def _ignored_fields(config: HotConfig[Any], raws: Sequence[Raw], models: Sequenc
         plain = read_document(document.text, document.format)  # Parsing a base has already dropped unknown fields.
         # The schema only names the candidates. A validator may still read one, so the model decides.
         ignored = [path for path in _unknown_paths(plain, schema) if not binding.depends_on(merged, path)]
-        dropped, uncertain = _read_before(ignored, plain, schema, models[index])
+        dropped, uncertain = _read_before(ignored, plain, schema, models.get(layer.key, StoredModels()))
         names = (binding.field_names(paths, document) for paths in (dropped, uncertain))
-        results.append(IgnoredFields(layer.key, *names))
+        results.append((schema, IgnoredFields(layer.key, *names)))
     return results
 
 
 def _read_before(
     ignored: list[Path], plain: Json, schema: Schema, models: StoredModels
 ) -> tuple[list[Path], list[Path]]:
-    """Return the ignored fields that the deployed model reads, and those that it may read."""
-    deployed = models.deployed
-    if deployed is None:
+    """Return the ignored fields that a deployed model reads, and those that one may read."""
+    if not models.deployed:
         earlier = () if schema in models.stopped else models.stopped
-        declared = {path for one in earlier for path in _declared_among(ignored, plain, one)}
-        return [], [path for path in ignored if path in declared]
-    if not deployed:
+        return [], [path for one in earlier for path in _declared_among(ignored, plain, one)]
+    if not all(models.deployed):
         return [], ignored
-    dropped = _declared_among(ignored, plain, deployed)
-    old = FieldType.of(deployed)
+    dropped = [path for one in models.deployed for path in _declared_among(ignored, plain, one)]
     new = FieldType.of(schema)
     # A validator that this release removes may have read a field that neither schema declares.
-    unparsed = [path for path in ignored if old.at(path[:-1]).is_raw and not new.at(path[:-1]).is_raw]
-    return dropped, [path for path in unparsed if path not in dropped]
+    unparsed = [
+        path
+        for old in map(FieldType.of, models.deployed)
+        for path in ignored
+        if old.at(path[:-1]).is_raw and not new.at(path[:-1]).is_raw
+    ]
+    return dropped, unparsed
 
 
 def _declared_among(paths: list[Path], plain: Json, schema: Schema) -> list[Path]:

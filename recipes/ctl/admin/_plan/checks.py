@@ -11,7 +11,7 @@ from recipes.ctl.admin._plan.groups import GroupCheck
 from recipes.ctl.admin._plan.handlers import Deployed, compare_handlers, read_deployed
 from recipes.ctl.admin._plan.locks import check_locks
 from recipes.ctl.admin._plan.newest_messages import check_newest
-from recipes.ctl.admin._plan.prerequisites import check_config, check_permissions, check_tables
+from recipes.ctl.admin._plan.prerequisites import check_config, check_discovered, check_permissions, check_tables
 from recipes.ctl.admin._plan.retention import check_retention
 from recipes.ctl.admin._plan.settings import SettingsCheck
 from recipes.ctl.admin._plan.stranded import check_stranded, find_undeclared
@@ -71,6 +71,9 @@ async def make_plan(service: BaseService[Any], target: str, old_name: str) -> Pl
                 await check_newest(plan, client, one, deployed)
     for inbox, read_table in runtime.inbox_checks.items():
         await check_tables(plan, inbox, read_table, plan.warn)
+    for name in sorted({use.name for use in uses if use.kind == "discovery"} - {service.name}):
+        with plan.looking_for_warnings(f"service {name!r}"):
+            await check_discovered(plan, client, name)
     await check_worker_imports(plan, service, target.partition(":")[0], deployed)
     return plan
 

@@ -1,23 +1,27 @@
 """Parses a topic's newest messages with a subscription's model, because its publishers will send more like them.
 
 A healthy group has no waiting messages that could show a mismatch. But every topic may have an invalid message, so
-this is a warning only if the release changes the model, and the deployed one has not dead-lettered the message.
+this is a warning only if the release is known to change the model, and the deployed one has not dead-lettered the
+message.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 from recipes.client.client import Client
 from recipes.client.txn import Get
 from recipes.client.types import KeyValue
-from recipes.ctl.admin._plan.findings import Finding, Plan
+from recipes.ctl.admin._plan.findings import Finding, Plan, listed
 from recipes.ctl.admin._plan.handlers import Deployed, HandlerId
+from recipes.ctl.admin._plan.ignored_fields import IgnoredFields
 from recipes.ctl.admin._plan.sample import READ_ITEMS, Sample
 from recipes.pubsub.consumer_group.layout import read_created_group, shard_finder
 from recipes.pubsub.keys import TopicKeys, prefix_span
-from recipes.pubsub.subscriber import to_message
+from recipes.pubsub.subscriber import Message, to_message
 from recipes.service.topics._subscription_record import BroadcastSubscription, Subscription
+from recipes.service.topics.subscription import MessageParser
 
 NEWEST_MESSAGES = 100
 
@@ -30,9 +34,10 @@ async def check_newest(
     described = subscription.describe()
     subject = str(HandlerId.of(described))
     before = [one.get("models") for one in deployed.get(HandlerId.of(described), ())]
-    # Without a recorded model, a group's dead letters still show what was rejected before. A broadcast has none.
-    is_comparable = bool(deployed) if isinstance(subscription, Subscription) else any(before)
-    is_changed = is_comparable and described.get("models") not in before
+    may_be_changed = described.get("models") not in before
+    # Releases before 0.10.0 record no model. Only workers record their broadcasts, so an unlisted one may not be new.
+    is_comparable = bool(deployed) and None not in before if isinstance(subscription, Subscription) else any(before)
+    is_changed = is_comparable and may_be_changed
 
     start, end = prefix_span(keys.name) if subscription.is_prefix else keys.span()
     newest: Sequence[KeyValue] = list(
@@ -40,14 +45,14 @@ async def check_newest(
     )
     if not newest and is_changed and any(before):
         plan.skip(f"the model of {subject}", "it has changed, and the topic has no message to validate")
+    if before and may_be_changed:
+        await _check_fields(plan, client, keys, subscription, newest)
     if isinstance(subscription, Subscription):
         newest = await _accepted_before(client, keys, subscription, newest)
 
     def validate(item: KeyValue) -> None:
         message = to_message(keys, item)
-        router = subscription.router if isinstance(subscription, Subscription) else None
-        parser = subscription.parser if router is None else router().parser_for(message)
-        if parser is not None:
+        if (parser := _parser_for(subscription, message)) is not None:
             parser.parse(message)
 
     sample = Sample(is_partial=False)
@@ -60,6 +65,32 @@ async def check_newest(
         plan.warn(Finding("newest_messages_invalid", subject, effect, remedy, count=sample.invalid))
     else:
         plan.skip(f"the model of {subject}", f"{effect}, and no record shows that an earlier release accepts them")
+
+
+def _parser_for(subscription: Subscription | BroadcastSubscription, message: Message) -> MessageParser | None:
+    router = subscription.router if isinstance(subscription, Subscription) else None
+    return subscription.parser if router is None else router().parser_for(message)
+
+
+async def _check_fields(
+    plan: Plan,
+    client: Client,
+    keys: TopicKeys,
+    subscription: Subscription | BroadcastSubscription,
+    newest: Sequence[KeyValue],
+) -> None:
+    """Name the fields that the model ignores. A renamed field with a default is valid, but has lost its value."""
+    ignored = IgnoredFields(partial(_parser_for, subscription))
+    raw_keys = [item.raw_key for item in newest]
+    await Sample(is_partial=False).read(client, raw_keys, lambda item: ignored.add(to_message(keys, item)))
+    subject = f"the fields of {HandlerId.of(subscription.describe())}"
+    if ignored.names:
+        reason = (
+            f"this release would ignore {listed(ignored.names)} in recent messages, which the previous one may read"
+        )
+        plan.skip(subject, reason)
+    elif not ignored.is_complete:
+        plan.skip(subject, "the plan cannot tell whether this release still reads every field of recent messages")
 
 
 async def _accepted_before(

@@ -1,4 +1,4 @@
-"""Checks what must be in place before a start: settings, permissions and the tables of an outbox or an inbox."""
+"""Checks what must be in place before a start: settings, permissions, tables and the services that it discovers."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from recipes.config._reading.reload_problems import describe_version
 from recipes.config._tools.preview import preview_start
 from recipes.config.hot_config import HotConfig
 from recipes.ctl.admin._plan.findings import Finding, Plan
+from recipes.discovery.keys import SERVICES
 from recipes.integrations._outbox.tables import DatabaseError, MissingTableError
 from recipes.inventory.access import if_permitted
 from recipes.inventory.service_grants import grants_for
@@ -85,6 +86,12 @@ async def check_permissions(plan: Plan, client: Client, uses: Iterable[RecipeUse
 def _covers(held: Sequence[auth_pb2.Permission], needed: Permission) -> bool:
     needs = (Need("read", needed.key, needed.range_end), Need("write", needed.key, needed.range_end))
     return all(is_granted(need, held) for need in needs if need.access in needed.access)
+
+
+async def check_discovered(plan: Plan, client: Client, service: str) -> None:
+    """Note a discovered service without instances. That is no warning, because it may be deployed next."""
+    if not (await client.range(f"{SERVICES}{service}/", prefix=True, count_only=True)).count:
+        plan.skip(f"service {service!r}", "this release discovers it, but it has no instance now, so check its name")
 
 
 async def check_tables(

@@ -23,8 +23,6 @@ from recipes.inventory.access import if_permitted
 from recipes.inventory.configurations import configuration_keys
 from recipes.service.worker_info import read_workers
 
-_NO_MODELS = StoredModels(None, False, ())
-
 
 class SettingsCheck:
     """Compares a service's configurations with the reader records of its running processes.
@@ -37,6 +35,7 @@ class SettingsCheck:
     def __init__(self, plan: Plan, client: Client, configs: Sequence[HotConfig[Any]], names: Collection[str]) -> None:
         self._plan = plan
         self._client = client
+        self._configs = configs
         self._names = names
         self._declared = {layout for config in configs for layout in layouts_read_by(config)}
         self._models: dict[str, StoredModels] = {}
@@ -55,34 +54,42 @@ class SettingsCheck:
             if is_running:  # Then a model without a running process is not the deployed one.
                 self._models = {key: one._replace(stopped=()) for key, one in self._models.items()}
             await self._check_keys()
-            for config, raws in versions.items():
-                await self._check_fields(config, raws)
+            await self._check_fields(versions)
 
     async def _is_running(self) -> bool:
-        if any(one.deployed is not None for one in self._models.values()):
+        if any(one.deployed for one in self._models.values()):
             return True
         return any([await if_permitted(read_workers(self._client, name), []) for name in self._names])
 
     async def _check_keys(self) -> None:
+        # If every configuration already runs with its keys, another key may belong to a module that was not imported.
+        has_other_keys = not all(map(self._runs_with_same_keys, self._configs))
+        declared_keys = {key for key, _ in self._declared}
         uncertain = []
         for key, models in self._models.items():
-            schemas = models.stopped if models.deployed is None else [models.deployed]
-            layouts = {layout_in(schema) for schema in schemas}
             # Without a schema, the layout is unknown, so only a change of the key shows.
-            if models.deployed == {} and any(key == declared for declared, _ in self._declared):
+            if key in declared_keys and not all(models.deployed):
                 continue
-            for layout in sorted(layouts):
+            for layout in sorted({layout_in(schema) for schema in models.deployed or models.stopped}):
                 if (key, layout) in self._declared or not await is_stored(self._client, key, layout):
                     continue
-                if models.is_in_namespace:
+                if models.is_in_namespace and (has_other_keys or key in declared_keys):
                     self._warn_of_key(key, layout)
                 else:
                     uncertain.append(key)
         if uncertain:
             self._plan.skip(
                 "the keys of the previous release's settings",
-                f"this release does not read {listed(uncertain)}, and no record shows whether the previous one does",
+                f"the planned module does not read {listed(uncertain)}, which the previous release may read",
             )
+
+    def _runs_with_same_keys(self, config: HotConfig[Any]) -> bool:
+        """Return whether some process has a configuration with exactly the keys of this one."""
+        keys_by_reader: dict[str, set[str]] = {}
+        for key, models in self._models.items():
+            for reader in models.readers:
+                keys_by_reader.setdefault(reader, set()).add(key)
+        return set(keys_read_by(config)) in keys_by_reader.values()
 
     def _warn_of_key(self, key: str, layout: str) -> None:
         effect = f"the running release reads this {layout}, and this release would not"
@@ -91,9 +98,8 @@ class SettingsCheck:
         command = kvctl_command("config get", key, flags=flags, namespace=self._client.namespace)
         self._plan.warn(Finding("config_unread", f"configuration {key}", effect, remedy, (command,)))
 
-    async def _check_fields(self, config: HotConfig[Any], raws: Sequence[Raw]) -> None:
-        models = [self._models.get(key, _NO_MODELS) for key in keys_read_by(config)]
-        for key, dropped, uncertain in await ignored_fields(config, raws, models):
+    async def _check_fields(self, versions: Mapping[HotConfig[Any], Sequence[Raw]]) -> None:
+        for key, dropped, uncertain in await ignored_fields(versions, self._models):
             if dropped:
                 effect = f"this release would ignore the stored {listed(dropped)}, which the running release reads"
                 remedy = "After a rename, accept the old name with validation_alias=AliasChoices(NEW, OLD)."

@@ -47,7 +47,11 @@ async def check_worker_imports(plan: Plan, service: BaseService[Any], planned_mo
     if not doubtful:
         return
     name = next((key for key, value in site.namespace.items() if value is service), None)
-    imported = None if name is None else await asyncio.to_thread(_ask_new_process, f"{module}:{name}")
+    try:
+        imported = None if name is None else await asyncio.to_thread(_ask_new_process, f"{module}:{name}")
+    except OSError as error:  # A container may have no writable directory.
+        plan.skip(_SUBJECT, f"a second process could not list them: {error}")
+        return
     if imported is None:
         plan.skip(_SUBJECT, f"the service could not be imported from {module} alone")
         return
@@ -81,7 +85,9 @@ def _ask_new_process(target: str) -> list[str] | None:
                 [sys.executable, "-m", __name__, target, result],
                 env=os.environ | {"PYTHONPATH": os.pathsep.join(map(str, sys.path))},
                 stdin=subprocess.DEVNULL,
-                capture_output=True,
+                # With pipes, this would also wait for the processes that the import starts.
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
                 timeout=IMPORT_SECONDS_MAX,
                 check=True,
             )

@@ -164,3 +164,10 @@ async def test_worker_import_that_fails_is_not_checked(site, release, write_modu
     write_modules(planned_orders="import sys\nassert 'planned_web' in sys.modules")
     await site.plan("planned_web:svc", "--strict", code=0)
     assert "could not be imported" in site.unchecked["the modules that a worker imports"]
+
+
+async def test_worker_imports_are_not_checked_on_a_read_only_file_system(site, release, monkeypatch, tmp_path):
+    release(["planned_orders"])
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+    await site.plan("planned_web:svc", "--strict", code=0)
+    assert "missing" in site.unchecked["the modules that a worker imports"]

@@ -12,7 +12,7 @@ import sys
 import pytest
 from pydantic import BaseModel
 
-from recipes import Client, ConfigStore, Queue, Service, Topic
+from recipes import Client, ConfigStore, Queue, Registry, Service, Topic
 from recipes.errors import ConfigInvalidError
 from recipes.service.worker_info import read_workers
 from tests.recipes.ctl.plan.deployment import TARGET, Site
@@ -299,6 +299,16 @@ async def test_missing_inbox_table_is_a_warning(site, tmp_path):
     Inbox(decided, engine, metadata=metadata, strict=False)
     await site.plan(decided, code=0)
     assert (site.warnings, site.advice) == ({}, {})
+
+
+@pytest.mark.one_server_suffices
+async def test_discovered_service_without_instances_is_not_checked(site):
+    svc = site.service()
+    for name in ("shop", "stock", "stocks"):
+        svc.discover(name)
+    async with Registry(site.kv).register("stocks", "10.0.0.5:80", ttl=60):
+        await site.plan(svc, "--strict", code=0)
+    assert site.unchecked.keys() == {"service 'stock'"}
 
 
 async def test_advice_names_risky_defaults_and_fails_no_pipeline(site):

@@ -8,6 +8,7 @@ import pytest
 from pydantic import AliasChoices, BaseModel, Field, SecretStr, create_model, model_validator
 
 from recipes import Client
+from recipes.config.keys import readers_prefix
 from recipes.errors import UnavailableError
 from tests.recipes.ctl.plan.deployment import TARGET, Site
 
@@ -108,6 +109,40 @@ async def test_key_that_is_no_longer_read_is_a_warning_if_it_is_stored(site, cha
         await site.kv.put("config/shop", '{"checkout": false}')
         await site.plan(reader(site, Old, **change), code=0)
         assert "checkout" in await site.follow(site.warnings["config_unread"])
+
+
+async def test_key_that_only_another_process_reads_is_no_warning(site):
+    for key in ("config/eu", "config/us", "config/all"):
+        await site.kv.put(key, "{}")
+
+    def region(name):
+        return reader(site, Old, f"config/{name}", base="config/all")
+
+    async with site.running(region("eu")), site.running(region("us")):
+        await site.plan(region("eu"), "--strict", code=0)
+        assert "config/us" in site.unchecked[KEYS]
+        await site.plan(site.service(), "--strict", code=0)
+        assert "config/all, config/eu, config/us" in site.unchecked[KEYS]
+
+
+async def test_models_that_share_a_key_are_compared_together(site):
+    await site.kv.put("config/all", '{"checkout": false, "mails": false}')
+    mail = create_model("Mail", mails=(bool, True))
+
+    def release(*models):
+        svc = site.service()
+        for index, model in enumerate(models):
+            svc.config(f"config/shop-{index}", model, default=model(), base="config/all")
+        return svc
+
+    async with site.running(release(Old, mail)):
+        await site.wait_for_count(readers_prefix("config/all"), 2)
+        await assert_no_warning(site, release(Old, mail))
+        await assert_no_warning(site, release(Aliased, mail))
+        await site.plan(release(Old), "--strict", code=0)  # Another module may declare the second model.
+        for models, field in [((Renamed, mail), "checkout"), ((Old, Renamed), "mails")]:
+            await site.plan(release(*models), code=0)
+            assert f"ignore the stored {field}, which" in site.warnings["setting_ignored"]["effect"]
 
 
 async def test_service_in_an_inner_namespace_is_not_the_previous_release(site):

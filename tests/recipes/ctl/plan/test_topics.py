@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import json
 import time
+import uuid
 from typing import Literal
 
 import pytest
-from pydantic import BaseModel, create_model, field_validator
+from pydantic import BaseModel, Field, create_model, field_validator
 
 from recipes import Topic
 from recipes.pubsub.consumer_group._creation import create_group
 from recipes.pubsub.consumer_group._replay import earlier_groups
 from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.keys import TopicKeys
+from recipes.service.keys import handler_lists_prefix
 from tests.recipes.ctl.plan.deployment import TARGET
 from tests.support.waiting import eventually
 
@@ -247,6 +249,36 @@ async def test_invalid_message_that_the_deployed_release_rejected_is_no_warning(
     await site.kv.delete("topics.dead/", prefix=True)
     await site.plan(subscriber(site, create_model("Sale", kind=Literal["placed"])), "--strict", code=0)
     assert "rejects 1 of 2" in site.unchecked["the model of group 'shop' of topic 'sales'"]
+
+
+async def test_invalid_message_is_no_warning_if_the_deployed_release_records_no_model(site):
+    await publish(site, "placed", "invalid")
+    async with site.running(subscriber(site, Sale)):
+        await site.wait_for_count("topics.dead/", 1)
+    await site.kv.delete("topics.dead/", prefix=True)
+    for stored in await site.kv.range(handler_lists_prefix("shop"), prefix=True):
+        handlers = json.loads(stored.value)
+        del handlers[0]["models"]  # as in 0.9.0
+        await site.kv.put(stored.key, json.dumps(handlers))
+    await site.plan(subscriber(site, Sale), "--strict", code=0)
+    assert "rejects 1 of 2" in site.unchecked["the model of group 'shop' of topic 'sales'"]
+
+
+@pytest.mark.one_server_suffices
+async def test_fields_that_a_changed_model_ignores_are_named(site):
+    def model(line, **fields):
+        return create_model("Sale", __base__=Sale, lines=list[create_model("Line", **line)], **fields)
+
+    async def unchecked(planned):
+        await site.plan(subscriber(site, planned), "--strict", code=0)
+        return site.unchecked.get("the fields of group 'shop' of topic 'sales'")
+
+    await Topic(site.kv, "sales").publish({"kind": "placed", "lines": [{"cents": 0}], "buyer": {"id": 1}})
+    await handle(site, subscriber(site, model({"cents": int})), 1)
+    assert await unchecked(model({"cents": int})) is None
+    assert "ignore buyer, lines.cents in" in await unchecked(model({"total": (int, 0)}))
+    assert await unchecked(model({"total": (int, Field(0, alias="cents"))}, buyer=dict[str, int])) is None
+    assert "cannot tell" in await unchecked(model({}, id=(uuid.UUID, Field(default_factory=uuid.uuid4))))
 
 
 async def test_new_validator_counts_as_a_change_of_the_model(site):
