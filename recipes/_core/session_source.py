@@ -32,6 +32,7 @@ from recipes.client.event_loops._rights import keys_in_use
 from recipes.client.lease_clock import SessionState, now
 from recipes.client.session import CLOSED, Attempts, Session
 from recipes.client.session_internals import kept_keys
+from recipes.client.transport._handover import POLL_SECONDS
 from recipes.errors import ClientError, LeaseNotFoundError
 
 logger = get_logger("recipes.session")
@@ -116,6 +117,7 @@ class SharedSession(PrivateSession):
         self._waiting_to_join = 0
         self._is_ending = False
         self._closing: set[asyncio.Task[None]] = set()
+        self._late_deletions: list[asyncio.Task[None]] = []
 
     def share(self, *prefixes: str) -> SessionSource:
         """Return a source for one user, whose leased keys are under ``prefixes``."""
@@ -205,8 +207,11 @@ class SharedSession(PrivateSession):
         listing = await self.client.rpc.lease.time_to_live(LeaseTimeToLiveRequest(ID=lease.lease_id, keys=True))
         others = [other for other in self._shares if not other.is_closed]
         keys = [key for key in listing.keys if share.owns(key) and not any(one.has_attached(key) for one in others)]
-        if kept_keys(lease):  # An abandoned thread may also hold a lock on its handler's session.
-            keys = sorted(set(keys) - keys_in_use())
+        # Not only the kept keys: an abandoned thread may also hold a lock on its handler's session.
+        if kept_keys(lease) and (in_use := keys_in_use().intersection(keys)):
+            keys = sorted(set(keys) - in_use)
+            deletion = start_detached(_delete_when_unused(lease, in_use), name="recipes-abandoned-keys")
+            self._late_deletions.append(deletion)
         # The revision keeps a delayed delete from hitting a key that the next share has put on the same lease.
         return await write_leased(lease, keys, _delete, unchanged_since=listing.header.revision)
 
@@ -287,7 +292,28 @@ class SharedSession(PrivateSession):
     async def _close(self) -> None:
         if self._check is not None:
             self._check.cancel()
-        await concurrently(super()._close(), *self._closing)
+        try:
+            await concurrently(super()._close(), *self._closing)
+        finally:
+            for deletion in self._late_deletions:  # The end of the lease deletes their keys.
+                deletion.cancel()
+
+
+async def _delete_when_unused(lease: Session, keys: set[bytes]) -> None:
+    """Delete each key once its abandoned thread has returned, or after a TTL at the latest.
+
+    A service that is drained but not stopped keeps renewing its lease, so these keys would not expire.
+    """
+    expires_at = now() + lease.ttl
+    while keys and lease.state is not SessionState.LOST:
+        in_use = keys & keys_in_use() if now() < expires_at else set()
+        try:
+            await Attempts(lease).call(partial(write_leased, lease, sorted(keys - in_use), _delete))
+        except (ClientError, RuntimeError) as error:  # the latter if the client was closed meanwhile
+            logger.info("%r keeps the keys of an abandoned thread until it ends: %s", lease, error)
+            return
+        keys = in_use
+        await asyncio.sleep(POLL_SECONDS)
 
 
 def _delete(key: bytes) -> RequestOp:

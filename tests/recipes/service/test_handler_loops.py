@@ -12,8 +12,10 @@ from typing import Any
 import pytest
 
 from recipes import Client, Delivery, Fire, Job, Leadership, Lock, Queue, Service
+from recipes._core import session_source
 from recipes.client.cancellation import closing
 from recipes.client.event_loops import background_cleanup
+from recipes.client.lease_clock import now
 from recipes.client.transport import _handover
 from recipes.service import handler_loops
 from tests.support.waiting import SECONDS_MAX, eventually, until
@@ -108,6 +110,36 @@ async def test_abandoned_thread_is_told_and_keeps_only_its_own_right_until_it_re
         unstuck.set()
         await first.stop()
         await second.stop()
+
+
+@pytest.mark.parametrize(
+    ("kind", "ending"), [*((kind, "return") for kind in ("task", "subscription", "cron", "leader")), ("task", "ttl")]
+)
+async def test_drained_service_that_is_not_stopped_hands_over_an_abandoned_right(make, kv, kind, ending, monkeypatch):
+    svc, holds, unstuck = make(drain=0), [], threading.Event()
+
+    def work(held):
+        holds.append(held)
+        unstuck.wait()
+
+    async def is_handed_over():
+        return not await kv.txn(when=[holds[0].guard()])
+
+    declare(svc, kind, work)
+    try:
+        await start_work(svc)
+        await eventually(lambda: holds)
+        await svc._runtime.finish()
+        await asyncio.gather(*svc._runtime.host.shared_session._closing)
+        assert not await is_handed_over()
+        if ending == "return":
+            unstuck.set()
+        else:
+            monkeypatch.setattr(session_source, "now", lambda: now() + 600)
+        await eventually(is_handed_over)
+    finally:
+        unstuck.set()
+        await svc.stop()
 
 
 @pytest.mark.parametrize("kind", ["task", "subscription", "leader"])
