@@ -20,7 +20,6 @@ from kvserver.proto.rpc_pb2 import Compare, LeaseTimeToLiveRequest, LeaseTimeToL
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops._rights import keys_in_use
 from recipes.client.event_loops.write_order import has_interrupted_writes
-from recipes.client.lease_clock import now
 from recipes.errors import ClientError
 
 if TYPE_CHECKING:
@@ -45,15 +44,15 @@ _TXN = b"/etcdserverpb.KV/Txn"
 
 
 async def wait_until_unused(
-    channel: Channel, lease_id: int, until: float, wake_holders: Callable[[], None] = lambda: None
+    channel: Channel, lease_id: int, is_over: Callable[[], bool], wake_holders: Callable[[], None] = lambda: None
 ) -> bool:
-    """Return whether a lease may be revoked, at the latest at the time ``until``. Meanwhile, delete its unused keys.
+    """Return whether a lease may be revoked, at the latest once ``is_over()``. Meanwhile, delete its unused keys.
 
     Args:
         wake_holders: Called if the lease has a right that is in use. The others end without a report of their loss.
     """
     while has_interrupted_writes():  # A write does not say under which lock it was made.
-        if now() >= until:
+        if is_over():
             logger.info("lease %x is left to expire: an interrupted write may still be applied", lease_id)
             return False
         await asyncio.sleep(POLL_SECONDS)
@@ -67,7 +66,7 @@ async def wait_until_unused(
         while in_use := keys & keys_in_use():
             await _delete(channel, lease_id, sorted(keys - in_use))
             keys = in_use
-            if now() >= until:
+            if is_over():
                 logger.info("lease %x is left to expire: a thread still works under %r", lease_id, min(in_use))
                 return False
             await asyncio.sleep(POLL_SECONDS)

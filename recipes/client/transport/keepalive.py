@@ -147,7 +147,7 @@ class KeepaliveHub:
         self._is_proxied = False
         self._detecting: asyncio.Task[None] | None = None  # once for each stream
         self._revoking: set[asyncio.Task[bool]] = set()
-        self._optional: set[asyncio.Task[None]] = set()  # tasks that closing cancels without waiting
+        self._hedges: set[asyncio.Task[None]] = set()
         self._failed_over_at = 0.0
         self._stalled_until = -inf
         self._rejected_at = -inf  # when a server last answered renewals with an error
@@ -220,14 +220,18 @@ class KeepaliveHub:
         This deletes the unused keys and waits briefly for the thread. If that stays, the hub revokes the lease as soon
         as it returns, unless the lease has expired or the hub is closed by then.
         """
-        if await _handover.wait_until_unused(channel, lease_id, now() + _handover.DRAIN_WAIT_SECONDS):
+        until = now() + _handover.DRAIN_WAIT_SECONDS
+        if await _handover.wait_until_unused(channel, lease_id, lambda: now() >= until):
             await revoke_quietly(channel, lease_id, expires_at - now())
         else:
-            self._call(lambda: self._start_task(self._revoke_when_unused(lease_id, expires_at), self._optional))
+            self._call(lambda: self._start_task(self._revoke_when_unused(lease_id, expires_at), self._revoking))
 
-    async def _revoke_when_unused(self, lease_id: int, expires_at: float) -> None:
-        if await _handover.wait_until_unused(self._channel, lease_id, expires_at):
-            await revoke_quietly(self._channel, lease_id, expires_at - now())
+    async def _revoke_when_unused(self, lease_id: int, expires_at: float) -> bool:
+        def is_over() -> bool:  # Closing waits for one last check, since the thread may have just returned.
+            return self._is_closed or now() >= expires_at
+
+        is_unused = await _handover.wait_until_unused(self._channel, lease_id, is_over)
+        return is_unused and await revoke_quietly(self._channel, lease_id, expires_at - now())
 
     def _call(self, function: Callable[P, None], *args: P.args, **kwargs: P.kwargs) -> None:
         try:
@@ -314,7 +318,7 @@ class KeepaliveHub:
             self._channel.leave("a keepalive is overdue")
             self._failed_over_at = present
         keeper.hedged_at = present
-        self._start_task(self._hedge(keeper, stream), self._optional)
+        self._start_task(self._hedge(keeper, stream), self._hedges)
 
     async def _hedge(self, keeper: LeaseKeeper, slow: ClientStream) -> None:
         """Renew a lease on the channel's new connection, and then move the slow stream there.
@@ -431,9 +435,10 @@ class KeepaliveHub:
     def _begin_revoke(self, lease_id: int, within_seconds: float, wake: Callable[[], None] = lambda: None) -> None:
         async def revoke() -> bool:
             until = self._exit_deadline
-            if until is not None and not await _handover.wait_until_unused(self._channel, lease_id, until, wake):
-                return False
-            return await revoke_quietly(self._channel, lease_id, within_seconds)
+            is_unused = until is None or await _handover.wait_until_unused(
+                self._channel, lease_id, lambda: now() >= until, wake
+            )
+            return is_unused and await revoke_quietly(self._channel, lease_id, within_seconds)
 
         self._start_task(revoke(), self._revoking)
 
@@ -474,7 +479,7 @@ class KeepaliveHub:
             await asyncio.wait(self._revoking, timeout=CLOSE_SECONDS_MAX)
         task = self._task
         self._task = None
-        pending: list[asyncio.Task[bool] | asyncio.Task[None]] = [*self._revoking, *self._optional]
+        pending: list[asyncio.Task[bool] | asyncio.Task[None]] = [*self._revoking, *self._hedges]
         if task is not None:
             pending.append(task)
         for each in pending:

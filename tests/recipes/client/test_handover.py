@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass
 from math import inf
@@ -11,12 +12,12 @@ import pytest
 
 from kvserver.proto.rpc_pb2 import Compare, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, TxnRequest
 from recipes.client.event_loops import _rights
-from recipes.client.transport import _handover
+from recipes.client.transport import _handover, keepalive
 from recipes.errors import UnavailableError
 from tests.recipes.client.scripted import script, scripted_channel
 from tests.support.virtual_time import START, elapsed, in_virtual_time
 
-virtual = in_virtual_time(_handover)
+virtual = in_virtual_time(keepalive)
 
 LEASE = 7
 
@@ -47,7 +48,7 @@ class Exit:
             _rights.add_right(holder)
 
     async def may_revoke(self) -> bool:
-        return await _handover.wait_until_unused(self.channel, LEASE, START + 0.995, self.wake_holders)
+        return await _handover.wait_until_unused(self.channel, LEASE, lambda: elapsed() > 0.995, self.wake_holders)
 
     def deletions(self) -> Iterator[list[bytes]]:
         """Yield the keys of each txn, after checking that it spares those that have moved to another lease."""
@@ -98,3 +99,20 @@ async def test_lease_whose_keys_cannot_be_listed_is_left_to_expire(error: Except
     ending = Exit([], Holder(b"a", inf))
     ending.channel.unary = script(error)
     assert not await ending.may_revoke()
+
+
+@pytest.mark.parametrize("has_returned", [True, False])
+@virtual
+async def test_closing_revokes_the_lease_of_an_abandoned_thread_only_if_it_has_returned(has_returned: bool) -> None:
+    holder = Holder(b"a", inf)
+    ending = Exit([b"a"], holder)
+    hub = keepalive.KeepaliveHub(ending.channel)
+    ending.channel.unary = script(LeaseTimeToLiveResponse(keys=[b"a"]).SerializeToString())
+    await hub.hand_over(ending.channel, LEASE, START + 600)
+    await asyncio.sleep(5.005)
+    if has_returned:
+        holder.stops_at = 0
+    closed_at = elapsed()
+    await hub.close()
+    assert ending.channel.unary.call_args.args[0].endswith(b"/LeaseRevoke") == has_returned
+    assert elapsed() - closed_at < 0.1

@@ -103,7 +103,7 @@ async def test_failed_hedge_leaves_the_stream_open(holder: Holder, monkeypatch: 
     slow.hold_answers()
     holder.advance_to(200)
     holder.advance_to(300)
-    await asyncio.wait(holder.hub._optional)
+    await asyncio.wait(holder.hub._hedges)
     slow.restore()
     await holder.wait_until_renewed(200)
     holder.advance_to(499)
