@@ -48,6 +48,9 @@ STOP_SECONDS_MAX = 2.0
 STUCK_STOP_SECONDS = 0.2
 """How long it waits for the background loop if a holder has not stopped. That loop may be waiting for its thread."""
 
+DAEMON_DELAY_SECONDS = 5.0
+"""How long a daemon thread's event loop waits for a lease during the exit. The process has usually ended by then."""
+
 
 class ExitHook(Protocol):
     """An object that must clean up before the process exits."""
@@ -158,7 +161,6 @@ _exit_hooks: WeakSet[ExitHook] = WeakSet()
 _exiting = False
 _follows_exit_hook: ContextVar[bool] = ContextVar("recipes_follows_exit_hook", default=False)
 """True in the application's later exit hooks, and in the tasks that they start on any loop."""
-_suspended_at_exit: list[asyncio.Future[None]] = []  # keeps their tasks from being garbage-collected
 _child_hooks_installed = False
 _origin = Origin()
 
@@ -278,17 +280,16 @@ async def stop_daemon_at_exit() -> None:
     """Return unless the exit has begun and the caller runs on a daemon thread. Call this before granting a lease.
 
     The exit takes each right from its holder. A recipe would otherwise acquire it again, with a lease that nothing
-    revokes. A blocking call is cancelled, which ends its thread. A task on the application's loop stays suspended
-    until the process ends, because its cancellation would end that thread with a traceback.
+    revokes. A blocking call is cancelled, which ends its thread. A task on the application's loop is delayed instead,
+    because its cancellation would end that thread with a traceback. The delay is limited, since a later exit hook may
+    be waiting for the task.
     """
     if not _exiting or _follows_exit_hook.get():
         return
     if on_background_thread():
         raise asyncio.CancelledError("the process is exiting")
     if threading.current_thread().daemon:
-        never: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        _suspended_at_exit.append(never)
-        await never
+        await asyncio.sleep(DAEMON_DELAY_SECONDS)
 
 
 def close_at_exit(thing: ExitHook) -> None:

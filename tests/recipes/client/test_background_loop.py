@@ -244,6 +244,14 @@ def test_exit_grants_no_lease_to_a_daemon_thread(loop_thread, caller: str, outco
             assert context.run(asyncio.run_coroutine_threadsafe, grant(), loop).result(SECONDS) == outcome
 
 
+def test_later_exit_hook_that_waits_for_a_daemon_threads_lease_does_not_hang(loop_thread, monkeypatch) -> None:
+    loop = loop_thread.loop()
+    with monkeypatch.context() as patch:
+        patch.setattr(background, "_exiting", True)
+        patch.setattr(background, "DAEMON_DELAY_SECONDS", 0)
+        asyncio.run_coroutine_threadsafe(background.stop_daemon_at_exit(), loop).result(SECONDS)
+
+
 def test_application_code_runs_beside_the_background_loop_and_its_error_is_raised(loop_thread, monkeypatch) -> None:
     loop = loop_thread.loop()
     with monkeypatch.context() as patch:

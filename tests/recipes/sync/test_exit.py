@@ -38,7 +38,7 @@ kv = Client(endpoint, namespace=namespace, timeout=60)
 holds = []
 if ending == "stops":  # so that a slow machine does not make it look stuck
     _handover.WAIT_SECONDS = 60
-background.STOP_SECONDS_MAX = keepalive.CLOSE_SECONDS_MAX = 60
+background.STOP_SECONDS_MAX = background.DAEMON_DELAY_SECONDS = keepalive.CLOSE_SECONDS_MAX = 60
 
 def work(held):
     holds.append(held)
