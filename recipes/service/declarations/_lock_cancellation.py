@@ -6,8 +6,7 @@ every such thread. So either the function is shielded and finishes under its loc
 ``asyncio.run`` ends by cancelling every task, including that of a shielded function. Its lock then stays until the
 calls that it has passed to an executor or to AnyIO's threads have returned.
 
-That covers the threads of ``concurrent.futures``. Others, such as AnyIO's, continue without the lock. The shield has
-these limits too:
+Any other thread continues without the lock. The shield has these limits too:
 
 - A call that is still waiting for the lock is cancelled immediately.
 - A handler that outlasts its ``timeout`` or the drain period may be retried, even if it then finishes.
