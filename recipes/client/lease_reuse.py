@@ -12,7 +12,7 @@ from collections import defaultdict, deque
 from contextvars import Context
 from typing import NamedTuple
 
-from recipes.client.event_loops.background import lease_loop
+from recipes.client.event_loops.background import is_process_exiting, lease_loop
 from recipes.client.lease_clock import now
 from recipes.client.transport.keepalive import KeepaliveHub, LeaseKeeper
 
@@ -56,6 +56,8 @@ class SpareLeases:
         present = now()
         with self._lock:
             if self._closed or present - granted_at > AGE_SECONDS_MAX:
+                return False
+            if not self._sweeping and is_process_exiting():  # The exit stops the loop that would sweep.
                 return False
             keeper.notify = lambda _: None  # the next holder checks its clock
             self._by_ttl[ttl].append(Spare(keeper, granted_at, present))

@@ -12,6 +12,7 @@ import pytest
 from recipes import Client, LeaseNotFoundError, Lock, SessionLostError
 from recipes._core import leased_key
 from recipes.client import lease_reuse
+from recipes.client.event_loops import background
 from recipes.client.event_loops.background import lease_loop
 from recipes.testing import FaultProxy, expire_session, pause_session
 from tests.recipes.cancellation import CancelAt, Moment
@@ -161,6 +162,14 @@ async def test_closing_the_client_revokes_the_idle_lease(kv: Client, connect: Co
     async with await connect() as other:
         lease = await lease_of_a_lock(other)
     await revoked(kv, lease)
+
+
+async def test_lock_release_in_a_later_exit_hook_revokes_its_lease(kv: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Lock(kv, "a") as held:
+        lease_id = held.session._lease_id
+        monkeypatch.setattr(background, "_exiting", True)
+    with pytest.raises(LeaseNotFoundError):
+        await kv.lease_ttl(lease_id)
 
 
 async def test_lock_release_revokes_instead_of_reusing_a_lease_whose_renewal_was_paused(kv: Client) -> None:
