@@ -8,7 +8,7 @@ INSTALL := $(BIN)/python .ci/install.py
 
 EVERYDAY := demo test test-quick test-slow lint docs pages proxies venv
 OCCASIONAL := campaign bench coverage constraints pyright proto test-release test-search test-minimum test-newest test-windows
-CAMPAIGNS := trust chaos network model mutation sim fuzz embedded robustness storage-soak ageing calls frameworks outbox wagtail pythons guides kubernetes stateful-set compose
+CAMPAIGNS := trust chaos network model mutation sim fuzz embedded robustness storage-soak ageing calls frameworks outbox wagtail pythons arm64 guides kubernetes stateful-set compose
 BENCHMARKS = $(shell sed -n 's/^bench-\([a-z-]*\):.*/\1/p' Makefile)
 
 # Selects a campaign or benchmark. Only the command line counts: some systems export the host's name as NAME.
@@ -180,6 +180,9 @@ test-pythons: $(VENV)/.dev ## the interrupt, shutdown and gevent tests on Python
 	$(BIN)/python -m tests.platforms 3.14
 	$(BIN)/python -m tests.platforms 3.15
 
+test-arm64: $(VENV)/.dev ## the README's sample on 64-bit ARM, emulated; needs micromamba and qemu-user-static
+	$(BIN)/python -m tests.platforms.arm64
+
 test-windows: $(VENV)/.dev ## recipes, client and storage on Python for Windows; needs micromamba and Wine
 	$(BIN)/python -m tests.platforms windows
 
@@ -321,4 +324,4 @@ proxies: $(VENV)/.dev ## regenerate recipes/sync from the recipes
 
 faces: proxies  # its released name
 
-.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-windows test-robustness test-trust test-chaos test-network test-model test-mutation test-storage-soak test-ageing test-embedded test-calls test-frameworks test-outbox test-wagtail test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-cluster bench-coordination bench-peers bench-outbox bench-recipes bench-server-cpu bench-round-trips bench-fleet bench-rejoin bench-embedded bench-imports bench-diagnosis bench-schedules bench-tasks bench-releases bench-reads bench-calls bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces
+.PHONY: venv demo test test-slow test-quick test-old-etcd coverage test-minimum test-newest test-pythons test-arm64 test-windows test-robustness test-trust test-chaos test-network test-model test-mutation test-storage-soak test-ageing test-embedded test-calls test-frameworks test-outbox test-wagtail test-kubernetes test-stateful-set test-compose test-guides test-search lint pyright docs pages bench-cluster bench-coordination bench-peers bench-outbox bench-recipes bench-server-cpu bench-round-trips bench-fleet bench-rejoin bench-embedded bench-imports bench-diagnosis bench-schedules bench-tasks bench-releases bench-reads bench-calls bench-flags bench-limits bench-flood test-fuzz bench-dns bench-transport bench sim proto proxies faces

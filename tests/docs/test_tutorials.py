@@ -19,7 +19,6 @@ import inspect
 import io
 import os
 import re
-import shlex
 import subprocess
 import sys
 from collections.abc import Awaitable, Iterator
@@ -31,11 +30,11 @@ import pytest
 from docs._ext.labelled_blocks import LABELLED
 from recipes.testing import EmbeddedNode
 from tests.docs.pages import CODE, ROOT, TAKEN, pages
+from tests.docs.readme_sample import running_sample
 from tests.support.embedded import end_servers
 from tests.support.library_warnings import NEW_STORE
-from tests.support.processes import free_port, refusing_port
+from tests.support.processes import refusing_port
 from tests.support.telemetry import reset_providers
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.only_warnings(NEW_STORE)]
 
@@ -162,25 +161,9 @@ async def test_tutorial_code_blocks_and_commands_print_the_documented_output(
 
 
 @pytest.mark.usefixtures("terminal")
-def test_readme_sample_uses_all_five_recipes(monkeypatch: pytest.MonkeyPatch) -> None:
-    readme = ROOT / "README.md"
-    blocks = CODE.findall(readme.read_text())
-    [sample] = [code for kind, code in blocks if kind == "python"]
-    Path("greeter.py").write_text(sample)
-    [session] = [code.replace("8001", str(free_port())) for _, code in blocks if "python greeter.py" in code]
-    _export, (serve, leading), *others = re.findall(r"(?m)^(.*?)(?: &)? +# (.*)", session)
-    monkeypatch.setenv("KVCTL_ENDPOINTS", exported_endpoint(readme))
-    monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
-    printed = Path("greeter.out")
-    with printed.open("w") as output, subprocess.Popen(shlex.split(serve), stdout=output) as server:
-        try:
-            until(lambda: leading in printed.read_text(), "no leader was elected")
-            for command, comment in others:
-                subprocess.run(shlex.split(command), check=True, timeout=60)
-                if "publish" in command:
-                    until(lambda line=comment: line in printed.read_text(), f"the server did not print {comment!r}")
-        finally:
-            server.kill()
+def test_readme_sample_uses_all_five_recipes(tmp_path: Path) -> None:
+    with running_sample(tmp_path, os.environ) as sample:
+        assert sample.output == ["leading", "Hello, Ada", "Welcome, Bob"]
 
 
 def test_landing_page_shows_the_tested_sample_of_the_readme() -> None:

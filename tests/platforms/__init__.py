@@ -1,1 +1,1 @@
-"""Tests on other Pythons than that of ``.venv``: the newest one, and one for Windows. See ``__main__``."""
+"""Tests on other Pythons than that of ``.venv``: later versions and Windows (``__main__``), and ARM (``arm64``)."""

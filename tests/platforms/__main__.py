@@ -1,10 +1,11 @@
-"""``python -m tests.platforms NAME [--short | pytest's arguments]``: run tests on another Python or other packages."""
+"""``python -m tests.platforms NAME [--short | --make-test | pytest's arguments]``: test another Python or packages."""
 
 from __future__ import annotations
 
 import argparse
 import subprocess
 import sys
+import tempfile
 from functools import partial
 
 from tests.platforms import pythons
@@ -99,13 +100,25 @@ SHORT = {
 """What continuous integration has time for."""
 
 
+def make_test(version: str) -> int:
+    """Run ``make test`` in a temporary virtual environment of a Python version; return its exit code."""
+    python = pythons.executable_of(version)
+    with tempfile.TemporaryDirectory() as venv:
+        return subprocess.call(["make", "test", f"PYTHON={python}", f"VENV={venv}"], cwd=pythons.ROOT)
+
+
 def main() -> int:
-    """Return pytest's exit code."""
+    """Return the tests' exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.platforms", description=__doc__, allow_abbrev=False)
     parser.add_argument("python", choices=PYTHONS)
     parser.add_argument("--short", action="store_true", help="only what continuous integration runs")
+    parser.add_argument("--make-test", action="store_true", help="the whole of make test, for a version such as 3.12")
     options, arguments = parser.parse_known_args()
+    if options.make_test and (options.python not in pythons.LATER_VERSIONS or options.short or arguments):
+        parser.error(f"--make-test takes one of {', '.join(pythons.LATER_VERSIONS)}, and no other arguments")
     try:
+        if options.make_test:
+            return make_test(options.python)
         python = PYTHONS[options.python]()
     except pythons.SetupError as error:
         sys.exit(str(error))

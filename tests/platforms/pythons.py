@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -20,6 +22,11 @@ ROOT = Path(__file__).resolve().parents[2]
 LATER_VERSIONS = ("3.12", "3.13", "3.14", "3.15")
 NEWEST_VERSION = LATER_VERSIONS[-1]
 WINDOWS_VERSION = "3.11"
+ARM64_VERSION = sysconfig.get_python_version()
+"""The running version, so that this Python can compile the bytecode, which is slow under emulation."""
+
+ARM64_EMULATOR = "qemu-aarch64-static"
+_ARM64_GLIBC = "2.34"
 
 _DEVELOPERS_EXTRAS = ("test", "dev", "pyright", "bench", "docs", "frameworks", "servers")
 
@@ -46,11 +53,16 @@ class Interpreter:
     environment: Mapping[str, str]
 
 
-def of_version(version: str) -> Interpreter:
+def executable_of(version: str) -> Path:
     """Return conda-forge's build of a Python version."""
     home = CACHE / f"python-{version}"
     _make_once(home, lambda: _fetch(home / "base", version))
-    python = home / "base" / "bin" / "python"
+    return home / "base" / "bin" / "python"
+
+
+def of_version(version: str) -> Interpreter:
+    """Return a Python version with the packages that developers have."""
+    python = executable_of(version)
     _install(f"--python={python}", _CONSTRAINTS)
     return Interpreter((str(python),), os.environ)
 
@@ -136,6 +148,42 @@ def _add_random_library(system: Path) -> None:
     _run(_LINKER, "--shared", "--entry=0", "-o", library, exports)
 
 
+def arm64() -> Interpreter:
+    """Return a virtual environment of Python for 64-bit ARM, run by qemu. It has the package without its extras.
+
+    The kernel cannot start an ARM program unless qemu is registered with binfmt_misc, which affects the whole machine.
+    So the environment's ``python`` is a script that starts qemu. It passes its own path as ``argv[0]``, which becomes
+    ``sys.executable``, and so child processes such as the embedded server start through the script too.
+    """
+    _require(ARM64_EMULATOR, "Debian's package qemu-user-static")
+    home = CACHE / f"python-{ARM64_VERSION}-arm64"
+    base = home / "base"
+    scripts = home / "venv" / "bin"
+    packages = home / "venv" / "lib" / f"python{ARM64_VERSION}" / "site-packages"
+    python = scripts / "python"
+
+    def make() -> None:
+        _fetch(base, ARM64_VERSION, "--platform=linux-aarch64", "--no-pyc", f"sysroot_linux-aarch64={_ARM64_GLIBC}")
+        scripts.mkdir(parents=True)
+        (home / "venv" / "pyvenv.cfg").write_text(f"home = {base / 'bin'}\n")
+        system_libraries = base / "aarch64-conda-linux-gnu" / "sysroot"
+        _write_launcher(python, ARM64_EMULATOR, "-L", system_libraries, "-0", python, base / "bin" / "python")
+        _write_launcher(scripts / "kvctl", python, packages / "bin" / "kvctl")  # its first line names the host's Python
+
+    _make_once(home, make)
+    wheels = f"--python-platform=aarch64-manylinux_{_ARM64_GLIBC.replace('.', '_')}"
+    _install(f"--target={packages}", wheels, f"--python-version={ARM64_VERSION}", _CONSTRAINTS, extras="")
+    sources = (base / "lib" / f"python{ARM64_VERSION}", packages, ROOT / "kvserver", ROOT / "recipes")
+    _run(sys.executable, "-m", "compileall", "-q", "-x", "/lib2to3/", *sources)  # lib2to3 has files in Python 2
+    return Interpreter((str(python),), {**os.environ, "PATH": f"{scripts}{os.pathsep}{os.environ['PATH']}"})
+
+
+def _write_launcher(path: Path, *command: str | Path) -> None:
+    """Write a script that replaces itself with a command, and passes its arguments on."""
+    path.write_text(f'#!/bin/sh\nexec {shlex.join(map(str, command))} "$@"\n')
+    path.chmod(0o755)
+
+
 def _make_once(home: Path, make: Callable[[], None]) -> None:
     """Fill a directory unless that was done; what an interrupted attempt left is removed."""
     done = home / "complete"
@@ -151,8 +199,8 @@ def _fetch(prefix: Path, version: str, *options: str) -> None:
     _run("micromamba", "create", "--yes", "--channel=conda-forge", f"--prefix={prefix}", *options, f"python={version}")
 
 
-def _install(*where: str) -> None:
-    _run(sys.executable, "-m", "uv", "pip", "install", *where, "--editable", f"{ROOT}[dev]")
+def _install(*where: str, extras: str = "[dev]") -> None:
+    _run(sys.executable, "-m", "uv", "pip", "install", *where, "--editable", f"{ROOT}{extras}")
 
 
 def _require(program: str, source: str) -> None:

@@ -17,9 +17,11 @@ ITERATIONS = 40
 """More loop iterations than any chain of tasks needs that waits for neither I/O nor a timer."""
 
 
-def until(condition: Callable[[], object], what: str | Callable[[], str] = "it never came true") -> None:
+def until(
+    condition: Callable[[], object], what: str | Callable[[], str] = "it never came true", seconds: float | None = None
+) -> None:
     """Block until ``condition`` returns something true; ``what`` is the text of the failure, or returns it."""
-    deadline = time.monotonic() + SECONDS_MAX
+    deadline = time.monotonic() + (seconds or SECONDS_MAX)
     while True:
         is_last = time.monotonic() > deadline
         if condition():

@@ -1,0 +1,61 @@
+"""Runs the README's sample with the commands that follow it, and checks the output that their comments promise."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.docs.pages import CODE, ROOT
+from tests.support.embedded import end_servers, server_pid
+from tests.support.processes import free_port
+from tests.support.waiting import until
+
+
+class RunningSample(NamedTuple):
+    """The processes of the sample after the last command, and the lines that its program has printed."""
+
+    program_pid: int
+    server_pid: int
+    output: list[str]
+
+
+@contextmanager
+def running_sample(directory: Path, environment: Mapping[str, str], seconds: int = 60) -> Iterator[RunningSample]:
+    """Follow the README in an empty directory, with the ``python`` and ``kvctl`` on the environment's ``PATH``.
+
+    Each step may take ``seconds``. The program and its embedded server are killed at the end of the block.
+    """
+    blocks = CODE.findall((ROOT / "README.md").read_text())
+    [sample] = [code for kind, code in blocks if kind == "python"]
+    (directory / "greeter.py").write_text(sample)
+    [session] = [code.replace("8001", str(free_port())) for _, code in blocks if "python greeter.py" in code]
+    (export, _), (serve, leading), *others = re.findall(r"(?m)^(.*?)(?: &)? +# (.*)", session)
+    endpoint = export.removeprefix("export KVCTL_ENDPOINTS=")
+    data_dir = (directory / endpoint.removeprefix("embedded:")).resolve()
+    environment = {**environment, "KVCTL_ENDPOINTS": endpoint, "KVCTL_COMMAND_TIMEOUT": f"{seconds}s"}
+    printed = directory / "greeter.out"
+
+    def output() -> list[str]:
+        return printed.read_text().splitlines()
+
+    def expect(line: str) -> None:
+        until(lambda: line in output(), lambda: f"the program printed {output()}, but not {line!r}", seconds)
+
+    with printed.open("w") as file:
+        program = subprocess.Popen(shlex.split(serve), stdout=file, cwd=directory, env=environment)
+    try:
+        expect(leading)
+        for command, comment in others:
+            subprocess.run(shlex.split(command), cwd=directory, env=environment, check=True, timeout=seconds)
+            if "publish" in command:
+                expect(comment)
+        yield RunningSample(program.pid, server_pid(data_dir), output())
+    finally:
+        program.kill()
+        program.wait()
+        end_servers(data_dir)
