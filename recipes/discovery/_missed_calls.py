@@ -1,7 +1,7 @@
 """The problem of a process whose calls keep finding no instance of a service.
 
 Only calls count, because a service that is watched but not called may be down on purpose. A successful call does no
-work here: the view ends the problem when it gets an available instance.
+work here: the view ends the problem when it gets an available instance. Only a call through DNS has to end it itself.
 """
 
 from __future__ import annotations

@@ -27,6 +27,12 @@ def add_missed_call(view: Discovery) -> None:
     view._add_missed_call()
 
 
+def clear_missed_calls(view: Discovery) -> None:
+    """Record a call that has reached the service without picking an instance."""
+    if view._missed_calls.has_any:
+        view._missed_calls.clear()
+
+
 def inherit_missed_calls(view: Discovery, replaced: Discovery) -> None:
     """Let a view that is not open yet continue the record of the one that it replaces."""
     view._missed_calls = replaced._missed_calls

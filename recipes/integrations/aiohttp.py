@@ -62,11 +62,14 @@ class Middleware:
         upstream = await self._resolver.resolve(request.url.host or "")
         if upstream is None or not upstream.is_service:
             try:
-                return await handler(request)
+                response = await handler(request)
             except aiohttp.ClientConnectorDNSError as error:
                 if upstream is None or request.proxy is not None:
                     raise
                 raise _unavailable(request, upstream.record_unknown_host()) from error
+            if upstream is not None:
+                upstream.record_known_host()
+            return response
         request.update_proxy(None, None, None)
         request.headers.popall(PROXY_CREDENTIALS_HEADER, None)
         call = _AiohttpCall(upstream, request, began)

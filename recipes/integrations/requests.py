@@ -74,12 +74,15 @@ class Adapter(HTTPAdapter):
         upstream = self._resolver.resolve_blocking(urlsplit(str(request.url)).hostname or "")
         if upstream is None or not upstream.is_service:
             try:
-                return super().send(request, stream, timeout, verify, cert, proxies)
+                response = super().send(request, stream, timeout, verify, cert, proxies)
             except requests.ConnectionError as error:
                 is_direct = not isinstance(error, requests.exceptions.ProxyError)
                 if upstream is not None and is_direct and is_unknown_host(error):
                     raise requests.ConnectionError(upstream.record_unknown_host(), request=request) from error
                 raise
+            if upstream is not None:
+                upstream.record_known_host()
+            return response
         self._close_departed(upstream)
         call = _RequestsCall(upstream, request, has_own_retries=self.max_retries.total != 0)
         while True:

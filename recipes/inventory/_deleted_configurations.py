@@ -3,15 +3,11 @@
 from __future__ import annotations
 
 from recipes.client.client import Client
-from recipes.config._documents.history import Action
 from recipes.config.keys import HISTORY
 from recipes.config.reader import ConfigReader
 from recipes.errors import ConfigInvalidError
 from recipes.inventory.access import if_permitted
 from recipes.inventory.catalog import Resource
-
-_WITHOUT_DOCUMENT = (Action.STAGE, Action.ABORT)
-"""A history with only these entries belongs to a configuration that was never published."""
 
 
 def has_readers_and_history(configuration: Resource) -> bool:
@@ -34,4 +30,4 @@ async def _is_deleted(client: Client, key: str) -> bool:
         history = await ConfigReader(client, key).history()
     except (ConfigInvalidError, ValueError):  # another program wrote these keys
         return False
-    return any(entry.action not in _WITHOUT_DOCUMENT for entry in history)
+    return any(entry.in_force for entry in history)  # otherwise it was staged, but never published

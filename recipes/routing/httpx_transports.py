@@ -206,10 +206,13 @@ class BlockingTransport(_BaseTransport):
         upstream = self._resolver.resolve_blocking(request.url.host)
         if upstream is None or not upstream.is_service:
             try:
-                return self._connections()._transport_for_url(request.url).handle_request(request)
+                response = self._connections()._transport_for_url(request.url).handle_request(request)
             except self._library.ConnectError as error:
                 self._explain(error, upstream, request)
                 raise
+            if upstream is not None:
+                upstream.record_known_host()
+            return response
         direct = (self._pools or self._connections())._transport
         call = _HttpxCall(upstream, self._library, request)
         while True:
@@ -243,10 +246,13 @@ class AsyncioTransport(_BaseTransport):
         upstream = await self._resolver.resolve(request.url.host)
         if upstream is None or not upstream.is_service:
             try:
-                return await self._connections()._transport_for_url(request.url).handle_async_request(request)
+                response = await self._connections()._transport_for_url(request.url).handle_async_request(request)
             except self._library.ConnectError as error:
                 self._explain(error, upstream, request)
                 raise
+            if upstream is not None:
+                upstream.record_known_host()
+            return response
         direct = (self._pools or self._connections())._transport
         call = _HttpxCall(upstream, self._library, request)
         while True:

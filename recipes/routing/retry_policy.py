@@ -13,7 +13,7 @@ from recipes._base.callables import comes_from_signal
 from recipes._base.instance import Instance
 from recipes.client.lease_clock import now
 from recipes.discovery.discovery import Discovery
-from recipes.discovery.internals import add_missed_call, begin_call, counts_as_failure, end_call
+from recipes.discovery.internals import add_missed_call, begin_call, clear_missed_calls, counts_as_failure, end_call
 from recipes.errors import ClientError, NoInstanceError
 from recipes.routing.failures import Failure, Fault, Retried, Sent, causes
 
@@ -102,6 +102,10 @@ class Upstream:
         """Record a call to a name that neither the registry nor DNS knows, and return its error message."""
         add_missed_call(self.view)
         return f"{self.no_instance_message()}; DNS does not know the name either"
+
+    def record_known_host(self) -> None:
+        """Record a call that got a response through DNS, so that earlier failed lookups are no longer a problem."""
+        clear_missed_calls(self.view)
 
 
 class Attempts(ABC):

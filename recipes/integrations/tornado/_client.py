@@ -99,11 +99,14 @@ class ServiceHTTPClient:
         if upstream is not None and upstream.is_service:
             return await _TornadoCall(upstream, request).send(self._client(), url)
         try:
-            return await Exchange(request).send(self._client())
+            response = await Exchange(request).send(self._client())
         except OSError as error:
             if upstream is not None and is_unknown_host(error):
                 raise ConnectionError(upstream.record_unknown_host()) from error
             raise
+        if upstream is not None:
+            upstream.record_known_host()
+        return response
 
     def _client(self) -> ExchangeClient:
         """Return the client for the running event loop. Each test and each forked process has a new loop."""

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
+import socket
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from unittest.mock import Mock
 
 import aiohttp
+import httpx
 import pytest
 import pytest_asyncio
 import requests
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from recipes import NoInstanceError, Service, sync
 from recipes._core import problems
@@ -18,6 +23,7 @@ from recipes.discovery._missed_calls import LASTING_SECONDS, QUIET_SECONDS
 from recipes.errors import ClientError
 from recipes.integrations.aiohttp import Middleware
 from recipes.integrations.grpc import AsyncChannel, Channel
+from recipes.integrations.httpx import AsyncTransport
 from recipes.integrations.requests import Adapter
 from recipes.integrations.tornado import ServiceHTTPClient
 from recipes.routing import resolver
@@ -163,6 +169,39 @@ async def test_aiohttp(svc, clock, services):
 async def test_tornado(svc, clock, services):
     async with closing(ServiceHTTPClient(svc.client, services=services)) as http:
         await expect_problem(svc, clock, lambda: http.fetch(URL))
+
+
+async def open_getter(library, svc, stack):
+    """Return an async function that gets a URL with a library."""
+    if library == "httpx":
+        return partial(asyncio.to_thread, stack.enter_context(svc.httpx()).get)
+    if library == "async httpx":
+        return (await stack.enter_async_context(httpx.AsyncClient(transport=AsyncTransport(svc.client)))).get
+    if library == "requests":
+        session = stack.enter_context(requests.Session())
+        session.mount("http://", Adapter(svc.client))
+        return partial(asyncio.to_thread, session.get)
+    if library == "tornado":
+        return (await stack.enter_async_context(closing(ServiceHTTPClient(svc.client)))).fetch
+    middleware = await stack.enter_async_context(closing(Middleware(svc.client)))
+    connector = aiohttp.TCPConnector(resolver=aiohttp.ThreadedResolver())
+    return (await stack.enter_async_context(aiohttp.ClientSession(connector=connector, middlewares=[middleware]))).get
+
+
+@pytest.mark.parametrize("library", ["httpx", "async httpx", "requests", "aiohttp", "tornado"])
+async def test_problem_ends_when_a_call_succeeds_through_dns(svc, clock, monkeypatch, library):
+    """The name of a container leaves DNS while it restarts."""
+
+    async def respond(_):
+        return web.Response()
+
+    lookup = socket.getaddrinfo
+    async with RawTestServer(respond, host="127.0.0.1") as server, AsyncExitStack() as stack:
+        get = partial(await open_getter(library, svc, stack), f"http://payments:{server.port}/")
+        await expect_problem(svc, clock, get)
+        monkeypatch.setattr(socket, "getaddrinfo", lambda _, *args, **options: lookup("127.0.0.1", *args, **options))
+        await get()
+        assert not subjects(svc)
 
 
 async def test_blocking_grpc(svc, clock):
