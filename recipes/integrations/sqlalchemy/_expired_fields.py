@@ -12,7 +12,9 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from sqlalchemy import inspect
+from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import InstanceState
+from sqlalchemy.orm.exc import ObjectDeletedError
 
 from recipes._base.loggers import get_logger
 from recipes.integrations.sqlalchemy._flushes import reading_own_writes
@@ -20,6 +22,8 @@ from recipes.integrations.sqlalchemy._flushes import reading_own_writes
 logger = get_logger("recipes.outbox")
 
 _SCALARS = (str, bytes, int, float, type(None))
+
+_PUBLISH_FIRST = "publish the object before you delete it"
 
 
 class ExpiredFieldLoader:
@@ -47,28 +51,35 @@ class ExpiredFieldLoader:
             return ()
         state = inspect(value, raiseerr=False)
         if not isinstance(state, InstanceState):
-            return [getattr(value, name, None) for name in fields]
-        self._load_fields(value, state, fields)
-        return [state.dict.get(name) for name in fields]
-
-    def _load_fields(self, value: object, state: InstanceState[Any], fields: list[str]) -> None:
+            attributes = getattr(value, "__dict__", {})  # Pydantic warns when a deprecated field is read.
+            return [attributes[name] if name in attributes else getattr(value, name, None) for name in fields]
         expired = [name for name in fields if name in state.expired_attributes and name not in state.dict]
-        if not expired:
-            return
-        if state.session is not None and not state.deleted:
-            with reading_own_writes(state.session):
-                for name in expired:
-                    getattr(value, name)  # The first read loads all columns. Unlike refresh(), it works in a flush.
-        elif type(value) not in self._warned_of:
+        if expired and (remedy := _load(value, state, expired)) and type(value) not in self._warned_of:
             self._warned_of.add(type(value))
             logger.warning(
                 "the outbox cannot load the expired fields of %s (%s), so its event lacks them: %s",
                 type(value).__name__,
-                ", ".join(expired),
-                "publish the object before you delete it"
-                if state.was_deleted
-                else "add the object to the session, or create its own session with expire_on_commit=False",
+                ", ".join(name for name in expired if name not in state.dict),
+                remedy,
             )
+        return [state.dict.get(name) for name in fields]
+
+
+def _load(value: object, state: InstanceState[Any], fields: list[str]) -> str:
+    """Load fields of a mapped object. Return what the application must change if that is impossible, or else ""."""
+    if state.was_deleted:
+        return _PUBLISH_FIRST
+    if state.session is None:
+        return "add the object to the session, or create its own session with expire_on_commit=False"
+    try:
+        with reading_own_writes(state.session):
+            for name in fields:
+                getattr(value, name)  # The first read loads all columns. Unlike refresh(), it works in a flush.
+    except ObjectDeletedError:  # by a statement, a cascade in the database, or the current flush
+        return _PUBLISH_FIRST
+    except InvalidRequestError as error:  # as in a listener for after_commit
+        return f"refresh the object earlier, because its session rejects the query: {error}"
+    return ""
 
 
 def _fields_of(value: Any) -> list[str]:

@@ -5,8 +5,7 @@ caller may commit it later, so only its end shows the mistake. Two ends are repo
 
 - The session is garbage-collected, or the process exits, while the transaction is open.
 - The session had committed before, has changed no object since, and is closed without an exception. In every other
-  case, ``close()`` is an ordinary way to roll back. An ``AsyncSession`` closes in a task of its own, where the
-  exception is not visible, so its ``close()`` is never reported.
+  case, ``close()`` is an ordinary way to roll back.
 
 A listener for ``do_orm_execute`` would also show other writes, but with SQLAlchemy 2.0 it makes the application's
 queries fail if they combine ``yield_per`` and ``selectinload``.
@@ -16,10 +15,11 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Awaitable
 from weakref import WeakKeyDictionary, WeakSet, finalize
 
 from sqlalchemy import Connection, event
-from sqlalchemy.ext.asyncio import async_session
+from sqlalchemy.ext.asyncio import AsyncSession, async_session
 from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from recipes._base.loggers import get_logger
@@ -63,15 +63,33 @@ class _Watch:
     def __init__(self, session: Session) -> None:
         self._report: finalize[[str, int], Session] | None = None
         self._is_close_a_mistake = False
+        self._observes_close = False
+        self._was_closed_without_exception = False  # only for an AsyncSession
         for name in ("after_attach", "after_commit", "after_rollback"):
             event.listen(session, name, self._allow_close)
         event.listen(session, "after_transaction_end", self._on_end)
 
     def start(self, session: Session, row: Row) -> None:
         """Watch the current transaction, unless this is not its first row."""
-        if self._report is None:
-            self._report = finalize(session, _warn, row.envelope, os.getpid())
-            self._is_close_a_mistake = async_session(session) is None
+        if self._report is not None:
+            return
+        self._report = finalize(session, _warn, row.envelope, os.getpid())
+        self._is_close_a_mistake = True
+        self._was_closed_without_exception = False
+        owner = async_session(session)
+        if owner is not None and session in _unchanged_since_commit and not self._observes_close:
+            self._observe_close(owner)
+
+    def _observe_close(self, session: AsyncSession) -> None:
+        """Look for an exception when ``close()`` is called. It runs in another task and greenlet, which see none."""
+        close = session.close
+
+        def observed_close() -> Awaitable[None]:
+            self._was_closed_without_exception = sys.exception() is None
+            return close()
+
+        vars(session)["close"] = observed_close
+        self._observes_close = True
 
     def _allow_close(self, *_: object) -> None:
         self._is_close_a_mistake = False
@@ -79,7 +97,9 @@ class _Watch:
     def _on_end(self, session: Session, transaction: SessionTransaction) -> None:
         if transaction.parent is not None or self._report is None:
             return
-        if self._is_close_a_mistake and session in _unchanged_since_commit and sys.exception() is None:
+        is_blocking = async_session(session) is None
+        has_no_exception = sys.exception() is None if is_blocking else self._was_closed_without_exception
+        if self._is_close_a_mistake and session in _unchanged_since_commit and has_no_exception:
             self._report()
         self._report.detach()
         self._report = None

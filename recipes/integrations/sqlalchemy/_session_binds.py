@@ -12,6 +12,7 @@ from weakref import WeakKeyDictionary
 
 from sqlalchemy import Table, inspect
 from sqlalchemy.exc import UnboundExecutionError
+from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, SessionTransaction
 
 from recipes._base.loggers import get_logger
@@ -40,6 +41,13 @@ class BindChooser:
                 default = session.get_bind(clause=table.insert())
         except UnboundExecutionError:
             default = None
+        except AssertionError as error:
+            if not isinstance(session, ShardedSession):
+                raise
+            raise TypeError(
+                f"session: a ShardedSession cannot choose a shard for the table {table.fullname}; create an "
+                f"{self._binding.owner} for each shard, and pass session.connection(bind_arguments={{'shard_id': ...}})"
+            ) from error
         binds = binds_of(session)
         is_routed = table in binds or default not in (None, session.bind)
         if not binds or is_routed or session.twophase:  # a two-phase commit is atomic across connections

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import warnings
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 import pytest
 from pydantic import BaseModel
+from pydantic import Field as PydanticField
 from sqlalchemy import Engine, Select, create_engine, event, select, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, defer, registry
@@ -153,6 +155,38 @@ def test_fields_of_a_deleted_row_are_warned_of(shop, session, caplog):
     shop.outbox.publish(session, "events", item)
     (warning,) = caplog.messages
     assert "(stock, edits), so its event lacks them: publish the object before you delete it" in warning
+
+
+def test_row_that_a_statement_has_deleted_is_warned_of(shop, session, caplog):
+    item = sell(session)
+    session.flush()
+    session.execute(text("DELETE FROM item"))
+    shop.outbox.publish(session, "events", item)
+    session.commit()
+    (warning,) = caplog.messages
+    assert "publish the object before you delete it" in warning
+    assert payloads(shop) == [{"id": 1}]
+
+
+@pytest.mark.parametrize("is_refreshed", [False, True])
+def test_session_that_rejects_queries_is_warned_of_with_a_fix_that_works(shop, session, caplog, is_refreshed):
+    item = sell(session)
+    session.flush()
+    if is_refreshed:
+        session.refresh(item)
+    event.listen(session, "after_commit", lambda _: shop.publish(item), once=True)
+    session.commit()
+    assert ["refresh the object earlier" in warning for warning in caplog.messages] == ([] if is_refreshed else [True])
+    assert payloads(shop) == [AFTER_SALE if is_refreshed else {"id": 1}]
+
+
+def test_deprecated_field_causes_no_warning(shop):
+    class Sold(BaseModel):
+        count: int = PydanticField(1, deprecated=True)
+
+    with warnings.catch_warnings(action="error", category=DeprecationWarning):
+        shop.publish(Sold())
+    assert payloads(shop) == [{"count": 1}]
 
 
 @pytest.mark.parametrize(

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import json
 import runpy
 import sys
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
 import pytest
 import sqlalchemy
 from sqlalchemy import Column, Delete, ForeignKey, Integer, Table, Update, create_engine, event, literal_column, select
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, mapped_column, registry, relationship, selectinload
 
 import recipes
@@ -418,21 +420,38 @@ async def test_async_event_has_the_new_id_and_stays_in_the_bound_transaction(url
 
 
 @pytest.mark.asyncio
-async def test_async_session_that_an_exception_rolls_back_is_not_reported(shop, sqlite_url, node, namespace, warnings):
+@pytest.mark.parametrize("close", [lambda session: session, aclosing], ids=["block", "call"])
+@pytest.mark.parametrize("error", [None, KeyError, asyncio.CancelledError])
+async def test_async_close_after_the_last_commit_is_reported_unless_an_exception_causes_it(
+    shop, sqlite_url, node, namespace, warnings, close, error
+):
     svc = recipes.Service("shop", endpoints=node.endpoint, namespace=namespace)
     engine = create_async_engine(async_url(sqlite_url))
     outbox = AsyncOutbox(svc, engine, metadata=shop.metadata)
     try:
-        with suppress(KeyError):
-            async with AsyncSession(engine) as session:
+        with suppress(KeyError, asyncio.CancelledError):
+            async with close(AsyncSession(engine)) as session:
                 session.add(shop.Account(id=1))
                 await session.commit()
                 await outbox.publish(session, "events", "rolled back")
-                raise KeyError
+                if error is not None:
+                    raise error
     finally:
         await engine.dispose()
         await svc.client.close()
-    assert (shop.rows(), warnings()) == (0, [])
+    assert shop.rows() == 0
+    assert ["the topic 'events' is lost" in warning for warning in warnings()] == ([] if error else [True])
+
+
+def test_sharded_session_is_rejected_with_a_fix_that_works(shop):
+    choosers = {"identity_chooser": lambda *_, **__: ["eu"], "execute_chooser": lambda _: ["eu"]}
+    with ShardedSession(lambda *_, **__: "eu", shards={"eu": shop.engine}, **choosers) as session:
+        session.add(shop.Account(id=1))
+        with pytest.raises(TypeError, match=r"pass session.connection\(bind_arguments={'shard_id'"):
+            shop.outbox.publish(session, "events", "opened")
+        shop.outbox.publish(session.connection(bind_arguments={"shard_id": "eu"}), "events", "opened")
+        session.commit()
+    assert shop.rows() == 1
 
 
 def test_sqlalchemy_1_4_is_refused_with_the_minimum_version(monkeypatch):
