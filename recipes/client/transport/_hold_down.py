@@ -10,6 +10,9 @@ each reconnect starts a hold-down, during which the client needs better evidence
 - A member that *misses a ping* keeps the client only if it has recently been late, but alive. A member that was
   punctual until it fell silent has probably failed, and is left immediately.
 
+Hedging serves reads in the meantime, but a write or a lock's waiter would time out on a member that has failed. So once
+in ten minutes, a *blocked* client leaves as quickly as without a hold-down. That rate cannot sustain a loop.
+
 A closed connection, a member without a leader and an overdue lease renewal are not subject to the hold-down.
 """
 
@@ -54,6 +57,7 @@ class HoldDown:
         self._slow_since = -inf
         self._last_slow_at = -inf
         self._slow_seconds_max = 0.0
+        self._may_leave_blocked_at = -inf
 
     @property
     def is_active(self) -> bool:
@@ -67,6 +71,8 @@ class HoldDown:
         self._ends_at = now() + HOLD_DOWN_SECONDS
         self._busy_at = now() if is_busy else -inf
         self._last_slow_at = -inf
+        # Slowness that begins with the reconnect is probably caused by it.
+        self._may_leave_blocked_at = max(self._may_leave_blocked_at, now() + BUSY_SECONDS)
         seconds = _doubled(SLOW_SECONDS_MIN, self._doublings, SLOW_SECONDS_MAX)
         self._slow_seconds_max = seconds * (1 + self._rng.random())
 
@@ -74,8 +80,13 @@ class HoldDown:
         """Record that the member has sent something after it had kept the client waiting."""
         self._busy_at = now()
 
-    def tolerates_slowness(self, connection: GrpcConnection) -> bool:
-        """Record that another member has responded first, and return whether to stay nevertheless."""
+    def tolerates_slowness(self, connection: GrpcConnection, *, is_blocked: bool = False) -> bool:
+        """Record that another member has responded first, and return whether to stay nevertheless.
+
+        Args:
+            is_blocked: The client waits for something that cannot be hedged, its member delivers nothing, and the other
+                member has responded promptly.
+        """
         if not self.is_active:
             return False
         present = now()
@@ -83,6 +94,9 @@ class HoldDown:
         if since_last > RECOVERED_SECONDS:
             self._slow_since = present
         self._last_slow_at = present
+        if is_blocked and self._slow_since >= self._may_leave_blocked_at:
+            self._may_leave_blocked_at = present + HOLD_DOWN_SECONDS
+            return False
         slow_seconds = present - self._slow_since
         if slow_seconds >= self._slow_seconds_max:
             self._doublings += 1

@@ -170,7 +170,7 @@ class HealthCheck(ABC):
         self._pinged = False
         if self._is_arriving(overdue):
             self._on_arriving()
-        elif is_silent and was_pinged and (overdue or self._is_suspected):
+        elif is_silent and was_pinged and (overdue or self._is_suspected) and not self._tolerates_silence():
             self._leave_silent(connection)
             return
         else:
@@ -184,6 +184,10 @@ class HealthCheck(ABC):
         included = [call for call, is_old in self._included.items() if is_old and not call.done()]
         self._included = {call: True for call in self._included if not call.done()}
         return connection.unanswered(self._last_call) + included
+
+    def _tolerates_silence(self) -> bool:
+        """Return whether to keep examining a server that has missed a ping."""
+        return False
 
     @abstractmethod
     def _examine(self, connection: GrpcConnection, overdue: Sequence[UnaryFuture], *, is_silent: bool) -> None:
@@ -298,6 +302,9 @@ class ServerHealthCheck(HealthCheck):
         if tasks:
             await asyncio.wait(tasks)
 
+    def _tolerates_silence(self) -> bool:
+        return self._hold_down.tolerates_silence()
+
     def _examine(self, connection: GrpcConnection, overdue: Sequence[UnaryFuture], *, is_silent: bool) -> None:
         had_overdue_calls = bool(self._response_bytes)
         if had_overdue_calls and not is_silent:
@@ -339,10 +346,12 @@ class ServerHealthCheck(HealthCheck):
             second = other.unary(*read.request, timeout_seconds=read.deadline - now, metadata=self._metadata())
             second.runs_to_end = read.runs_to_end
             self._hedges[read] = second
-            second.add_done_callback(partial(self._end_hedge, read, slow))
+            second.add_done_callback(partial(self._end_hedge, read, slow, now))
             read.add_done_callback(partial(_cancel, second))
 
-    def _end_hedge(self, read: UnaryFuture, slow: GrpcConnection, second: asyncio.Future[bytes]) -> None:
+    def _end_hedge(
+        self, read: UnaryFuture, slow: GrpcConnection, sent_at: float, second: asyncio.Future[bytes]
+    ) -> None:
         """Complete a read with the hedged response, if that has arrived first."""
         del self._hedges[read]
         if slow is self._connection:
@@ -353,8 +362,11 @@ class ServerHealthCheck(HealthCheck):
             if slow is not self._connection:  # no later check will hedge it again, so let the channel retry it
                 read.give_up(_FAILED_OVER)
         elif not read.done():
-            stays = slow is self._connection and self._hold_down.tolerates_slowness(slow)
-            if stays and slow.seconds_since_message > CHECK_SECONDS:
+            delivers_nothing = slow.seconds_since_message > CHECK_SECONDS
+            other_is_prompt = second.get_loop().time() - sent_at < CHECK_SECONDS
+            is_blocked = read is self._test_read and delivers_nothing and other_is_prompt
+            stays = slow is self._connection and self._hold_down.tolerates_slowness(slow, is_blocked=is_blocked)
+            if stays and delivers_nothing:
                 read.runs_to_end = True  # Only its response can show that the server is busy rather than stuck.
             read.answer(second.result())
             if not stays:

@@ -15,9 +15,16 @@ from kvserver.wire import client as wire_client
 from kvserver.wire.client import GrpcConnection, UnaryFuture
 from kvserver.wire.limits import WireLimits
 from recipes.client import lease_clock
+from recipes.client.retry import AttemptTimeout
 from recipes.client.transport import _hold_down
 from recipes.client.transport import channel as channel_module
-from recipes.client.transport._hold_down import HOLD_DOWN_SECONDS, RECOVERED_SECONDS, SLOW_SECONDS_MIN, HoldDown
+from recipes.client.transport._hold_down import (
+    BUSY_SECONDS,
+    HOLD_DOWN_SECONDS,
+    RECOVERED_SECONDS,
+    SLOW_SECONDS_MIN,
+    HoldDown,
+)
 from recipes.client.transport.channel import Channel
 from recipes.client.transport.settings import ChannelConfig
 from recipes.errors import ClientError
@@ -29,6 +36,7 @@ virtual = in_virtual_time(channel_module, _hold_down, lease_clock)
 
 RANGE = b"/etcdserverpb.KV/Range"
 PUT = b"/etcdserverpb.KV/Put"
+PUBLISH = b"/etcdserverpb.KV/Txn"  # a write that its caller resends
 WATCH = b"/etcdserverpb.Watch/Watch"
 
 SLOW_SECONDS = 2 * SLOW_SECONDS_MIN  # with the largest jitter
@@ -118,11 +126,16 @@ class Cluster:
         return self.channel.connected_to.host
 
     async def call(self, path: bytes = RANGE) -> None:
+        timeout = AttemptTimeout(5) if path == PUBLISH else None
         with suppress(ClientError):
-            await self.channel.unary(path, b"", read_only=path == RANGE)
+            await self.channel.unary(path, b"", timeout, read_only=path == RANGE)
 
     def silence(self) -> None:
         self.delays[self.in_use] = self.ping_delays[self.in_use] = math.inf
+        self.delivers = False
+
+    def answer_only_pings(self) -> None:
+        self.delays = dict.fromkeys("abc", 0.01) | {self.in_use: math.inf}
         self.delivers = False
 
     async def call_until_failover(self, path: bytes = RANGE) -> float:
@@ -184,9 +197,42 @@ async def test_first_slow_member_is_left_immediately(monkeypatch) -> None:
 @virtual
 async def test_member_that_answers_only_pings_is_left_during_the_hold_down(monkeypatch) -> None:
     cluster = await Cluster(monkeypatch).start()
-    cluster.delays[cluster.in_use] = math.inf
-    cluster.delivers = False
-    assert await cluster.call_until_failover() <= _hold_down.BUSY_SECONDS + 2
+    cluster.answer_only_pings()
+    assert await cluster.call_until_failover() <= BUSY_SECONDS + 2
+
+
+@virtual
+async def test_blocked_write_leaves_a_member_that_was_late_before_it_fell_silent(monkeypatch) -> None:
+    cluster = await Cluster(monkeypatch).start()
+    await asyncio.sleep(10)
+    cluster.delays[cluster.in_use] = 1.9
+    await cluster.call(PUT)
+    await asyncio.sleep(0.5)
+    cluster.silence()
+    assert await cluster.call_until_failover(PUBLISH) <= 3.1
+
+
+@virtual
+async def test_blocked_write_leaves_quickly_once_in_ten_minutes(monkeypatch) -> None:
+    cluster = await Cluster(monkeypatch).start()
+    is_quick = []
+    for pause in (0, 10, 10, HOLD_DOWN_SECONDS - 10):  # The first is too soon after the reconnect.
+        await asyncio.sleep(pause)
+        cluster.answer_only_pings()
+        is_quick.append(await cluster.call_until_failover(PUBLISH) <= 3.1)
+        cluster.delivers = True
+    assert is_quick == [False, True, False, True]
+
+
+@pytest.mark.parametrize(("delivers", "others_take"), [(True, 0.01), (False, 1.5)], ids=["delivers", "others are slow"])
+@virtual
+async def test_slow_write_is_no_reason_to_leave_a_busy_member(monkeypatch, delivers: bool, others_take: float) -> None:
+    cluster = await Cluster(monkeypatch).start()
+    await asyncio.sleep(10)
+    cluster.delivers = delivers
+    cluster.delays = dict.fromkeys("abc", others_take) | {cluster.in_use: 4.5}
+    await cluster.call(PUBLISH)
+    assert cluster.failovers == []
 
 
 @pytest.mark.parametrize("path", [RANGE, PUT])
