@@ -31,6 +31,9 @@ SLOW_SECONDS = 0.5
 DELAY_SECONDS_MAX = 10.0
 """The longest delay before a probe, apart from the jitter."""
 
+STALE_SECONDS = 60.0
+"""After this long without a need for a probe, the last response time says nothing about the cluster."""
+
 TICK_SECONDS = 0.1
 """The resolution of a measured response time."""
 
@@ -84,6 +87,8 @@ class Pacer:
         loop = asyncio.get_running_loop()
         if (delay := self._next_probe_at - loop.time()) > 0:
             await asyncio.sleep(delay)
+        elif delay < -STALE_SECONDS:
+            self._response_seconds = 0.0
         try:
             seconds = await _time_response(self._probe)
         except ClientError:  # Only the last response tells an overload from an outage, which needs no delay.

@@ -109,6 +109,16 @@ async def test_probe_that_times_out_on_a_slow_server_delays_the_next() -> None:
 
 
 @virtual
+async def test_slow_response_at_the_end_of_one_outage_does_not_delay_the_recovery_from_the_next() -> None:
+    pacer = pacer_without_allowance(after(4.05, None), DeadlineExceededError("no response"), None)
+    await pacer.admit(SLOW_ALLOWANCE)
+    await asyncio.sleep(3600)
+    with pytest.raises(DeadlineExceededError):
+        await pacer.admit(1)
+    assert await admission_times(pacer, 1) == [3604.05]
+
+
+@virtual
 async def test_rejected_probe_counts_as_a_response() -> None:
     pacer = pacer_without_allowance(ClientError(Code.PERMISSION_DENIED, "denied"))
     assert await admission_times(pacer, 2) == [0, 0]
