@@ -263,7 +263,7 @@ class Connection:
 
         Args:
             ip_address: The one to use among the addresses of the target's host.
-            has_alternative: Another address is left to try, so wait until this server has responded.
+            has_alternative: Another address or endpoint is left to try, so wait until this server has responded.
 
         Raises:
             OSError: The connection failed or timed out.
@@ -526,7 +526,7 @@ class Client:
         """
         if self.credentials is not None:
             try:
-                self._log_in(self.credentials, self._dial_timeout)
+                self._log_in(self.credentials, self._dial_timeout * len(self.targets))
             except CallError as error:
                 raise CommandError(EXIT_BAD_CONNECTION, str(error)) from None
 
@@ -670,8 +670,9 @@ class Client:
                 limit = self._dial_timeout
                 if deadline is not None:
                     limit = min(limit, max(0.001, deadline - time.monotonic()))
+                is_last = all(other is target or other.text in failed for other in self.targets)
                 try:
-                    self._connection = self._dial(target, limit, deadline)
+                    self._connection = self._dial(target, limit, deadline, is_last=is_last)
                     return self._connection
                 except OSError as error:
                     self._next += 1
@@ -681,15 +682,20 @@ class Client:
                     failed.add(target.text)
             self.backoff(deadline)
 
-    def _dial(self, target: Target, timeout: float, deadline: float | None) -> Connection:
+    def _dial(self, target: Target, timeout: float, deadline: float | None, *, is_last: bool) -> Connection:
         """Connect to the first of a target's addresses that responds. All but the last share one ``timeout``.
+
+        Args:
+            is_last: No other target is left to try.
 
         Raises:
             OSError: None did.
         """
         if not isinstance(target.address, tuple):
             connected = None if target.data_dir is None else self._dial_embedded(target.data_dir, deadline)
-            return Connection(target, self.tls, timeout, self._response_bytes_max, connected)
+            return Connection(
+                target, self.tls, timeout, self._response_bytes_max, connected, has_alternative=not is_last
+            )
         found = addresses_in(socket.getaddrinfo(*target.address, type=socket.SOCK_STREAM))
         errors: list[OSError] = []
         for ip_address in target.failed_addresses.order(found):
@@ -704,7 +710,7 @@ class Client:
                     seconds,
                     self._response_bytes_max,
                     ip_address=ip_address,
-                    has_alternative=has_alternative,
+                    has_alternative=has_alternative or not is_last,
                 )
             except OSError as error:
                 errors.append(error)

@@ -170,10 +170,11 @@ async def test_tls_verifies_the_name_and_reports_that_before_a_refusal(tmp_path:
 
 
 @faults
-async def test_kvctl_reaches_the_second_address(member: FakeMember, fault: str) -> None:
+@pytest.mark.parametrize("hosts", [[SERVER_NAME], [OTHER, WORKING]], ids=["one name", "two endpoints"])
+async def test_kvctl_reaches_the_second_address(member: FakeMember, fault: str, hosts: list[str]) -> None:
     def read() -> bytes:
         client = ctl_transport.Client(
-            [f"{SERVER_NAME}:{member.port}"],
+            [f"{host}:{member.port}" for host in hosts],
             tls=None,
             credentials=None,
             dial_timeout=0.2,
@@ -186,6 +187,23 @@ async def test_kvctl_reaches_the_second_address(member: FakeMember, fault: str) 
 
     with faulty_address(fault, member.port):
         assert await asyncio.to_thread(read) == b"working"
+
+
+async def test_kvctl_has_time_to_log_in_at_each_endpoint(monkeypatch: pytest.MonkeyPatch) -> None:
+    client = ctl_transport.Client(
+        [f"{OTHER}:1", f"{WORKING}:1"],
+        tls=None,
+        credentials=ctl_transport.Credentials("user", "password"),
+        dial_timeout=2,
+        keepalive_seconds=NEVER,
+        keepalive_timeout_seconds=NEVER,
+        warn=print,
+    )
+    monkeypatch.setattr(client, "call", call := Mock())
+    with closing(client):
+        client.authenticate()
+    *_, timeout = call.call_args.args
+    assert timeout == 4  # A silent first endpoint uses up a whole dial timeout.
 
 
 @faults
