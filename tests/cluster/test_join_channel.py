@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
+from kvserver.cluster.bootstrap import join_channel
 from kvserver.cluster.bootstrap.join_channel import ChannelServer, Json, NoResponseError, call
 from kvserver.cluster.bootstrap.join_tokens import JoinToken, Verifier
 from kvserver.errors import ConfigError, KvError
 from kvserver.web.listener import Listener
+from tests.support.platforms import needs_linux
 
 TOKEN = JoinToken(1_000_000)
 
@@ -71,6 +75,16 @@ async def test_join_protocol_answers_a_valid_request_and_explains_the_error_for_
         assert await call(url, TOKEN, {"ask": "x" * 500_000}) == {"echo": "x" * 500_000, "token": TOKEN.verifier().id}
         with pytest.raises(KvError, match="cannot be read"):
             await call(url, TOKEN, {})
+
+
+@needs_linux("a whole network of loopback addresses")
+@pytest.mark.asyncio
+async def test_join_protocol_passes_over_a_frozen_address(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(join_channel, "resolve", AsyncMock(return_value=["127.0.0.2", "127.0.0.1"]))
+    async with answering(tmp_path, TOKEN.verifier()) as (url, heard, _):
+        with socket.create_server(("127.0.0.2", int(url.rpartition(":")[2]))):
+            await call(url, TOKEN, {"ask": "standing"})
+    assert heard == [{"ask": "standing"}]
 
 
 @pytest.mark.asyncio

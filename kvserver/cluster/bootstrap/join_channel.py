@@ -116,16 +116,15 @@ async def call(url: str, token: JoinToken, request: Json, seconds: float = limit
     address, place = address_of(url), url.partition("://")[2]
     try:
         async with asyncio.timeout(limits.JOIN_CONNECT_SECONDS):
+            hosts = await resolve(address.host, address.port)
+        async with asyncio.timeout(limits.JOIN_CONNECT_SECONDS + seconds):
             reader, writer = await connect_to_any(
-                await resolve(address.host, address.port),
-                lambda host: asyncio.open_connection(host, address.port),
-                lambda unused: unused[1].transport.abort(),
+                hosts, lambda host: _greet(host, address.port), lambda unused: unused[1].transport.abort()
             )
-        try:
-            async with asyncio.timeout(seconds):
+            try:
                 body = await _exchange(reader, writer, token, orjson.dumps(request))
-        finally:
-            writer.transport.abort()
+            finally:
+                writer.transport.abort()
         if body is None:
             raise UnknownTokenError(
                 f"{place}: the token is not accepted there: it was revoked, or belongs to another cluster"
@@ -146,14 +145,25 @@ async def call(url: str, token: JoinToken, request: Json, seconds: float = limit
     raise NoResponseError(f"{place}: {reason}")
 
 
+async def _greet(host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    """Connect, and wait until the server has acknowledged the greeting, which a frozen process cannot do."""
+    async with asyncio.timeout(limits.JOIN_CONNECT_SECONDS):
+        reader, writer = await asyncio.open_connection(host, port)
+    try:
+        if not writer.is_closing():
+            writer.write(JOIN_GREETING)
+        if await reader.readexactly(1) != _ACK:
+            raise EOFError
+    except BaseException:
+        writer.transport.abort()
+        raise
+    return reader, writer
+
+
 async def _exchange(
     reader: asyncio.StreamReader, writer: asyncio.StreamWriter, token: JoinToken, body: bytes
 ) -> bytes | None:
     """Return the response, or None if the server fails to prove the token."""
-    if not writer.is_closing():
-        writer.write(JOIN_GREETING)
-    if await reader.readexactly(1) != _ACK:
-        raise EOFError
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
