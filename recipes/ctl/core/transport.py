@@ -280,7 +280,7 @@ class Connection:
             self.socket.settimeout(timeout)
             self.socket.connect(address)
         else:
-            self.socket = socket.create_connection((ip_address, address[1]), timeout)
+            self.socket = socket.create_connection((ip_address or address[0], address[1]), timeout)
             configure_tcp(self.socket)
         if target.secure:
             if tls is None:
