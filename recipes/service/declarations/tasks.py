@@ -82,6 +82,7 @@ def declare_task(
             run=run,
             resolve=task._arguments.resolve,
             decode=task._arguments.decode,
+            parameters=task._arguments.describe(),
             concurrency=concurrency,
             pool=pool_name(pool),
             schedules=schedules,

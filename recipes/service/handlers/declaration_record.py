@@ -59,6 +59,7 @@ class Declaration:
         zone: A cron job's time zone, as it was declared.
         schedules: A task's stored schedules.
         decode: Returns the arguments in a task's queue item, or raises as a worker would before it calls the task.
+        parameters: For each parameter of a task, whether a call must pass it.
         check_tables: Reads a relay's tables, and raises if that fails.
         relay_now: For the test harness: relays an outbox's rows, and returns why some are left, or "".
         finish: Runs at a stop, after all handlers. Its argument is the end of the drain period, on the monotonic clock.
@@ -80,6 +81,7 @@ class Declaration:
     zone: str | tzinfo | None = None
     schedules: ScheduleStore | None = None
     decode: Callable[[bytes], Mapping[str, Any]] | None = None
+    parameters: Mapping[str, bool] | None = None
     check_tables: Callable[[], Awaitable[None]] | None = None
     relay_now: Callable[[], Awaitable[str]] | None = None
     finish: Callable[[float], Awaitable[None]] | None = None
@@ -107,6 +109,8 @@ class Declaration:
             fields["is_prefix"] = True
         if self.site.is_included:
             fields["is_included"] = True
+        if self.parameters is not None:
+            fields["parameters"] = dict(self.parameters)
         if self.kind == "cron":
             schedule = self.schedule
             fields["schedule"] = int(schedule.total_seconds()) if isinstance(schedule, timedelta) else schedule

@@ -90,6 +90,10 @@ class TaskArguments:
             self._adapter = self._adapter_of(self._parameters)
         return self._adapter
 
+    def describe(self) -> dict[str, bool]:
+        """Map each field of a call to whether it is required."""
+        return {field: field in self._required for field in self._parameters}
+
     def _adapter_of(self, names: Iterable[str]) -> TypeAdapter[dict[str, Any]]:
         import pydantic
         from typing_extensions import TypedDict

@@ -87,7 +87,7 @@ def test_describe_handlers_returns_one_record_per_declared_handler(svc):
             "group": "audit",
             "kinds": '{"match": [], "kinds": []}',
         },
-        {"kind": "task", "name": "mail", "concurrency": 4},
+        {"kind": "task", "name": "mail", "concurrency": 4, "parameters": {}},
     ]
 
 

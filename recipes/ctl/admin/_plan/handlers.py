@@ -9,9 +9,10 @@ import orjson
 
 from recipes.client.client import Client
 from recipes.client.types import KeyValue
-from recipes.ctl.admin._plan.findings import Finding, Plan
+from recipes.ctl.admin._plan.findings import Finding, Plan, listed
 from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.keys import digest_in, handler_lists_prefix, processes_prefix
+from recipes.service.tasks.task_arguments import KWARGS
 from recipes.service.topics._group_kinds import Kinds
 from recipes.service.worker_info import ELSEWHERE, decode_declared
 
@@ -89,7 +90,7 @@ def kinds_of(subscription: Described) -> Kinds | None:
 
 
 def compare_handlers(plan: Plan, declarations: Iterable[Declaration], deployed: Deployed) -> None:
-    """Add the handlers that are new or removed, and the changes of schedules and kinds."""
+    """Add the handlers that are new or removed, and the changes of schedules, parameters and kinds."""
     declared = {HandlerId.of(handler): handler for handler in (one.describe() for one in declarations)}
     removed = sorted(deployed.keys() - declared.keys())
     if all(one.kind == "broadcast" for one in declared):
@@ -108,6 +109,8 @@ def compare_handlers(plan: Plan, declarations: Iterable[Declaration], deployed: 
             plan.add(Finding("handler_added", subject, f"its handler is new{schedule}"))
         elif handler_id.kind == "cron":
             _compare_schedules(plan, subject, handler, deployed[handler_id])
+        elif handler_id.kind == "task":
+            _compare_parameters(plan, subject, handler, deployed[handler_id])
         elif (kinds := kinds_of(handler)) is not None:
             _compare_kinds(plan, subject, kinds, [kinds_of(one) for one in deployed[handler_id]])
     for handler_id in removed:
@@ -125,9 +128,25 @@ def _compare_schedules(plan: Plan, subject: str, job: Described, before: Sequenc
         plan.add(Finding("schedule_changed", subject, f"its schedule changes from {min(others)} to {_schedule(job)}"))
 
 
+def _compare_parameters(plan: Plan, subject: str, task: Described, before: Sequence[Described]) -> None:
+    """Note a change that breaks the previous release's calls, even if none is queued now."""
+    parameters: Mapping[str, bool] = task["parameters"]
+    changed: set[str] = set()
+    for old in (one["parameters"] for one in before if "parameters" in one):  # not recorded before 0.10.0
+        changed.update(name for name, is_required in parameters.items() if is_required and not old.get(name))
+        if KWARGS not in parameters:
+            changed.update(old.keys() - parameters.keys())
+    if changed:
+        plan.skip(
+            f"the later jobs of {subject}",
+            f"this release removes or newly requires {listed(changed)}, so it may reject the jobs that the previous "
+            "one still enqueues, or that wait in an outbox",
+        )
+
+
 def _compare_kinds(plan: Plan, subject: str, kinds: Kinds, before: Sequence[Kinds | None]) -> None:
-    def listed(one: Kinds) -> str:
+    def values_of(one: Kinds) -> str:
         return ", ".join(sorted(map(repr, one.values))) or "all"
 
-    if others := {listed(one) for one in before if one is not None} - {listed(kinds)}:
-        plan.add(Finding("kinds_changed", subject, f"its kinds change from {min(others)} to {listed(kinds)}"))
+    if others := {values_of(one) for one in before if one is not None} - {values_of(kinds)}:
+        plan.add(Finding("kinds_changed", subject, f"its kinds change from {min(others)} to {values_of(kinds)}"))

@@ -311,6 +311,19 @@ async def test_discovered_service_without_instances_is_not_checked(site):
     assert site.unchecked.keys() == {"service 'stock'"}
 
 
+@pytest.mark.one_server_suffices
+async def test_change_that_breaks_earlier_calls_is_noted_without_waiting_jobs(site):
+    async def unchecked(function):
+        await site.plan(worker(site, function), "--strict", code=0)
+        return site.unchecked.get("the later jobs of task 'shop.mail'", "")
+
+    await site.deploy(worker(site))
+    assert "requires subject, so" in await unchecked(mail_with_subject)
+    assert "requires to, so" in await unchecked(tidy)
+    assert await unchecked(lambda to, subject="", *copies: None) == ""
+    assert await unchecked(lambda **fields: None) == ""
+
+
 async def test_advice_names_risky_defaults_and_fails_no_pipeline(site):
     svc = full_service(site)
     svc.subscribe("news", broadcast=True)(mail)
