@@ -8,9 +8,6 @@ double the calls, and bring no message closer to the dead letters.
 
 The backoff is at most four seconds, and a ``retry_delay`` below one second shortens it in proportion. An exception that
 ``retry_on`` does not list causes none. After a timeout, batches are half as large, and grow again as calls succeed.
-
-Messages that are delivered again after a crash or a lost session are not used as probes, so many bad ones among them
-can cause a backoff.
 """
 
 from __future__ import annotations
