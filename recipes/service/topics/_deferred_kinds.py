@@ -38,7 +38,18 @@ WAIT_SECONDS_MAX = 60.0
 """How long a shard's messages wait for a deploy to move it."""
 
 RETURN_SECONDS = 20.0
-"""How long a kind with deferred messages is kept after its last member has left, which may only be restarting."""
+"""The least time for which deferred messages outlast their kind's last member, which may only be restarting."""
+
+
+def _return_seconds(waited: float) -> float:
+    """Return how long to wait for a kind's last member, given how long messages have been deferred.
+
+    A long wait means a slow deploy, whose restarts may be slow too.
+
+    >>> [_return_seconds(waited) for waited in (1.0, 40.0, 3600.0)]
+    [20.0, 40.0, 60.0]
+    """
+    return max(RETURN_SECONDS, min(waited, WAIT_SECONDS_MAX))
 
 
 @dataclass(slots=True)
@@ -120,7 +131,8 @@ class DeferredKinds:
 
     def _update_kept_kinds(self) -> None:
         """Start the countdown of each kind that has no member, or no deferred message any more."""
-        deadline = now() + RETURN_SECONDS
+        waited = max((now() - waiting.since for waiting in self._shards.values()), default=0)
+        deadline = now() + _return_seconds(waited)
         kept_until = {kind: min(until, deadline) for kind, until in self._kept_until.items() if self.is_kept(kind)}
         for shard, waiting in self._shards.items():
             for kind, message in waiting.examples.items():

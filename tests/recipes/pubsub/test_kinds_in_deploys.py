@@ -9,6 +9,7 @@ import pytest_asyncio
 from pydantic import BaseModel
 
 from recipes import Service, Topic
+from recipes.client.lease_clock import now
 from recipes.errors import UnavailableError
 from recipes.primitives.partitioner.membership import Membership
 from recipes.service.topics import _deferred_kinds, _group_kinds, _subscription_record
@@ -170,12 +171,17 @@ async def test_removed_kind_is_ignored_once_its_last_member_has_left(group, limi
     assert "the last member with a handler for kind='refunded' has left" in caplog.text
 
 
-async def test_deferred_kind_survives_a_restart_of_its_only_member(group, reads, monkeypatch, caplog):
-    monkeypatch.setattr(_deferred_kinds, "RETURN_SECONDS", 600, raising=False)
+@pytest.mark.parametrize(("return_seconds", "waited"), [(600, 0), (0, 600)], ids=["early", "after a long wait"])
+async def test_deferred_kind_survives_a_restart_of_its_only_member(
+    group, reads, return_seconds, waited, monkeypatch, caplog
+):
+    monkeypatch.setattr(_deferred_kinds, "RETURN_SECONDS", return_seconds)
+    monkeypatch.setattr(_deferred_kinds, "WAIT_SECONDS_MAX", 6000)
     old = await group.start_owner()
     canary = await group.start(New)
     await group.publish("refunded", "placed")
     await eventually(lambda: WAIT_WARNING in caplog.text or group.handled)
+    monkeypatch.setattr(_deferred_kinds, "now", lambda: now() + waited)
     await canary.stop()
     reads.clear()
     await eventually(lambda: len(reads) > 2 or group.handled)
