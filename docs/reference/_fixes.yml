@@ -1333,9 +1333,10 @@
     - messages:
         - "…: this member has no handler for …, but member … has"
         - "…: the last member with a handler for … has left"
+        - "…: this member has released a shard in which messages with … were waiting"
       fix: |
         The members of a group [declare different kinds](pubsub.md#add-or-remove-a-kind-in-a-rolling-deploy). Finish the
-        deploy. The second warning is expected if the deploy removes the kind.
+        deploy. The last two warnings are expected if the deploy removes the kind.
         Otherwise restore the handler, and replay the ignored messages with `kvctl topics seek`.
     - messages:
         - "…: member … does not record its kinds"

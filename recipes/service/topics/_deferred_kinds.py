@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from recipes._base.lifecycle import start_detached
@@ -89,6 +90,7 @@ class DeferredKinds:
     async def close(self) -> None:
         """Leave the messages to the next owners of their shards."""
         self._problem.discard()
+        self._warn_about_released(self._shards.values())
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait({self._task})
@@ -106,6 +108,7 @@ class DeferredKinds:
                 retry.reset()
 
     async def _check(self) -> None:
+        self._warn_about_released(waiting for shard, waiting in self._shards.items() if not shard.is_working)
         self._shards = {shard: waiting for shard, waiting in self._shards.items() if shard.has_deferred}
         self._update_kept_kinds()
         stranded: set[str] = set()
@@ -128,6 +131,18 @@ class DeferredKinds:
             )
         else:
             self._problem.clear()
+
+    def _warn_about_released(self, released: Iterable[_Waiting]) -> None:
+        """Warn about the kinds that have no member. The shards' next owners cannot know that they ever had one."""
+        examples = {kind: message for waiting in released for kind, message in waiting.examples.items()}
+        for kind, message in examples.items():
+            if self._group.member_for(message) is None:
+                logger.warning(
+                    "%s: this member has released a shard in which messages with %s were waiting; the last member "
+                    "with a handler for them has left, so the next owner ignores them unless one has returned",
+                    self._group.subject,
+                    kind,
+                )
 
     def _update_kept_kinds(self) -> None:
         """Start the countdown of each kind that has no member, or no deferred message any more."""

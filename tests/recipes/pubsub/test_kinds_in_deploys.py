@@ -21,6 +21,7 @@ pytestmark = pytest.mark.asyncio
 
 BASE = "partitions/orders@billing/"
 WAIT_WARNING = "this member has no handler for kind='refunded'"
+MOVE_WARNING = "released a shard in which messages with kind='refunded' were waiting"
 
 
 class Old(BaseModel):
@@ -192,6 +193,28 @@ async def test_deferred_kind_survives_a_restart_of_its_only_member(
     await old.stop()
     await eventually(lambda: len(group.handled) == 3)
     assert group.handled == ["refunded", "placed", "refunded"]
+
+
+@pytest.mark.parametrize("check_seconds", [0.02, 600], ids=["noticed by a check", "noticed at the stop"])
+async def test_warning_if_a_shard_moves_while_its_deferred_kind_has_no_member(
+    group, reads, check_seconds, monkeypatch, caplog
+):
+    monkeypatch.setattr(_deferred_kinds, "RETURN_SECONDS", 600)
+    old = await group.start_owner()
+    canary = await group.start(New)
+    await group.publish("refunded", "placed")
+    await eventually(lambda: WAIT_WARNING in caplog.text or group.handled)
+    await canary.stop()
+    reads.clear()
+    await eventually(lambda: len(reads) > 2)
+    monkeypatch.setattr(_deferred_kinds, "CHECK_SECONDS", check_seconds)
+    await group.start(Old)
+    if check_seconds < 1:
+        await old.drain()
+        await eventually(lambda: MOVE_WARNING in caplog.text)
+    await old.stop()
+    await group.expect("placed")
+    assert caplog.text.count(MOVE_WARNING) == 1
 
 
 @pytest.mark.parametrize(("model", "waits"), [(New, True), (Old, False)])
