@@ -46,6 +46,12 @@ NOW_MS_EXPRESSIONS = {
 }
 """By kind of database: its time in Unix milliseconds, whatever the session's time zone and the transaction's age."""
 
+ON_PRIMARY = "clock_timestamp() IS NOT NULL"
+"""A condition for PostgreSQL that is always true. Pgpool-II sends a query with a volatile function to the primary.
+
+A locking clause would need the ``UPDATE`` privilege, and a ``DELETE`` of no rows would fire statement-level triggers.
+"""
+
 READ_COMMITTED = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 """For the next transaction on MariaDB. At other levels, a read may return uncommitted rows or wait for them."""
 
@@ -104,9 +110,7 @@ class OutboxTable(Protocol):
     """The operations on an outbox's table. They block, and each ends its own transaction before it returns.
 
     A replica that lags still has rows that the relay has deleted, and the relay would store them again. On PostgreSQL,
-    :meth:`sizes`, :meth:`rows` and a :meth:`count` without a limit therefore begin with a ``WITH`` clause that deletes
-    nothing. A proxy sends such a query to the primary, and a standby rejects it. Unlike ``FOR UPDATE``, the clause
-    locks no rows and needs no privilege that the relay lacks. MariaDB has no such clause.
+    :meth:`sizes`, :meth:`rows` and a :meth:`count` without a limit therefore include :data:`ON_PRIMARY`.
 
     Attributes:
         shortest_name: The table's name, without a schema that can be omitted. Reading the identity determines that.

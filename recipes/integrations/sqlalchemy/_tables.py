@@ -19,7 +19,6 @@ from sqlalchemy import (
     Table,
     Text,
     bindparam,
-    false,
     func,
     literal_column,
     select,
@@ -29,7 +28,14 @@ from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.schema import SchemaItem
 
 from recipes.integrations._outbox.rows import DIGEST_CHARS, ID_CHARS_MAX, Row, new_id
-from recipes.integrations._outbox.tables import DATABASE_NAME_QUERIES, NOW_MS_EXPRESSIONS, IdRows, Oldest, identity_of
+from recipes.integrations._outbox.tables import (
+    DATABASE_NAME_QUERIES,
+    NOW_MS_EXPRESSIONS,
+    ON_PRIMARY,
+    IdRows,
+    Oldest,
+    identity_of,
+)
 from recipes.integrations.sqlalchemy._engines import Binding, explain_missing
 
 Query = TypeVar("Query", bound=Select[Any])
@@ -67,6 +73,11 @@ def _insert_if_absent(connection: Connection, table: Table, columns: Mapping[str
     return connection.execute(statement, columns, execution_options={"preserve_rowcount": True}).rowcount == 1
 
 
+def _on_primary(connection: Connection, query: Query) -> Query:
+    """Return a query that Pgpool-II sends to the primary; see ``OutboxTable``."""
+    return query.where(text(ON_PRIMARY)) if connection.dialect.name == "postgresql" else query
+
+
 class OutboxTables:
     """An outbox's rows, and the table with its random id. Its operations are those of ``OutboxTable``."""
 
@@ -98,7 +109,6 @@ class OutboxTables:
             kind: self.table.insert().inline().values(created_ms=literal_column(now_ms))
             for kind, now_ms in NOW_MS_EXPRESSIONS.items()
         }
-        self._empty_delete = self.table.delete().where(false()).cte("on_primary")
         self._sizes = select(columns.seq, columns.size).order_by(columns.seq)
         self._rows = select(*(columns[field] for field in Row._fields)).order_by(columns.seq)
 
@@ -142,10 +152,6 @@ class OutboxTables:
 
     # On connections of their own.
 
-    def _on_primary(self, connection: Connection, query: Query) -> Query:
-        """Return a query that no replica of PostgreSQL runs; see ``OutboxTable``."""
-        return query.add_cte(self._empty_delete) if connection.dialect.name == "postgresql" else query
-
     def check_exists(self) -> None:
         self.oldest()
         with self._binding.own_connection(self._id_table) as connection:
@@ -176,12 +182,12 @@ class OutboxTables:
         if lanes:
             query = query.where(self.table.c.lane.not_in(lanes))
         with self._binding.own_connection(self.table) as connection:
-            return [(seq, size) for seq, size in connection.execute(self._on_primary(connection, query))]
+            return [(seq, size) for seq, size in connection.execute(_on_primary(connection, query))]
 
     def rows(self, seqs: Sequence[int]) -> list[Row]:
         query = self._rows.where(self.table.c.seq.in_(seqs))
         with self._binding.own_connection(self.table) as connection:
-            return list(map(Row._make, connection.execute(self._on_primary(connection, query))))
+            return list(map(Row._make, connection.execute(_on_primary(connection, query))))
 
     def delete(self, rows: Sequence[tuple[int, str]]) -> None:
         columns = self.table.c
@@ -206,7 +212,7 @@ class OutboxTables:
     def count(self, limit: int | None) -> int:
         query = select(func.count()).select_from(select(self.table.c.seq).limit(limit).subquery())
         with self._binding.own_connection(self.table) as connection:
-            return connection.execute(self._on_primary(connection, query) if limit is None else query).scalar_one()
+            return connection.execute(_on_primary(connection, query) if limit is None else query).scalar_one()
 
 
 class InboxTable:

@@ -23,6 +23,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.models import F
 from django.db.models.signals import post_delete, post_save
 from django.test import override_settings
+from django.test.utils import CaptureQueriesContext
 from sqlalchemy import make_url
 
 from recipes.errors import RecipeError
@@ -33,6 +34,7 @@ from recipes.integrations.django.outbox import Inbox, Outbox
 from recipes.integrations.django.outbox._tables import OutboxTables, database_of
 from recipes.integrations.django.tasks_api import TaskResultDoesNotExist, backends, base, signals
 from recipes.sync import Delivery, Job, Queue, Service, Topic
+from tests.recipes.outbox.table_hooks import ARCHIVE_BY_RULE, RAISE_AT_EVERY_WRITE
 from tests.support.processes import refusing_port
 from tests.support.waiting import until
 
@@ -367,17 +369,30 @@ def test_data_migration_can_enqueue_with_the_dependency_that_the_error_names(svc
     django.apps.apps.get_model("kvserver_outbox", "OutboxRow").objects.all().delete()
 
 
-@pytest.mark.parametrize("read", [("sizes", 5, [], []), ("rows", [1]), ("count", None)], ids=lambda read: read[0])
-def test_read_of_the_relay_needs_the_primary_and_removes_a_demoted_one_from_the_pool(read, monkeypatch):
+@pytest.mark.parametrize("hook", [ARCHIVE_BY_RULE, RAISE_AT_EVERY_WRITE], ids=["rule", "trigger"])
+def test_reads_of_the_relay_call_a_volatile_function_and_have_no_side_effects(hook):
+    connection = connections["default"]
+    if connection.vendor != "postgresql":
+        pytest.skip("only PostgreSQL has rules and statement-level triggers")
+    tables = OutboxTables("default")
+    with transaction.atomic(), connection.cursor() as cursor, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(connection, "commit", lambda: None)  # The hook must not outlive this test.
+        cursor.execute(hook.format(table="kvserver_outbox"))
+        with CaptureQueriesContext(connection) as queries:
+            assert (tables.sizes(5, [], []), tables.rows([1]), tables.count(None)) == ([], [], 0)
+        transaction.set_rollback(True)
+    assert ["clock_timestamp()" in query["sql"] for query in queries] == [True] * 3
+
+
+def test_failed_delete_removes_a_demoted_primary_from_the_pool(monkeypatch):
     if connections["default"].vendor != "postgresql":
         pytest.skip("only PostgreSQL has a pool")
     pytest.importorskip("psycopg_pool")
     pooled = {**connections.settings["default"], "OPTIONS": {"pool": {"min_size": 1, "max_size": 1}}}
     monkeypatch.setitem(connections.settings, "pooled", pooled)
-    name, *arguments = read
 
     def call() -> None:
-        asyncio.run(database_of("pooled").call(getattr(OutboxTables("pooled"), name), *arguments))
+        asyncio.run(database_of("pooled").call(OutboxTables("pooled").delete, [(1, "absent")]))
 
     try:
         with connections["pooled"].cursor() as cursor:

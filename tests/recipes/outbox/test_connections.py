@@ -1,17 +1,19 @@
-"""Background work closes a connection that has failed, and at a stop those that it has opened."""
+"""Background work closes a connection that has failed, and at a stop those that it has opened.
+
+Its reads go to the primary behind Pgpool-II, and have no side effects.
+"""
 
 from __future__ import annotations
 
 import secrets
-from operator import methodcaller
 
 import pytest
 from sqlalchemy import MetaData, QueuePool, create_engine, event
-from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import recipes
 from recipes.integrations.sqlalchemy import AsyncOutbox
+from tests.recipes.outbox.table_hooks import ARCHIVE_BY_RULE, RAISE_AT_EVERY_WRITE
 from tests.support.databases import async_url
 
 pytestmark = [pytest.mark.one_server_suffices, pytest.mark.usefixtures("no_checks")]
@@ -75,19 +77,32 @@ def test_in_memory_database_survives_a_failure_and_a_stop(open_shop):
 
 
 @pytest.mark.slow
-def test_reads_of_the_relay_need_the_primary_but_no_privilege_to_update(open_shop, postgresql):
-    """PostgreSQL rejects the same statements in a read-only transaction as on a standby."""
+def test_reads_of_the_relay_call_a_volatile_function_and_need_only_select(open_shop, postgresql):
+    """Pgpool-II sends a query to the primary if the catalog lists one of its functions as volatile."""
     owner = open_shop(postgresql.create_database())
     owner.publish("x")
-    owner.execute("CREATE ROLE relay LOGIN; GRANT SELECT, DELETE ON recipes_outbox TO relay")
-    as_relay = owner.engine.url.set(username="relay")
-    on_standby = create_engine(as_relay, connect_args={"options": "-c default_transaction_read_only=on"})
-    primary, standby = (
-        open_shop(engine, creates_tables=False).outbox._writer._tables
-        for engine in (create_engine(as_relay), on_standby)
-    )
-    for read in (methodcaller("sizes", 5, [], []), methodcaller("rows", [1]), methodcaller("count", None)):
-        assert read(primary)
-        with pytest.raises(DBAPIError, match="in a read-only transaction"):
-            read(standby)
-    assert (standby.oldest().seq, standby.count(5)) == (1, 1)  # The monitor runs in every process, and only reads.
+    owner.execute("CREATE ROLE reader LOGIN; GRANT SELECT ON recipes_outbox TO reader")
+    reader = open_shop(create_engine(owner.engine.url.set(username="reader")), creates_tables=False)
+    tables, statements = reader.outbox._writer._tables, reader.record_statements()
+    assert (len(tables.sizes(5, [], [])), len(tables.rows([1])), tables.count(None)) == (1, 1, 1)
+    assert ["clock_timestamp()" in statement for statement in statements] == [True] * 3
+
+
+@pytest.mark.slow
+def test_table_with_an_on_delete_rule_is_relayed(open_shop, postgresql):
+    shop = open_shop(postgresql.create_database())
+    shop.execute(ARCHIVE_BY_RULE.format(table="recipes_outbox"))
+    shop.publish("x")
+    shop.start_relay()
+    shop.svc.stop()
+    assert (shop.rows(), shop.stored()) == (0, ["x"])
+    with shop.engine.connect() as connection:
+        assert connection.exec_driver_sql("SELECT seq FROM archive").all() == [(1,)]
+
+
+@pytest.mark.slow
+def test_idle_poll_fires_no_statement_level_trigger(open_shop, postgresql):
+    shop = open_shop(postgresql.create_database())
+    shop.execute(RAISE_AT_EVERY_WRITE.format(table="recipes_outbox"))
+    tables = shop.outbox._writer._tables
+    assert (tables.sizes(5, [], []), tables.count(None)) == ([], 0)

@@ -13,13 +13,15 @@ from typing import Any
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, IntegrityError, connections, transaction
-from django.db.models.expressions import Func, RawSQL
+from django.db.models import BooleanField
+from django.db.models.expressions import RawSQL
 
 from recipes._base.django_connections import close_connections
 from recipes.integrations._outbox.rows import Row, new_id
 from recipes.integrations._outbox.tables import (
     DATABASE_NAME_QUERIES,
     NOW_MS_EXPRESSIONS,
+    ON_PRIMARY,
     READ_COMMITTED,
     Database,
     IdRows,
@@ -85,15 +87,11 @@ def _own_transaction(model: str, using: str) -> Iterator[Any]:
             raise
 
 
-def _read_on_primary(query: Any) -> list[Any]:
-    """Evaluate a ``values_list`` of the outbox's rows so that no replica of PostgreSQL runs it; see ``OutboxTable``."""
-    connection = connections[query.db]
-    if connection.vendor != "postgresql":
-        return list(query)
-    select, parameters = query.query.get_compiler(query.db).as_sql()
-    with connection.cursor() as cursor:
-        cursor.execute(f"WITH on_primary AS (DELETE FROM {OUTBOX_TABLE} WHERE false) {select}", parameters)
-        return list(cursor.fetchall())
+def _on_primary(objects: Any) -> Any:
+    """Return a queryset that Pgpool-II sends to the primary; see ``OutboxTable``."""
+    if connections[objects.db].vendor != "postgresql":
+        return objects
+    return objects.filter(RawSQL(ON_PRIMARY, [], output_field=BooleanField()))
 
 
 class OutboxTables:
@@ -159,13 +157,13 @@ class OutboxTables:
 
     def sizes(self, limit: int, destinations: Collection[str], lanes: Collection[str]) -> Sequence[tuple[int, int]]:
         with _own_transaction("OutboxRow", self._using) as objects:
-            free = objects.exclude(destination__in=destinations).exclude(lane__in=lanes)
-            return _read_on_primary(free.order_by("seq").values_list("seq", "size")[:limit])
+            free = _on_primary(objects).exclude(destination__in=destinations).exclude(lane__in=lanes)
+            return list(free.order_by("seq").values_list("seq", "size")[:limit])
 
     def rows(self, seqs: Sequence[int]) -> list[Row]:
         with _own_transaction("OutboxRow", self._using) as objects:
-            query = objects.filter(seq__in=seqs).order_by("seq").values_list(*Row._fields)
-            found = map(Row._make, _read_on_primary(query))
+            query = _on_primary(objects).filter(seq__in=seqs).order_by("seq")
+            found = map(Row._make, query.values_list(*Row._fields))
             return [row._replace(payload=bytes(row.payload)) for row in found]  # psycopg2 returns a memoryview
 
     def delete(self, rows: Sequence[tuple[int, str]]) -> None:
@@ -184,10 +182,8 @@ class OutboxTables:
 
     def count(self, limit: int | None) -> int:
         with _own_transaction("OutboxRow", self._using) as objects:
-            if limit is not None:
-                return int(objects.values("seq")[:limit].count())
-            [(rows,)] = _read_on_primary(objects.values_list(Func("seq", function="COUNT")))
-            return int(rows)
+            counted = _on_primary(objects) if limit is None else objects.values("seq")[:limit]
+            return int(counted.count())
 
 
 class InboxTable:
