@@ -294,14 +294,23 @@ class Campaign:
         await asyncio.to_thread(self._database.start)
 
     async def _switch_over(self) -> None:
-        """Promote the standby. The address follows only once a relay has connected to the demoted primary."""
-        self._count("switchover: the database")
-        before = self._fleet.notes()[Note.READ_ONLY]
-        await asyncio.to_thread(self._database.switch_over)
-        await self._until(lambda: self._fleet.notes()[Note.READ_ONLY] > before, f"never seen: {Note.READ_ONLY}")
-        self._address.point_to(self._database.primary)
-        self._in_database.close()  # It reconnects, and so does not read from the standby, which may lag.
-        await self._new_events_take_effect()
+        """Promote the standby. The address follows only once the demoted primary has rejected a relay's ``DELETE``.
+
+        A relay sends none while the table is empty, so the switchover is repeated until it leaves rows behind.
+        """
+        backlog = 0
+        while not backlog:
+            self._count("switchover: the database")
+            before = self._fleet.notes()[Note.READ_ONLY]
+            await asyncio.to_thread(self._database.switch_over)
+            if backlog := await self._in_database.backlog():
+                await self._until_rejections_exceed(before)
+            self._address.point_to(self._database.primary)
+            self._in_database.reconnect()  # It must not read from the standby, which may lag.
+            await self._new_events_take_effect()
+
+    async def _until_rejections_exceed(self, count: int) -> None:
+        await self._until(lambda: self._fleet.notes()[Note.READ_ONLY] > count, f"never seen: {Note.READ_ONLY}")
 
     async def _disturb_network(self) -> None:
         """Drop the response to a relay's txn, or deliver that txn after its retry."""

@@ -90,9 +90,16 @@ class DatabaseObserver:
 
     def __init__(self, url: str) -> None:
         self._engine = create_engine(url)
+        self._pools = [self._engine.pool]
+
+    def reconnect(self) -> None:
+        """Replace the pool. A connection that is in use returns to the old one, which :meth:`close` empties."""
+        self._engine.dispose()
+        self._pools.append(self._engine.pool)
 
     def close(self) -> None:
-        self._engine.dispose()
+        for pool in self._pools:
+            pool.dispose()
 
     async def _query(self, read: Callable[[Connection], T]) -> T:
         def connect_and_read() -> T:
