@@ -40,7 +40,7 @@ async def service(svc: Service, name: str) -> None:
 async def worker(svc: Service, name: str) -> None:
     """Acquire the lock, and make a guarded write."""
     log("requests the lock")
-    async with svc.lock("locks/nightly") as held:
+    async with svc.lock("locks/nightly", timeout=120) as held:
         log(f"holds the lock, fencing token {held.fencing_token}")
         result = await svc.client.txn(when=[held.guard()], then=[Put("results/nightly", name)])
         log(f"guarded write {'accepted' if result.succeeded else 'rejected'}")
@@ -65,7 +65,7 @@ async def candidate(svc: Service, name: str) -> None:
 async def subscriber(svc: Service, name: str) -> None:
     """Handle the topic's stored events, then new ones."""
 
-    @svc.subscribe("orders")
+    @svc.subscribe("orders", group="billing", replay=True, timeout=60)
     async def charge(order: Order) -> None:
         log(f"received order {order.id}")
 

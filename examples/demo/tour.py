@@ -61,7 +61,7 @@ async def discovery(demo: Supervisor, svc: Service) -> str:
 async def locking(demo: Supervisor, svc: Service) -> str:
     """Two workers contend; the holder dies; its token is fenced off."""
     demo.heading("2. Distributed lock: the holder is killed, the next gets a larger fencing token")
-    demo.code('async with svc.lock("locks/nightly") as held:')
+    demo.code('async with svc.lock("locks/nightly", timeout=120) as held:')
     await demo.start("worker", "worker-1")
     first = int((await demo.expect("worker-1", "holds the lock")).split()[-1])
     await demo.expect("worker-1", "guarded write accepted")
@@ -108,7 +108,10 @@ async def election(demo: Supervisor, svc: Service) -> str:
 async def pubsub(demo: Supervisor, svc: Service) -> str:
     """A subscriber replays the topic, then receives new messages."""
     demo.heading("4. Pub/sub: a late subscriber replays the topic, then receives new messages")
-    demo.code('svc.publish("orders", Order(id=1))', '@svc.subscribe("orders")')
+    demo.code(
+        'svc.publish("orders", Order(id=1))',
+        '@svc.subscribe("orders", group="billing", replay=True, timeout=60)',
+    )
     for number in range(1, 4):
         await svc.publish("orders", Order(id=number), key="ada")
     demo.note("published orders 1 to 3 before the subscriber started")
@@ -144,7 +147,7 @@ async def configuration(demo: Supervisor, svc: Service) -> str:
 async def fencing(demo: Supervisor, svc: Service) -> str:
     """A write guarded by a token that is no longer valid."""
     demo.heading("6. Fencing: a former lock holder tries to write")
-    async with svc.lock("locks/fenced") as held:
+    async with svc.lock("locks/fenced", timeout=60) as held:
         stale = held.guard()
     result = await svc.client.txn(when=[stale], then=[Put("results/fenced", "too late")])
     if result.succeeded:
@@ -156,7 +159,7 @@ async def fencing(demo: Supervisor, svc: Service) -> str:
 async def failover(demo: Supervisor, svc: Service, cluster: EmbeddedCluster) -> str:
     """The cluster loses its leader while a lock is held."""
     demo.heading("7. Failover: the cluster's leader is killed while a lock is held")
-    async with svc.lock("locks/failover") as held:
+    async with svc.lock("locks/failover", timeout=60) as held:
         leader = await asyncio.to_thread(cluster.leader)
         demo.note(
             f"lock held with token {held.fencing_token}; {leader.name} leads the cluster: kill -9"

@@ -20,7 +20,7 @@ function connect() {
   socket.onmessage = (event) => {
     const sale = JSON.parse(event.data);
     const line = sales.appendChild(document.createElement("li"));
-    line.textContent = `${sale.article}: ${sale.left} left`;
+    line.textContent = sale.gap ? "some sales are missing" : `${sale.article}: ${sale.left} left`;
   };
 }
 connect();
@@ -69,7 +69,11 @@ class Sales(WebSocketHandler):
         browsers.discard(self)
 
 
-@svc.subscribe("sales", broadcast=True, timeout=10)
+async def report_gap() -> None:
+    await push({"gap": True})
+
+
+@svc.subscribe("sales", broadcast=True, on_gap=report_gap, timeout=10)
 async def push(sale: dict) -> None:
     for browser in list(browsers):
         with suppress(WebSocketClosedError):

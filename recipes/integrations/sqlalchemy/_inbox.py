@@ -99,7 +99,7 @@ class Inbox:
 
         inbox = Inbox(svc, engine, metadata=Base.metadata, strict=True)
 
-        @svc.subscribe("orders", max_tries=None)
+        @svc.subscribe("orders", group="sales", replay=True, max_tries=None, timeout=30)
         def record(event: OrderPlaced, delivery: Delivery) -> None:
             with Session(engine) as session, session.begin():
                 if inbox.claim(session, delivery):
