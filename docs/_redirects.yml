@@ -44,6 +44,7 @@ reference/sync: reference/index
 simulation: contributing
 troubleshooting-applications: troubleshooting
 troubleshooting-clusters: troubleshooting
+tutorials/background-tasks#what-to-remember: tutorials/background-tasks#next-steps
 tutorials/build-a-shop: how-to/structure-a-project
 tutorials/index: index
 
@@ -279,7 +280,8 @@ reference/discovery#services: reference/discovery#registry-classes
 reference/flags#flags-of-etcd-that-are-accepted-and-change-nothing: reference/server#flags
 reference/flags#not-supported-yet-and-refused: reference/server#flags
 reference/index#timeouts-and-outages: reference/timeouts#requests
-reference/integrations#other-differences-from-grpcios-channels: reference/integration-options#other-differences-from-grpcios-channels
+reference/integration-options#other-differences-from-grpcios-channels: reference/integrations#recipesintegrationsgrpc
+reference/integrations#other-differences-from-grpcios-channels: reference/integrations#recipesintegrationsgrpc
 reference/integrations#unsupported-grpc-options: reference/integration-options#unsupported-grpc-options
 reference/integrations#unsupported-http-options: reference/integration-options#unsupported-http-options
 reference/limits#library-kvctl-and-console: reference/limits#recipes

@@ -1,4 +1,23 @@
-"""Channels for grpcio that balance calls over a service's instances. Generated stubs take them like any channel."""
+"""Channels for grpcio that balance calls over a service's instances. Generated stubs take them like any channel.
+
+They differ from grpcio's own channels in these ways:
+
+- The first call waits for the list of instances regardless of its deadline. That takes up to two seconds if the cluster
+  is unreachable.
+- A channel's connectivity state is the best state of any instance. The channel notices a change of that state within 50
+  ms.
+- If you drop a channel without calling ``close()``, it keeps watching the registry until its ``Client`` is closed.
+- A closed channel connects again if you use it. ``Channel.close()`` takes up to 0.3 seconds.
+- ``Channel`` uses one thread for each instance that it has called, and one for each future or stream that waits for a
+  connection.
+- ``Channel`` learns of a lost connection from that instance's thread. A future or stream that starts at the very moment
+  of the loss can therefore fail with ``UNAVAILABLE`` instead of moving to another instance.
+- An async call with invalid arguments, such as illegal metadata, raises its error when you await it. A future or a
+  blocking stream with invalid arguments that had to wait for a connection ends with the status ``INTERNAL``, and has
+  the original exception as its cause.
+- ``AsyncChannel`` serializes the request again for each attempt, so do not change the request until the call has ended.
+- On ``AsyncChannel``, ``initial_metadata()`` of a repeatable call waits until the call has ended.
+"""
 
 from __future__ import annotations
 

@@ -47,7 +47,6 @@ VARIES = re.compile(r"\b(?:(?=[0-9a-f]*\d)[0-9a-f]{4,}|[a-f]{8})\b|\d+")
 EXPECTED_WARNINGS = {
     # These pages have samples that are scripts, but this test runs them on an event loop.
     "docs/etcd-client.md": ["blocking lock 'locks/nightly' was used in async code"],
-    "docs/explanation/sessions-and-fencing.md": ["blocking lock 'locks/report' was used in async code"],
     "docs/how-to/secure-a-cluster.md": ["blocking lock 'locks/report' was used in async code"],
     "docs/how-to/background-tasks.md": ["charge failed on attempt", "dead-lettered .*the card has expired"],
     "docs/how-to/handle-batches.md": ["store failed on attempt", "dead-lettered .*CHECK constraint failed"],

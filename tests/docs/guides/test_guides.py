@@ -39,7 +39,6 @@ NOT_RUN = {
     # These need the reader's application. The tests of kvctl run the same commands on their own.
     "secure-a-cluster#give-a-service-its-own-role",
     "publish-settings-from-git#detect-drift-in-one-document",
-    "background-tasks#workers-pools-and-concurrency",
     "change-a-running-system#database-migrations",
 }
 
