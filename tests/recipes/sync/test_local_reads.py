@@ -71,6 +71,7 @@ def open_recipes(kv: sync.Client, stack: ExitStack) -> list[object]:
     pool = sync.Work(kv, "pool")
     pool.submit("resize")
     lock = sync.Lock(kv, "lock")
+    delivery = next(enter(topic.consume("billing", replay=True)))
     return [
         kv,
         lock,
@@ -91,7 +92,8 @@ def open_recipes(kv: sync.Client, stack: ExitStack) -> list[object]:
         enter(sync.RateLimiter(kv, "api", rate=10)),
         enter(next(enter(queue.consumer()))),
         enter(topic.subscribe()),
-        enter(next(enter(topic.consume("billing", replay=True)))),
+        delivery,
+        enter(delivery),
     ]
 
 

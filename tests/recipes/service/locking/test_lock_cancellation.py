@@ -21,7 +21,7 @@ from asgiref.sync import sync_to_async
 from recipes import Client, HeldLock, Lock, Service, SessionLostError, sync
 from recipes.service.declarations import _lock_cancellation
 from recipes.service.handlers.handler_scope import is_handler_of
-from tests.support.waiting import SECONDS_MAX, eventually
+from tests.support.waiting import SECONDS_MAX, eventually, run_ready_tasks
 
 
 @pytest.fixture
@@ -173,8 +173,8 @@ def test_lock_of_a_shielded_function_outlasts_its_thread_when_the_loop_shuts_dow
                 # Before AnyIO 4.17, a cancellation by asyncio abandons the thread without this option too.
                 "anyio": lambda: anyio.to_thread.run_sync(write, abandon_on_cancel=True),
             }[bridge]()
-        finally:
-            is_cancelled.set()
+        finally:  # The thread must still be running when the shield looks for it.
+            asyncio.create_task(run_ready_tasks()).add_done_callback(lambda _: is_cancelled.set())
 
     async def main():
         unrelated = asyncio.get_running_loop().run_in_executor(pool, copy_context().run, is_over.wait, SECONDS_MAX)

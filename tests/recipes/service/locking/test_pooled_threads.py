@@ -169,7 +169,7 @@ async def test_task_does_not_reenter_the_lock_of_a_call_that_it_abandoned(store)
 @pytest.mark.parametrize(
     ("name", "replacement"),
     [
-        ("_worker_frame", lambda thread: None),
+        ("_worker_frame", lambda thread, frame: None),
         ("_FUTURE_VARIABLE", "renamed"),
         ("_FUTURE_VARIABLE", "func"),
         ("_awaiting_task", lambda call: None),
