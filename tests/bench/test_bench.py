@@ -23,6 +23,8 @@ from tests.bench.report import Row
 from tests.bench.servers import BenchServer
 from tests.support.processes import NodeProcess
 
+pytestmark = pytest.mark.slow
+
 H2LOAD = "finished in 2.00s, 656.50 req/s, 61.55KB/s\nrequests: 1313 total, 1313 started, 1313 done, {}, 0 timeout\n"
 
 
@@ -173,7 +175,6 @@ def test_failed_bench_round_is_reported_and_other_rounds_are_kept(
     assert "refusing, round 1, etcd: refused" in capsys.readouterr().err
 
 
-@pytest.mark.slow
 def test_bench_load_generators_report_their_work_on_a_real_node() -> None:
     with NodeProcess() as node:
         done = load.generator(load.generator_command(node.endpoint, "load", keys=300, value_bytes=64))

@@ -15,8 +15,9 @@ from tests.bench.cluster.tables import ROUTES
 from tests.bench.servers import BenchCluster
 from tests.bench.test_pages import EVERYTHING, FACTS, run_of
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.processes
 def test_every_load_completes_its_operations(tmp_path: Path) -> None:
     with closing(BenchCluster("kvserver", tmp_path, 1)) as server:

@@ -13,6 +13,8 @@ from tests.bench import pages
 from tests.bench.coordination import meter, servers
 from tests.bench.test_pages import FACTS
 
+pytestmark = pytest.mark.slow
+
 
 def test_tables_show_each_peers_best_median_and_keep_the_other_headlines(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

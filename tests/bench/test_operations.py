@@ -11,6 +11,8 @@ from tests.released.checkout import ROOT
 from tests.support.clusters import OURS
 from tests.support.platforms import needs_linux
 
+pytestmark = pytest.mark.slow
+
 
 def test_report_fails_above_five_percent_and_names_the_function_that_adds_most(capsys) -> None:
     old = {"put": Counter(send=100), "lock": Counter(send=100)}
@@ -22,7 +24,6 @@ def test_report_fails_above_five_percent_and_names_the_function_that_adds_most(c
 
 
 @needs_linux("the benchmarks run only there")
-@pytest.mark.slow
 @pytest.mark.processes
 def test_count_attributes_calls_to_the_librarys_functions() -> None:
     calls = count(ROOT, OURS, "publish")

@@ -10,6 +10,8 @@ import pytest
 from tests.bench import pages
 from tests.bench.test_pages import FACTS
 
+pytestmark = pytest.mark.slow
+
 
 def test_tables_show_medians_and_keep_what_was_not_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     page = tmp_path / "page.md"

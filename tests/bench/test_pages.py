@@ -5,10 +5,14 @@ from __future__ import annotations
 import xml.etree.ElementTree as ElementTree
 from pathlib import Path
 
+import pytest
+
 from tests.bench import drawing, pages, report
 from tests.bench.case import SIZES, Case, Settings
 from tests.bench.cases import CLUSTER, PARTS, all_cases
 from tests.bench.pages import Run, Runs
+
+pytestmark = pytest.mark.slow
 
 FACTS = {
     "date": "2026-01-31 12:00 UTC",

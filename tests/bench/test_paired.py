@@ -9,6 +9,8 @@ import pytest
 
 from tests.bench.paired import Interval, Verdict, alternate, median_interval
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("samples", "bounds"), [(7, (-math.inf, math.inf)), (8, (1, 8)), (20, (4, 17))])
 def test_interval_has_the_ranks_of_the_sign_test(samples: int, bounds: tuple[float, float]) -> None:

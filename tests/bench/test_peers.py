@@ -15,8 +15,9 @@ from tests.bench.peers.entrants import AGAINST_RELEASE, ENTRANTS, KVSERVER, ROWS
 from tests.bench.peers.tables import tables
 from tests.bench.test_pages import FACTS
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.slow
+
 @pytest.mark.processes
 def test_peer_benchmark_measures_a_worker_and_fails_when_it_exits_or_runs_out_of_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.bench import pages, summaries
 from tests.bench.test_pages import FACTS
 from tests.bench.workloads.rates import QUEUE_1
+
+pytestmark = pytest.mark.slow
 
 
 def write(places: dict[str, str], version: str, **figures: object) -> dict[str, str]:

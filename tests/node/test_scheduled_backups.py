@@ -26,6 +26,8 @@ from tests.support.clock import Clock
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 STORE = store_of([("put", b"a", b"1")])
 
 

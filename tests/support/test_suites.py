@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 
 
@@ -55,7 +57,6 @@ def test_main_suite_does_not_import_a_file_whose_tests_are_all_slow(pytester: py
     assert passed(pytester, "--suite=main") == {"test_plain"}
 
 
-@pytest.mark.slow
 def test_main_test_suite_fails_any_test_that_runs_the_go_toolchain(pytester: pytest.Pytester) -> None:
     pytester.makepyfile("import subprocess\ndef test_build(): subprocess.run(['go', 'version'])")
     result = pytester.runpytest_subprocess("-ptests.support.suites", "--suite=main")

@@ -37,6 +37,8 @@ from recipes.inventory.permissions import RECIPES, permissions
 from tests.recipes.inventory.test_permissions import as_user, guarded  # noqa: F401
 from tests.support.processes import NodeProcess
 
+pytestmark = pytest.mark.slow
+
 ROOTED = [(recipe, one) for recipe, rows in RECIPES.items() for one in rows if not one[1].startswith("{}")]
 
 
@@ -106,7 +108,6 @@ USES: dict[str, Callable[[Client], Awaitable[object]]] = {
 
 @pytest.mark.asyncio
 @pytest.mark.processes
-@pytest.mark.slow
 @pytest.mark.parametrize("recipe", USES)
 async def test_recipe_works_after_running_the_grant_in_its_permission_error(guarded: NodeProcess, recipe: str) -> None:  # noqa: F811
     async with as_user(guarded, []) as kv:

@@ -25,7 +25,7 @@ from tests.recipes.client.secure import SERVER_NAME, Certificates, SecureEtcd
 from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 HOUR = 3600.0
 
@@ -105,7 +105,6 @@ async def test_local_clock_is_used_when_skew_is_small(kv: Client, shift: Callabl
     assert await error_of(kv, 0.9) < 0.05
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("patience")
 async def test_server_clock_is_read_over_tls_with_the_clients_certificates(
     tmp_path: Path, shift: Callable[[float], None]

@@ -11,7 +11,7 @@ from recipes.pubsub.consumer_group._admin.steering import SkipOutcome, pause_gro
 from recipes.pubsub.keys import TopicKeys
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 def compact_after_requests(client: Client, other: Client, monkeypatch: pytest.MonkeyPatch) -> None:

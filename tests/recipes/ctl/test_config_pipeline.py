@@ -22,7 +22,7 @@ from tests.support.waiting import eventually
 
 __all__ = ["_short_delays", "config", "declare", "kvctl"]
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 @pytest.mark.parametrize(

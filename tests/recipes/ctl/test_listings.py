@@ -16,7 +16,7 @@ from recipes.ctl.tree import build
 from tests.recipes.ctl.test_admin import Kvctl, kvctl  # noqa: F401
 from tests.support.processes import refusing_port
 
-pytestmark = pytest.mark.one_server_suffices
+pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
 
 def groups(command: Command) -> Iterator[Command]:

@@ -10,6 +10,8 @@ from recipes.ctl.admin.topics import _position
 from recipes.ctl.core._past_time import parse_past_time
 from recipes.ctl.core.exit_codes import CommandError
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("age", "hours"), [("1d", 24), ("1.5d", 36), ("2d3h", 51), ("120m", 2)])
 def test_age_may_have_days(age, hours):

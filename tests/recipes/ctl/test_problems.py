@@ -28,7 +28,7 @@ from tests.recipes.pubsub.groups import KEYS, causes
 from tests.recipes.service.test_problems import reporter_of
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 @pytest.fixture(autouse=True)
@@ -357,7 +357,6 @@ class Limits(BaseModel):
     pool: int = 1
 
 
-@pytest.mark.slow
 async def test_deleted_settings_are_a_note_while_a_process_reads_them(svc, kv, endpoint, namespace):
     store = ConfigStore(kv, "config/billing")
     svc.config("config/billing", Limits, default=Limits())

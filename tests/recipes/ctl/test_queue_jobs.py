@@ -19,7 +19,7 @@ from tests.support.waiting import eventually
 
 __all__ = ["kvctl"]
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 CONTROL = "no\x1b[2J route"
 

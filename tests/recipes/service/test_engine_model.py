@@ -32,7 +32,7 @@ from tests.support.suites import in_release
 
 ROOT = Path(__file__).parents[3]
 
-FIRST_SEEDS = range(5)
+FIRST_SEEDS = range(2)
 
 needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="each run is in a forked child")
 
@@ -66,7 +66,7 @@ def test_examples_and_first_seeds_break_no_rule(scenario: str) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("scenario", SCENARIOS)
-@pytest.mark.parametrize("count", [8, in_release(20)])
+@pytest.mark.parametrize("count", [10, in_release(23)])
 def test_further_seeds_break_no_rule(scenario: str, count: int) -> None:
     first = FIRST_SEEDS.stop if scenario in EXAMPLES else 0
     output = run_model(scenario, f"--seed={first}", f"--seeds={count}", "--no-shrink")

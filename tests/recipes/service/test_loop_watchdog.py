@@ -24,6 +24,8 @@ from tests.support.clock import Clock
 from tests.support.interceptor import Request, intercept
 from tests.support.waiting import SECONDS_MAX, eventually, until
 
+pytestmark = pytest.mark.slow
+
 
 class Checks:
     """Lets the watchdog make its checks one at a time. Its methods block, and with them the caller's event loop."""
@@ -180,7 +182,6 @@ async def test_failure_to_store_the_report_is_not_logged_on_the_thread_that_rene
     await eventually(lambda: all(thread.name != "recipes-watchdog" for thread in threading.enumerate()))
 
 
-@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_session_that_is_tied_to_a_blocked_loop_still_expires(
     svc: Service, checks: Checks, operator: sync.Client, kv: Client

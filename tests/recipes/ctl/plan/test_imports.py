@@ -9,7 +9,7 @@ import pytest
 
 from recipes import Registry, Topic
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 APPLICATION = """
 import asyncio
@@ -119,7 +119,6 @@ def release(site, write_modules):
     return write
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 async def test_handler_that_include_does_not_reach_is_a_warning(site, release):
     release(["planned_orders"])
@@ -140,7 +139,6 @@ async def test_no_include_or_handlers_in_the_web_process_are_no_warning(site, re
     await site.plan("planned_web:svc", "--strict", code=0)
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 async def test_deployed_handler_is_a_warning_only_if_the_workers_have_it_from_include(site, release):
     release(["planned_orders", "planned_mail"], workers=True)
@@ -157,7 +155,6 @@ async def test_deployed_handler_is_a_warning_only_if_the_workers_have_it_from_in
     assert "planned_mail" in site.unchecked["the modules that a worker imports"]
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 async def test_worker_import_that_fails_is_not_checked(site, release, write_modules):
     release(["planned_orders"])

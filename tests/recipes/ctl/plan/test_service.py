@@ -20,7 +20,7 @@ from tests.recipes.inventory.guarded_cluster import cluster  # noqa: F401
 from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 class Settings(BaseModel):
@@ -401,7 +401,6 @@ async def test_plan_works_with_the_role_and_finds_what_it_lacks(cluster, caplog)
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 async def test_django_backend_checks_each_call_against_its_task(node, namespace, tmp_path):
     api = "django.tasks" if pytest.importorskip("django").VERSION >= (6,) else "django_tasks"
     app = "recipes.integrations.django"

@@ -12,7 +12,7 @@ from recipes.config.keys import readers_prefix
 from recipes.errors import UnavailableError
 from tests.recipes.ctl.plan.deployment import TARGET, Site
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 KEYS = "the keys of the previous release's settings"
 FIELDS = "the fields of configuration config/shop"
