@@ -401,6 +401,7 @@ class Client:
         self.keepalive = (max(PING_SECONDS_MIN, keepalive_seconds), keepalive_timeout_seconds)
         self._warn = warn
         self._warned: set[str] = set()
+        self._explained: set[str] = set()  # the endpoints whose failure has been reported
         self._next = 0
         self._embedded: EmbeddedUser | None = None
         self._connection: Connection | None = None
@@ -677,7 +678,7 @@ class Client:
                 except OSError as error:
                     self._next += 1
                     is_cut_short = isinstance(error, TimeoutError) and limit < self._dial_timeout
-                    if not (is_cut_short and target.text in failed):  # the earlier failure has the real reason
+                    if not (is_cut_short and target.text in self._explained):  # the earlier failure has the real reason
                         self._warn_unreachable(target, error)
                     failed.add(target.text)
             self.backoff(deadline)
@@ -773,6 +774,7 @@ class Client:
         if target.secure and (reason := _tls_reason(error)):
             self._warn_misconfigured(target, reason)
             return
+        self._explained.add(target.text)
         text = f"cannot reach {target.text}: {_reason(error, target)}"
         self._warn_once(text, f'{{"level":"warn","logger":"kvctl","msg":{json_string(text)}}}')
 
@@ -780,6 +782,7 @@ class Client:
         """Warn once per reason, because all endpoints share the settings."""
         from kvserver.system.textfile import readable
 
+        self._explained.add(target.text)
         self._warn_once(reason, readable(f"cannot reach {target.text}: {reason}"))
 
     def _warn_once(self, cause: str, line: str) -> None:

@@ -164,7 +164,7 @@ def malformed(plan: Plan) -> None:
 @provokes(Failure.NO_RESPONSE)
 def read_timeout(plan: Plan) -> None:
     plan.first.behavior = "hang"
-    plan.expire("read")
+    plan.expire("read", 2.0 if plan.library == "tornado" else SHORT)  # Tornado's timeout also covers connecting.
 
 
 @provokes(Failure.ERROR_STATUS)
