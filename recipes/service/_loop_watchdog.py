@@ -134,7 +134,9 @@ def _location(stack: _Stack) -> str:
 
 def _is_resumption(frame: FrameType) -> bool:
     """Return whether a frame is a coroutine, or belongs to the loop that has called a plain callback."""
-    return bool(frame.f_code.co_flags & inspect.CO_COROUTINE) or _package(frame) == "asyncio"
+    # Not every frame of asyncio: the blocking code may itself be in a call such as ``call_soon_threadsafe``.
+    runs_callbacks = _package(frame) == "asyncio" and frame.f_code.co_name in ("_run", "run")
+    return runs_callbacks or bool(frame.f_code.co_flags & inspect.CO_COROUTINE)
 
 
 def _package(frame: FrameType) -> str:

@@ -149,6 +149,25 @@ async def test_report_names_the_line_of_a_plain_function_that_a_framework_has_ca
 
 
 @pytest.mark.asyncio
+async def test_report_names_the_application_while_it_is_inside_a_call_of_asyncio(
+    svc: Service, checks: Checks, caplog: pytest.LogCaptureFixture
+) -> None:
+    def block(*_: object) -> None:
+        checks.make(CHECKS + 1)
+        until(lambda: reports(caplog))
+
+    async def charge() -> None:
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(block)
+        loop.call_exception_handler({})
+        loop.set_exception_handler(None)
+
+    async with svc:
+        await charge()
+    assert f" in charge() at {__file__}:" in reports(caplog)[0].getMessage()
+
+
+@pytest.mark.asyncio
 async def test_loop_that_is_blocked_in_a_log_handler_does_not_block_the_renewals(
     svc: Service, checks: Checks, operator: sync.Client, caplog: pytest.LogCaptureFixture
 ) -> None:
