@@ -47,11 +47,10 @@ from recipes.config._editing.related import Related, read_related
 from recipes.config._editing.schema_editor import SchemaEditor
 from recipes.config._editing.yaml_aliases import describe_detached
 from recipes.config._model.binding import Binding, raw_of
-from recipes.config._model.input_tree import is_model
 from recipes.config._model.schema_generator import is_settings
 from recipes.config._model.user_code import is_quick
 from recipes.config._reading.reload_problems import describe_version
-from recipes.config._reports.status import ReaderStatus, commonly_kept, describe_blocked
+from recipes.config._reports.status import ReaderStatus, commonly_kept, describe_blocked, is_repair
 from recipes.config._schema.editing import assignments
 from recipes.config._schema.field_type import ACCEPTED_MARK, ANY_CASE_MARK, PARSED_MARK, has_marks
 from recipes.config._schema.schema import LAYOUT_MARK, problems
@@ -150,7 +149,6 @@ class ConfigStore(ConfigReader):
 
         Args:
             document: The document. A dict, dataclass or pydantic model is serialized in the configuration's format.
-                Derived values of a model, and those from default factories, are left out.
             why: The reason to record in the history.
             who: The author. Defaults to the current user and host.
             expect_version: The version to replace, or 0 if none should exist. Defaults to the version that is active at
@@ -178,8 +176,8 @@ class ConfigStore(ConfigReader):
         The update is retried if another client changes the document concurrently. A canary rollout gets the same change
         in the same txn. The document is serialized again, which drops comments. If none is stored, it is created.
         If every process has rejected other fields of the active version, those are restored too, with a warning. The
-        update is refused if the version in use differs in any further field. While a process rejects a version, even an
-        update that changes nothing is stored, so that the process validates the document again.
+        update is refused if the version in use differs in any further field. While a process rejects one of these
+        fields, even an update that changes nothing is stored, so that the process validates the document again.
 
         Args:
             changes: The new values by dotted field name, such as ``{"db.pool_size": 8}``.
@@ -292,8 +290,8 @@ class ConfigStore(ConfigReader):
                 base = SAME_TXN if staged.base == head.version else staged.base
                 operations.append(Put(self._staged, encode_staged(replace(staged, document=canary, base=base))))
                 is_changed |= differs
-            # A rejected document may have become valid, for example because a file that it names has arrived.
-            is_needed = is_changed or any(one.state == "rejected" for one in basis.readers)
+            # A rejected field may have become valid, for example because a file that it names has arrived.
+            is_needed = is_changed or kept is not None or is_repair(basis.readers, [".".join(path) for path in named])
             if is_needed:
                 warnings += self._side_effects(head, kept, named)
             warnings += self._layer_effects(head, related, document, named)
@@ -554,12 +552,7 @@ class ConfigStore(ConfigReader):
         try:
             if isinstance(document, bytes):
                 return decode_text(document)
-            plain = json.loads(to_value(document))  # It refuses secrets, which no schema may mark for redaction.
-            if is_model(document):
-                needed = ModelEditor(Binding(self.key, type(document), "json")).without_unnamed(document, plain)
-                if self._format is not None or flatten(needed):  # A tree without keys would count as deleted.
-                    plain = needed
-            return write_document(plain, self._format or "json")
+            return write_document(json.loads(to_value(document)), self._format or "json")
         except ValueError as error:
             raise ConfigInvalidError(f"the new {self.key} cannot be written: {error}", reason=str(error)) from None
 

@@ -111,15 +111,6 @@ class ModelEditor(Generic[Model]):
         except (ValueError, TypeError) as error:
             raise ConfigInvalidError(f"{self._binding.key} cannot be written: {error}", reason=str(error)) from None
 
-    def without_unnamed(self, value: Model, dump: Json) -> Json:
-        """Return the input of a configuration, or its verified dump if no input reproduces it."""
-        search = self._search(value, Source({}), lambda node: False)
-        with suppress(ValueError, ConfigInvalidError):
-            if not search.failures(lambda node: node.data is ABSENT):  # A dump lacks excluded fields too.
-                search.add_defaults()
-                return search.document
-        return dump
-
     def _fallback_source(self, default: Model | None) -> Source:
         """Return the input to start from if the stored document is missing or invalid."""
         if (before := self._read_back(self._in_use)) is not None:

@@ -193,6 +193,11 @@ def notes_on(
     return [] if brief else [KILLED_NOTE, unlisted]
 
 
+def is_repair(readers: Sequence[ReaderStatus], names: Sequence[str]) -> bool:
+    """Return whether a reader has rejected one of these fields."""
+    return any(one.state == "rejected" and is_about(one.rejection, names) for one in readers)
+
+
 def commonly_kept(readers: Sequence[ReaderStatus], names: Sequence[str]) -> int | None:
     """Return the one version that all readers keep, if no rejection concerns these fields. Otherwise None.
 
@@ -204,9 +209,8 @@ def commonly_kept(readers: Sequence[ReaderStatus], names: Sequence[str]) -> int 
         one.state in ("current", "failed") or (one.state == "pending" and one.service not in services)
         for one in readers
     )
-    is_repair = any(is_about(one.rejection, names) for one in rejecting)
     versions = {one.version for one in rejecting}
-    return None if may_accept or is_repair or len(versions) != 1 else versions.pop()
+    return None if may_accept or is_repair(readers, names) or len(versions) != 1 else versions.pop()
 
 
 def describe_blocked(readers: Sequence[ReaderStatus], names: Sequence[str]) -> str:

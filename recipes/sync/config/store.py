@@ -52,7 +52,6 @@ class ConfigStore(ConfigReader):
 
         Args:
             document: The document. A dict, dataclass or pydantic model is serialized in the configuration's format.
-                Derived values of a model, and those from default factories, are left out.
             why: The reason to record in the history.
             who: The author. Defaults to the current user and host.
             expect_version: The version to replace, or 0 if none should exist. Defaults to the version that is active at
@@ -80,8 +79,8 @@ class ConfigStore(ConfigReader):
         The update is retried if another client changes the document concurrently. A canary rollout gets the same change
         in the same txn. The document is serialized again, which drops comments. If none is stored, it is created.
         If every process has rejected other fields of the active version, those are restored too, with a warning. The
-        update is refused if the version in use differs in any further field. While a process rejects a version, even an
-        update that changes nothing is stored, so that the process validates the document again.
+        update is refused if the version in use differs in any further field. While a process rejects one of these
+        fields, even an update that changes nothing is stored, so that the process validates the document again.
 
         Args:
             changes: The new values by dotted field name, such as ``{"db.pool_size": 8}``.

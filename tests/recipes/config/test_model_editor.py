@@ -209,16 +209,14 @@ def test_update_warns_if_it_must_copy_from_the_factory_of_a_group(caplog: pytest
 
 
 @pytest.mark.asyncio
-async def test_store_publishes_a_model_without_derived_and_generated_values(kv: Client) -> None:
+async def test_store_publishes_the_values_of_default_factories_so_that_all_readers_share_them(kv: Client) -> None:
     class Signed(BaseModel):
-        db: Database = Database()
-        price: int = 10
-        key: str = Field(default_factory=secrets.token_hex)
-        note: str = Field("", exclude=True)
+        salt: str = Field(default_factory=secrets.token_hex)
+        hosts: list[str] = Field(default_factory=lambda: ["a"])
 
-    store = ConfigStore(kv, "c")
-    await store.publish(Signed(price=12, note="not for readers"))
-    assert (await kv.get("c")).json() == {"db": {"host": "old"}, "price": 12}
+    published = Signed()
+    await ConfigStore(kv, "c").publish(published)
+    assert (await kv.get("c")).json() == {"salt": published.salt, "hosts": ["a"]}
 
 
 def test_value_that_a_validator_always_renews_blocks_nothing() -> None:
@@ -303,12 +301,3 @@ def test_long_list_costs_no_more_validations_than_a_short_one(parent: Any) -> No
         assert "url" not in editor_of(Fleet).write(value)
         counts.append(len(validations))
     assert counts[0] == counts[1]
-
-
-@pytest.mark.asyncio
-async def test_store_does_not_delete_a_tree_by_publishing_only_values_of_factories(kv: Client) -> None:
-    class Limits(BaseModel):
-        limits: dict[str, int] = Field(default_factory=lambda: {"free": 1})
-
-    await ConfigStore(kv, "c", tree=True).publish(Limits())
-    assert await kv.range("c/", prefix=True)

@@ -91,3 +91,19 @@ async def test_repeated_edit_makes_processes_validate_a_rejected_version_again(k
         accepted = await store.update({"certificate": str(certificate)})
         await settings.wait_for(lambda current: current.certificate == certificate, timeout=SECONDS)
         assert await store.update({"certificate": str(certificate)}) == accepted
+
+
+async def test_repeated_edit_stores_nothing_while_a_process_rejects_another_field(kv: Client) -> None:
+    class Old(BaseModel):
+        price: int = 10
+        is_open: bool = True
+
+    class New(BaseModel):
+        price: float = 10
+        is_open: bool = True
+
+    store = ConfigStore(kv, "c")
+    async with HotConfig(kv, "c", model=Old, default=Old()), HotConfig(kv, "c", model=New, default=New()) as new:
+        version = await new.update(price=1.5, is_open=False)
+        assert await store.wait_refusals(version, seconds=SECONDS)
+        assert await new.update(is_open=False) == version
