@@ -93,6 +93,11 @@ def in_gevent_hub() -> bool:
     return _runs_greenlets() and isinstance(sys.modules["gevent"].getcurrent(), sys.modules["gevent.hub"].Hub)
 
 
+def has_secondary_hub() -> bool:
+    """Return whether the caller runs on an OS thread, other than the main one, whose waits go through gevent's hub."""
+    return is_gevent_patched() and not sys.modules["gevent"].get_hub().main_hub
+
+
 def new_latch() -> Latch:
     """Return a latch for which the calling thread or greenlet can wait."""
     if _runs_greenlets():

@@ -11,6 +11,7 @@ idle closes its Django connections.
 
 from __future__ import annotations
 
+import atexit
 import queue
 from collections import deque
 from collections.abc import Callable
@@ -18,11 +19,14 @@ from contextvars import Context
 from dataclasses import dataclass
 
 from recipes._base.django_connections import close_connections
-from recipes.client.event_loops.concurrency import new_pool_wakeups, start_thread
+from recipes.client.event_loops.concurrency import has_secondary_hub, new_latch, new_pool_wakeups, start_thread
 from recipes.client.event_loops.forking import after_fork_in_child
 
 IDLE_SECONDS = 2.0
 """A surplus thread exits after this much idle time, which also frees its ``threading.local`` state."""
+
+EXIT_SECONDS_MAX = 1.0
+"""How long process exit waits for an idle thread to leave gevent's hub, where another greenlet may keep it."""
 
 
 class ThreadPool:
@@ -38,6 +42,7 @@ class ThreadPool:
         self._spare_threads = spare_threads
         self._idle: dict[_Worker, bool] = {}  # oldest first; removing one is atomic, and gives control of it
         after_fork_in_child(self._idle.clear)
+        atexit.register(self._end_threads_in_hubs)  # Hooks run in reverse, so this follows those that use the pool.
 
     def run(self, function: Callable[[], bool], ended: Callable[[], None] = lambda: None) -> None:
         """Call a function on a dedicated thread, in an empty context.
@@ -57,6 +62,19 @@ class ThreadPool:
             worker = _Worker(self._idle, self._spare_threads)
             start_thread(worker.serve, self._name)
         worker.submit(_Job(function, ended))
+
+    def _end_threads_in_hubs(self) -> None:
+        """End the idle OS threads that wait in a gevent hub. They were started before the main thread's first call.
+
+        The interpreter kills a thread that wakes up during its finalization. If that happens in a hub, greenlet crashes
+        the process. These threads cannot wait natively instead, because that would stall the greenlets that a handler
+        has spawned.
+        """
+        for worker in list(self._idle):
+            if worker.waits_in_secondary_hub and self._idle.pop(worker, False):
+                ended = new_latch()
+                worker.submit(_Job(lambda: False, ended.release))
+                ended.acquire(timeout=EXIT_SECONDS_MAX)
 
 
 handler_threads = ThreadPool("recipes-work", spare_threads=0)
@@ -83,12 +101,14 @@ class _Worker:
         self._spare_threads = spare_threads
         self._jobs: deque[_Job] = deque()
         self._wakeups = new_pool_wakeups()
+        self.waits_in_secondary_hub = False
 
     def submit(self, job: _Job) -> None:
         self._jobs.append(job)
         self._wakeups.put(None)
 
     def serve(self) -> None:
+        self.waits_in_secondary_hub = has_secondary_hub()
         self._wakeups.put(None)  # an interrupt may have cost one
         while self._wait():
             if self._jobs and not self._run_next():

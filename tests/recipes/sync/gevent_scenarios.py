@@ -19,7 +19,7 @@ from gevent._hub_local import get_hub_if_exists
 from gevent.event import Event
 
 from recipes._core.threads import run_on_thread
-from recipes.client.event_loops import gevent_loops, thread_pool
+from recipes.client.event_loops import gevent_loops
 from recipes.client.event_loops.background import post
 from recipes.sync import Client, Lock, Queue, Service
 from recipes.sync.callbacks import SerialExecutor
@@ -85,9 +85,6 @@ def native_threads() -> None:
             queue.put("hello")
             queue.run(lambda job: queue.stop())
 
-    # The first handler gets an OS thread. If that idle thread's timer fires while the interpreter exits, greenlet can
-    # crash the process. That known fault is not this scenario's subject, so the timers must not fire.
-    gevent_loops.POLL_SECONDS = thread_pool.IDLE_SECONDS = 1000
     pool = gevent.get_hub().threadpool
     pool.apply(work)
     work()

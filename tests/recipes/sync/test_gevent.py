@@ -131,6 +131,47 @@ def test_native_threads_can_use_a_client_before_and_after_greenlets(node: Embedd
     run_scenario(node, namespace, "native_threads")
 
 
+IDLE_OS_THREADS_AT_EXIT = """
+from gevent import monkey
+monkey.patch_all()
+import atexit
+import gevent
+
+sleep = monkey.get_original("time", "sleep")
+count_os_threads = monkey.get_original("_thread", "_count")
+spawned_calls = monkey.get_original("queue", "SimpleQueue")()
+
+@atexit.register  # before the library's hooks, so that it runs after them
+def wait_for_os_threads():
+    for _ in range(2000):
+        if not count_os_threads():
+            return
+        sleep(0.01)
+    raise AssertionError("a thread is still in its hub")
+
+from recipes.client.event_loops import thread_pool
+
+gevent.get_hub()
+thread_pool.IDLE_SECONDS = 1000
+
+def handler():
+    gevent.spawn(spawned_calls.put, gevent.get_hub().main_hub)  # It runs once its thread is idle.
+    return True
+
+for pool in (thread_pool.handler_threads, thread_pool.callback_threads):
+    pool.run(handler)
+    is_on_main_thread = spawned_calls.get(timeout=60)
+    assert not is_on_main_thread
+"""
+
+
+def test_idle_os_threads_under_gevent_end_before_the_interpreter_is_finalized() -> None:
+    """A thread that wakes up in its hub after that can crash the process, but whether it does varies between runs."""
+    pytest.importorskip("gevent")
+    done = subprocess.run([sys.executable, "-c", IDLE_OS_THREADS_AT_EXIT], capture_output=True, text=True, timeout=100)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
 def test_signal_handler_in_the_gevent_hub_stops_a_queue_and_a_service(node: EmbeddedNode, namespace: str) -> None:
     run_scenario(node, namespace, "stop_in_hub")
 
