@@ -7,7 +7,8 @@ Django's connections belong to a thread, so background work opens new ones in a 
 from __future__ import annotations
 
 import sys
-from typing import Any
+
+from django.db.backends.base.base import BaseDatabaseWrapper
 
 from recipes.client.event_loops.forking import after_fork_in_child, keep
 
@@ -19,7 +20,7 @@ def replace_pool_after_fork(using: str) -> None:
     _aliases.add(using)
 
 
-def discard_if_pooled(connection: Any) -> None:
+def discard_if_pooled(connection: BaseDatabaseWrapper) -> None:
     """Close a failed connection, which may lead to a demoted primary, so that the pool replaces it.
 
     The thread of a failed operation exits and calls Django's ``close()``, which only returns a pooled connection.

@@ -13,7 +13,7 @@ from typing import Any
 from django.apps import apps
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, IntegrityError, connections, transaction
-from django.db.models import BooleanField
+from django.db.models import BooleanField, Model, QuerySet
 from django.db.models.expressions import RawSQL
 
 from recipes._base.django_connections import close_connections
@@ -48,7 +48,7 @@ def database_of(using: str) -> Database:
 
 
 @contextmanager
-def _objects(model: str, using: str) -> Iterator[Any]:
+def _objects(model: str, using: str) -> Iterator[QuerySet[Model]]:
     """Yield a queryset of a model's rows. Replace the error for a missing table by one that says how to create it."""
     if not apps.is_installed(APP_NAME):
         raise ImproperlyConfigured(f'add "{APP_NAME}" to INSTALLED_APPS, and run manage.py migrate')
@@ -71,7 +71,7 @@ def _objects(model: str, using: str) -> Iterator[Any]:
 
 
 @contextmanager
-def _own_transaction(model: str, using: str) -> Iterator[Any]:
+def _own_transaction(model: str, using: str) -> Iterator[QuerySet[Model]]:
     """Like :func:`_objects`, for background work. It leaves no transaction open, also with ``AUTOCOMMIT`` off."""
     with _objects(model, using) as objects:
         connection = connections[using]
@@ -87,7 +87,7 @@ def _own_transaction(model: str, using: str) -> Iterator[Any]:
             raise
 
 
-def _on_primary(objects: Any) -> Any:
+def _on_primary(objects: QuerySet[Model]) -> QuerySet[Model]:
     """Return a queryset that Pgpool-II sends to the primary; see ``OutboxTable``."""
     if connections[objects.db].vendor != "postgresql":
         return objects
