@@ -58,6 +58,12 @@ WHOLE = {
     "windows": [*_PARALLEL, "tests/embedded", "tests/platforms", "tests/recipes", "tests/storage"],
 }
 
+_SQLALCHEMY_INTERNALS = "tests/recipes/outbox/test_expired_fields.py"
+"""Only this slow file tests the replacement of a session's ``get_bind``, which depends on SQLAlchemy's version."""
+
+SECOND_RUN = {"oldest": ["-k", "not etcd", _SQLALCHEMY_INTERNALS]}
+"""What follows the whole run, whose ``--suite`` would deselect it."""
+
 _LONG = [
     "recipes/client/test_cancellation_safe.py",
     "recipes/config/test_update.py",
@@ -84,6 +90,7 @@ SHORT = {
         "tests/recipes/config/test_update.py",
         "tests/recipes/integrations",
         "tests/recipes/core/test_telemetry.py",
+        _SQLALCHEMY_INTERNALS,
         "tests/wire/test_hpack_decoder.py",
     ],
     "newest": [
@@ -107,6 +114,22 @@ def make_test(version: str) -> int:
         return subprocess.call(["make", "test", f"PYTHON={python}", f"VENV={venv}"], cwd=pythons.ROOT)
 
 
+def run_pytest(python: pythons.Interpreter, arguments: list[str]) -> int:
+    """Run pytest on another Python; return its exit code."""
+    # Through pipes: under Wine, Python does not start with a file of the host as its output.
+    with subprocess.Popen(
+        [*python.command, "-m", "pytest", "-q", *arguments],
+        cwd=pythons.ROOT,
+        env=python.environment,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    ) as tests:
+        for line in tests.stdout:
+            print(line.decode(errors="replace").rstrip(), flush=True)
+    return tests.returncode
+
+
 def main() -> int:
     """Return the tests' exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.platforms", description=__doc__, allow_abbrev=False)
@@ -124,18 +147,12 @@ def main() -> int:
         sys.exit(str(error))
     if options.short:
         arguments = [*SHORT[options.python], *arguments]
-    # Through pipes: under Wine, Python does not start with a file of the host as its output.
-    with subprocess.Popen(
-        [*python.command, "-m", "pytest", "-q", *(arguments or WHOLE[options.python])],
-        cwd=pythons.ROOT,
-        env=python.environment,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-    ) as tests:
-        for line in tests.stdout:
-            print(line.decode(errors="replace").rstrip(), flush=True)
-    return tests.returncode
+    if arguments:
+        return run_pytest(python, arguments)
+    exit_code = run_pytest(python, WHOLE[options.python])
+    if exit_code == 0 and options.python in SECOND_RUN:
+        return run_pytest(python, SECOND_RUN[options.python])
+    return exit_code
 
 
 if __name__ == "__main__":
