@@ -137,7 +137,11 @@ class SharedSession(PrivateSession):
         return share
 
     async def _wait_to_join(self) -> None:
-        """Wait for a turn (:mod:`recipes.client._pacer`). One user at a time competes with the client's retries."""
+        """Wait for a turn (:mod:`recipes.client._pacer`).
+
+        The users queue here first, so that only one of them is in the pacer's queue. Otherwise the retry of a running
+        handler would wait there behind all the handlers that have yet to join.
+        """
         pacer = self.client._core.channel.pacer
         self._waiting_to_join += 1
         try:

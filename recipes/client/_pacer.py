@@ -38,7 +38,10 @@ TICK_SECONDS = 0.1
 """The resolution of a measured response time."""
 
 _timeouts: WeakKeyDictionary[ClientError, Pacer] = WeakKeyDictionary()
-"""The errors of the requests that have timed out, and their clients' pacers. A retry loop knows only the error."""
+"""The errors of the requests that have timed out, and the pacers of the channels that sent them.
+
+A retry loop knows only the error. Its type does not suffice, because a request that was never sent times out too.
+"""
 
 
 class Pacer:
