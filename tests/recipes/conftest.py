@@ -21,14 +21,15 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client
-from recipes.testing import EmbeddedNode
+from recipes.testing import EmbeddedCluster, EmbeddedNode
+from recipes.testing.plugin import kv_cluster
 from tests.recipes.leases import in_use, revoke_all
 from tests.released.checkout import V0_1, checkout
 from tests.support.etcd import ETCDCTL, GenuineEtcd
 from tests.support.grpcproxy import GrpcProxy
 from tests.support.processes import free_port
 
-__all__ = ["THROUGH_PROXY", "Connect", "free_port", "not_through_proxy"]
+__all__ = ["THROUGH_PROXY", "Connect", "free_port", "kv_cluster", "not_through_proxy"]
 
 THROUGH_PROXY = bool(os.environ.get("RECIPES_THROUGH_GRPC_PROXY"))
 
@@ -80,6 +81,13 @@ def node(_shared_node: EmbeddedNode) -> EmbeddedNode:
     """Our node, without leases."""
     revoke_all(_shared_node.endpoint)
     return _shared_node
+
+
+@pytest.fixture(scope="module")
+def kv_cluster_of_the_run() -> Iterator[EmbeddedCluster]:
+    """Replaces the plugin's cluster with one for each file. Idle, it would use 6 % of a core until the run ends."""
+    with EmbeddedCluster(3) as cluster:
+        yield cluster
 
 
 @pytest.fixture(scope="module")

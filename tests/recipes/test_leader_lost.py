@@ -10,14 +10,13 @@ from recipes import HotConfig, Message, Registry, Topic
 from recipes.testing import EmbeddedCluster
 
 # The whole run has one cluster; each test gets it healed.
-from recipes.testing.plugin import kv_cluster, kv_cluster_of_the_run  # noqa: F401
 
 pytestmark = [pytest.mark.asyncio, pytest.mark.processes]
 
 SECONDS = 60
 
 
-async def test_recipes_survive_cluster_leader_loss(kv_cluster: EmbeddedCluster) -> None:  # noqa: F811
+async def test_recipes_survive_cluster_leader_loss(kv_cluster: EmbeddedCluster) -> None:
     leader = await asyncio.to_thread(kv_cluster.leader)
     changes: list[str] = []
     async with (

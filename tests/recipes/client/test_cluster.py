@@ -10,9 +10,6 @@ import pytest
 from recipes import Client, OutcomeUnknownError, Session
 from recipes.testing import ClusterMember, EmbeddedCluster
 
-# fixtures that users get through the plugin
-from recipes.testing.plugin import kv_cluster, kv_cluster_of_the_run  # noqa: F401
-
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes]
 
 FAULTS: dict[str, Callable[[EmbeddedCluster, ClusterMember], None]] = {
@@ -23,7 +20,7 @@ FAULTS: dict[str, Callable[[EmbeddedCluster, ClusterMember], None]] = {
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-async def test_watch_has_no_gaps_or_duplicates_after_leader_loss(kv_cluster: EmbeddedCluster, fault: str) -> None:  # noqa: F811
+async def test_watch_has_no_gaps_or_duplicates_after_leader_loss(kv_cluster: EmbeddedCluster, fault: str) -> None:
     leader = await asyncio.to_thread(kv_cluster.leader)
     async with (
         await connected_to(kv_cluster, leader) as connected,
@@ -71,7 +68,7 @@ async def connected_to(cluster: EmbeddedCluster, member: ClusterMember) -> Clien
 
 
 async def test_watch_only_client_fails_over_from_a_partitioned_member(
-    kv_cluster: EmbeddedCluster,  # noqa: F811
+    kv_cluster: EmbeddedCluster,
 ) -> None:
     leader = await asyncio.to_thread(kv_cluster.leader)
     async with (
@@ -87,7 +84,7 @@ async def test_watch_only_client_fails_over_from_a_partitioned_member(
         session.check()
 
 
-async def test_move_leader_transfers_leadership(kv_cluster: EmbeddedCluster) -> None:  # noqa: F811
+async def test_move_leader_transfers_leadership(kv_cluster: EmbeddedCluster) -> None:
     async with kv_cluster.client() as kv:
         before = await asyncio.to_thread(kv_cluster.leader)
         members = await kv.cluster.members()

@@ -8,9 +8,6 @@ import pytest
 
 from recipes.locks.wait_rules import Blocker, Exclusive
 from recipes.testing import EmbeddedCluster
-
-# fixtures that users get through the plugin
-from recipes.testing.plugin import kv_cluster, kv_cluster_of_the_run  # noqa: F401
 from tests.campaigns.faults.checker import HistoryError
 from tests.recipes import interleavings, paused
 from tests.recipes.exclusion_checker import in_turn
@@ -27,7 +24,7 @@ async def test_only_lock_holders_write_under_random_faults(
     assert checker.accepted > 0
 
 
-async def test_only_lock_holders_write_during_cluster_leader_loss(kv_cluster: EmbeddedCluster) -> None:  # noqa: F811
+async def test_only_lock_holders_write_during_cluster_leader_loss(kv_cluster: EmbeddedCluster) -> None:
     checker = await interleavings.contest(
         kv_cluster.endpoints,
         "exclusion/",
