@@ -39,6 +39,8 @@ $(VENV)/.package: pyproject.toml $(CONSTRAINTS) | $(BIN)/python
 	$(INSTALL) -e .
 	touch $@
 
+# The tests keep their own compiled modules, so compiling every package here would waste 20 seconds.
+$(VENV)/.test: export PYTHONDONTWRITEBYTECODE :=
 $(VENV)/.test: pyproject.toml $(CONSTRAINTS) | $(BIN)/python
 	$(INSTALL) -e '.[test,frameworks]'
 	touch $(VENV)/.package $@

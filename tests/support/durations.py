@@ -2,12 +2,16 @@
 
 ``--record-durations`` stores how long each file of the suite took. Only the order depends on those figures, so they
 need an update only when a long file is added.
+
+Each worker also begins to collect at a different place. In a fresh checkout it then finds most modules compiled by
+the others, whereas workers in step would all compile every module.
 """
 
 from __future__ import annotations
 
 import json
 from collections import Counter
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -64,11 +68,23 @@ def pytest_configure(config: pytest.Config) -> None:
         config.pluginmanager.register(Recorder(config.getoption("suite")))
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    report = yield
+    worker = getattr(collector.config, "workerinput", None)
+    if worker and collector.config.getoption("suite") and isinstance(collector, pytest.Directory):
+        first = len(report.result) * int(worker["workerid"].removeprefix("gw")) // worker["workercount"]
+        report.result[:] = report.result[first:] + report.result[:first]
+    return report
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if (suite := config.getoption("suite")) is None:
         return
-    files = list(dict.fromkeys(file_of(item.nodeid) for item in items))
+    files = sorted({file_of(item.nodeid) for item in items})
     ordered = in_start_order(files, json.loads(STORED.read_text()).get(suite, {}))
     positions = {file: position for position, file in enumerate(ordered)}
     items.sort(key=lambda item: positions[file_of(item.nodeid)])
