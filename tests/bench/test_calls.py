@@ -12,6 +12,8 @@ import pytest
 
 from recipes.testing import EmbeddedNode
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 

@@ -28,7 +28,7 @@ from tests.cluster.machines import JoiningProcess, Machines
 from tests.cluster.trials import kvctl
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 @pytest.fixture(autouse=True)
@@ -66,7 +66,6 @@ async def test_promoted_voters_receive_the_ca_keys(tmp_path: Path) -> None:
             await eventually(lambda: all(ClusterDir(spare.data_dir).has_keys() for spare in spares))
 
 
-@pytest.mark.slow
 async def test_standby_member_fails_its_health_check_while_its_promotion_to_voter_is_pending(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -114,7 +113,6 @@ async def test_new_cluster_does_not_log_its_join_token_as_invalid_before_the_tok
             assert "is not valid" not in caplog.text
 
 
-@pytest.mark.slow
 async def test_last_running_member_can_export_the_ca_certificates_right_after_quorum_loss(tmp_path: Path) -> None:
     with Machines(tmp_path, start=False) as machines:
         async with serving(machines) as servers:
@@ -122,7 +120,6 @@ async def test_last_running_member_can_export_the_ca_certificates_right_after_qu
             assert "members-ca.crt" in (await command(machines["m1"], "save authorities"))["files"]
 
 
-@pytest.mark.slow
 async def test_removed_machine_rejoins_through_former_peers_outside_its_join_list(tmp_path: Path) -> None:
     with Machines(tmp_path, 1, start=False) as machines:
         listed, others = machines["m1"], [machines.add("a1"), machines.add("a2")]

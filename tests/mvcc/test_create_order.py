@@ -12,6 +12,8 @@ from kvserver.mvcc.ranges import RangeOptions
 from kvserver.mvcc.records import decode, key_of
 from kvserver.proto.rpc_pb2 import RangeRequest
 
+pytestmark = pytest.mark.slow
+
 KEYS = [b"%02d" % number for number in range(40)]
 SPANS = [(b"00", b"30"), (b"10", b"\0")]
 NEWEST = RangeOptions(limit=1, sort_target=RangeRequest.CREATE, sort_order=RangeRequest.DESCEND)

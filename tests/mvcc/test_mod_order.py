@@ -11,6 +11,8 @@ from kvserver.mvcc import store as store_module
 from kvserver.mvcc.ranges import RangeOptions, run, shaped
 from kvserver.proto.rpc_pb2 import RangeRequest
 
+pytestmark = pytest.mark.slow
+
 KEYS = [b"%03d" % number for number in range(150)]
 SPANS = [(b"000", b"100"), (b"040", b"\0")]
 OLDEST = RangeOptions(limit=10, sort_target=RangeRequest.MOD)
@@ -35,7 +37,6 @@ def checked_read(store, rng):
     assert (yield from store.range_slices(start, end, options)) == expected
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_pages_equal_a_plain_sort_beside_other_reads_writes_and_compactions(seed, monkeypatch):
     monkeypatch.setattr(store_module, "SLICE_KEYS", 8)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -12,6 +13,8 @@ from kvserver.mvcc.replay import replay_puts
 from kvserver.mvcc.requests import apply_put
 from kvserver.proto.rpc_pb2 import PutRequest
 from tests.bbolt.stores import Operation, operations, same, store_of
+
+pytestmark = pytest.mark.slow
 
 requests = st.lists(
     st.builds(

@@ -10,6 +10,8 @@ from kvserver import limits
 from kvserver.node.core import log_records
 from kvserver.raft import Entry, HardState
 
+pytestmark = pytest.mark.slow
+
 
 @st.composite
 def batches(draw: st.DrawFn) -> list[Entry]:

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from kvserver.node.core.retention_compaction import AutoCompactor
 from kvserver.proto import rpc_pb2 as pb
 from tests.node.cluster import running
 from tests.node.shell import Shell, Ticket, put
+
+pytestmark = pytest.mark.slow
 
 
 def test_compaction_request_waits_for_the_removal_only_when_physical() -> None:

@@ -31,6 +31,8 @@ from tests.cluster.machines import Machines, kvserver
 from tests.support.processes import free_port
 from tests.support.waiting import SECONDS_MAX, eventually
 
+pytestmark = pytest.mark.slow
+
 STORE = store_of([("put", b"k", b"old"), ("put", b"k", b"saved")])
 
 
@@ -74,7 +76,6 @@ async def revision_of(members: Sequence[Config]) -> int:
         return revision
 
 
-@pytest.mark.slow
 @pytest.mark.asyncio
 @pytest.mark.parametrize("way", ["snapshot restore", "--initial-snapshot"])
 async def test_second_restore_of_a_backup_starts_at_a_higher_revision_than_the_first(

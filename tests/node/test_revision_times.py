@@ -21,7 +21,7 @@ from kvserver.server import Server
 from recipes import Client
 from recipes.operations.undelete.revision_times import sighting_at, sighting_of_any, times_of
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 class ClockedMember:

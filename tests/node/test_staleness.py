@@ -14,6 +14,8 @@ from tests.api.fakes import FakeHead, FakeStream, as_stream
 from tests.node.cluster import Cluster, running
 from tests.node.shell import Shell, Ticket, failed
 
+pytestmark = pytest.mark.slow
+
 ELECTION_TICKS = 10
 
 

@@ -61,8 +61,17 @@ WHOLE = {
 _SQLALCHEMY_INTERNALS = "tests/recipes/outbox/test_expired_fields.py"
 """Only this slow file tests the replacement of a session's ``get_bind``, which depends on SQLAlchemy's version."""
 
-SECOND_RUN = {"oldest": ["-k", "not etcd", _SQLALCHEMY_INTERNALS]}
-"""What follows the whole run, whose ``--suite`` would deselect it."""
+SECOND_RUN = {
+    "oldest": [
+        *_PARALLEL,
+        *("-m", "slow and not release", "-k", "not (etcd or postgresql or mariadb)"),
+        _SQLALCHEMY_INTERNALS,
+        "tests/recipes/outbox/test_django.py",
+        "tests/recipes/outbox/test_relay.py",
+        "tests/recipes/config",
+    ]
+}
+"""The slow tests that depend on the versions of SQLAlchemy, Django and pydantic. They follow the whole run."""
 
 _LONG = [
     "recipes/client/test_cancellation_safe.py",

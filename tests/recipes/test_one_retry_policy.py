@@ -10,6 +10,8 @@ import pytest
 
 import recipes
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(recipes.__file__).parent
 POLICY = {"errors.py", "client/retry.py"}
 TRANSPORT = {

@@ -17,6 +17,8 @@ from kvserver.web.jsonpb import Codec, codec_of
 from tests.web.support import serving
 from tests.web.test_jsonpb import RESPONSES
 
+pytestmark = pytest.mark.slow
+
 KVS = [{"key": b"%d" % number, "value": bytes(number % 200), "version": 1} for number in range(5000)]
 EVENTS = WatchResponse(watch_id=1, events=[{"kv": kv} for kv in KVS])
 
@@ -32,7 +34,6 @@ def sliced(codec: Codec, parts: list[bytes]) -> tuple[list[bytes], int]:
         pauses += 1
 
 
-@pytest.mark.slow
 @settings(max_examples=100, deadline=None)
 @given(RESPONSES, st.integers(12, 200), st.integers(1, 100))
 def test_sliced_json_encoding_is_independent_of_slice_size(message: Message, slice_bytes: int, part_bytes: int) -> None:

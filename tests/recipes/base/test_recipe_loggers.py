@@ -17,6 +17,8 @@ from recipes.locks import contender
 from recipes.sync._user_functions import as_listener
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 SHARED = "recipes._parts.handling"
 
 jobs_view = for_recipe(get_logger(SHARED), "jobs")

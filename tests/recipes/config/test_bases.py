@@ -23,6 +23,8 @@ from tests.recipes.ctl.test_admin import SECONDS, Kvctl, kvctl
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["_short_delays", "declare", "kv_env", "kv_service", "kvctl"]
 
 
@@ -93,7 +95,6 @@ def test_stronger_layer_wins_whichever_alias_it_uses(weak: str, strong: str) -> 
     assert load({weak: "weak"}, {strong: "strong"}, None).model.level == "strong"
 
 
-@pytest.mark.slow
 def test_deeply_nested_document_is_rejected() -> None:
     raws = [{b"": b"{}"}, {b"": b'{"a":' * 600 + b"1" + b"}" * 600}]
     loader = Loader(Binding("c", dict[str, int], "json"), checked_bases("c", "common", is_tree=False), None)
@@ -348,7 +349,6 @@ def test_harness_reads_bases_and_leaves_the_cache_file_alone(kv_service: Any, tm
     assert not (tmp_path / "cache").exists()
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.asyncio
 async def test_roles_for_a_service_and_for_the_editor_of_only_its_own_document(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from tests.recipes.config.network import Network
 from tests.recipes.config.pool import DEFAULT_SIZE, OTHERS, REJECTED, Pool, in_use, pool_config
 from tests.support.waiting import SECONDS_MAX
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 HISTORY = "c@history/"
 LAST_GOOD = "c@refused/@last-good"

@@ -19,6 +19,8 @@ from recipes.config._schema.redaction import Redactor
 from recipes.config._schema.schema import problems
 from tests.recipes.config.settings_forms import DERIVED, Forms
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(12)
 
 

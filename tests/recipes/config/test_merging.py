@@ -17,6 +17,8 @@ from recipes.config._schema.field_type import FieldType, _Variant
 from recipes.config._tools.stored_bases import merged_view
 from tests.recipes.config.generated_models import OWN, Generator
 
+pytestmark = pytest.mark.slow
+
 SEEDS = range(60)
 
 

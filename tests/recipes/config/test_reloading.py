@@ -16,7 +16,7 @@ from pydantic import BaseModel, BeforeValidator, Field
 from recipes import Client, ConfigInvalidError, ConfigStore, Flag, HotConfig, Service, sync
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 KEY = "c.yaml"
 

@@ -17,7 +17,7 @@ from tests.recipes.ctl.test_config import schema_of
 
 __all__ = ["config"]
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 class Database(BaseModel):

@@ -11,7 +11,7 @@ from recipes import Client, ConfigStore
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import CANARY, DEFAULT_SIZE, OTHERS, REJECTED, in_use, pool_config, record_sizes
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 @pytest.mark.parametrize("key", ["c", "common"])

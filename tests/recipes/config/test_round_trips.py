@@ -16,7 +16,7 @@ from tests.recipes.conftest import Connect
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 class Settings(pydantic.BaseModel):

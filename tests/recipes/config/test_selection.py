@@ -11,7 +11,7 @@ from recipes import Client, ConfigInvalidError, ConfigStore
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import CANARY, Pool, pool_config
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 both_orders = pytest.mark.parametrize(("first", "second"), [("common", "c"), ("c", "common")])
 

@@ -19,7 +19,7 @@ from recipes.config._schema.bases import Base
 from tests.recipes.config.network import Network
 from tests.recipes.config.pool import Pool, pool_config
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 Edit = tuple[int, str]
 """A layer and its new document. The version of an edit is its position in the list of edits, from 1."""
@@ -105,7 +105,6 @@ async def test_brute_force_search_catches_a_planted_bug(monkeypatch: pytest.Monk
         await test_selection_agrees_with_a_brute_force_search()
 
 
-@pytest.mark.slow
 async def test_starting_process_agrees_with_a_brute_force_search(kv: Client, network: Network) -> None:
     for seed in range(25):
         edits, default = generate(seed)
@@ -135,7 +134,6 @@ async def test_beyond_the_limit_no_single_layer_could_use_a_newer_version(monkey
             assert version <= chosen[layer] or not is_valid(other, edits, DEFAULT), f"seed {seed}"
 
 
-@pytest.mark.slow
 async def test_search_ends_if_a_million_combinations_are_invalid() -> None:
     edits = [(layer, '{"enabled": false}') for layer in LAYERS] + [(layer, '{"low": 200}') for layer in LAYERS] * 100
     assert await select(edits, None) == (1, 2, 3)

@@ -27,7 +27,7 @@ from tests.support.waiting import eventually
 
 __all__ = ["kvctl"]
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 Declare = Callable[..., tuple[Service, Any]]
 
@@ -195,7 +195,6 @@ async def test_schema_follows_the_release_that_remains(kv: Client, declare: Decl
         await eventually(lambda: has((0, 1)))
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 async def test_start_on_the_default_is_a_problem_until_the_cluster_responds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", 0.1)
@@ -209,7 +208,6 @@ async def test_start_on_the_default_is_a_problem_until_the_cluster_responds(monk
             await eventually(lambda: not kinds(svc))
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 async def test_views_resume_when_the_permission_returns(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
@@ -260,7 +258,6 @@ async def test_schema_is_stored_again_after_all_keys_are_deleted(kv: Client, dec
             await store.update({"size": "abc"})
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 async def test_schemas_and_records_are_stored_again_after_the_store_is_wiped() -> None:
     with NodeProcess() as node:

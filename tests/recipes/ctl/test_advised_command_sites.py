@@ -19,6 +19,8 @@ from recipes._base._kvctl_command import kvctl_command
 from recipes.ctl.tree import build
 from tests.recipes.ctl.test_advised_commands import SCENARIOS
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(recipes.__file__).parent
 
 VARIABLE = "*"

@@ -42,6 +42,8 @@ from tests.recipes.config.test_processes import Settings, states, store_records,
 from tests.recipes.outbox.test_held_rows import row
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 NAME = "Ann's orders"
 GROUP = "-billing"
 MANY = Retained(1, is_unbounded=True)

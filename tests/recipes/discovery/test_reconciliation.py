@@ -37,7 +37,7 @@ from tests.recipes.discovery.interception import (
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 KEY = "services/web/1"
 GRPC_KEY = "web/1"

@@ -31,7 +31,7 @@ from tests.recipes.discovery.both_apis import both_apis, entered
 from tests.support.clock import Clock
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 URL = "http://payments/"
 METHOD = "/t.Stock/Get"

@@ -273,6 +273,7 @@ async def test_serve_on_a_running_event_loop_is_rejected() -> None:
         serve(Service("shop"), Application(), port=0, address="127.0.0.1")
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 def test_service_imports_no_tornado_and_the_integration_installs_no_signal_handler() -> None:
     program = """

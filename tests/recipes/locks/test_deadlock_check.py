@@ -14,7 +14,7 @@ from recipes.locks.declared_semaphore import _Permit
 from recipes.locks.wait_rules import Admission, Permits
 from tests.recipes.locks.harness import TTL, Harness, before, result, unavailable
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 def absolute(harness: Harness, *keys: str) -> set[bytes]:

@@ -19,6 +19,7 @@ CONTENDERS = 50
 SECONDS = 60
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "election", "write", "semaphore1", "semaphore2"])
 async def test_lock_release_cost_is_independent_of_the_number_of_waiters(
     kv: Client, kind: str, monkeypatch: pytest.MonkeyPatch

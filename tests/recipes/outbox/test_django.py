@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 HERE = Path(__file__).resolve().parent
 
 
@@ -29,7 +31,6 @@ def test_django_events_and_claims_commit_with_their_transaction(node, sqlite_url
     run_contract(node, sqlite_url, "-k", "effect_once")
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_django_outbox_meets_the_contract(node, url):
     run_contract(node, url)

@@ -23,6 +23,8 @@ from recipes.testing.plugin import kv_env, kv_service  # noqa: F401
 from tests.support.databases import async_url
 from tests.support.waiting import eventually, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def svc(node, namespace) -> Iterator[Service]:
@@ -88,7 +90,6 @@ def test_running_relay_campaigns_for_a_new_database_and_warns(new_engine, svc, m
     assert warning.index("first.db") < warning.index("second.db")
 
 
-@pytest.mark.slow
 def test_relay_gets_the_engine_from_the_context_of_the_start(new_engine, open_shop, svc, metadata):
     current = ContextVar[Engine]("engine")
     Outbox(svc, current.get, metadata=metadata)
@@ -136,7 +137,6 @@ def test_unusable_engine_is_refused_by_the_start_and_by_a_publish(new_engine, sv
             publish(Outbox(Service("other"), function, metadata=metadata), engine, "x")
 
 
-@pytest.mark.slow
 def test_function_may_return_the_connection_of_a_test_that_rolls_back(new_engine, svc, metadata):
     outbox = Outbox(svc, lambda: connection, metadata=metadata)
     with new_engine("shop").connect() as connection:
@@ -168,7 +168,6 @@ def test_outbox_inside_a_factory_is_advised_to_take_a_function(new_engine, metad
         Outbox(svc, new_engine("shop"), metadata=metadata)
 
 
-@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_async_outbox_uses_the_engine_that_a_resource_creates(node, namespace, metadata, sqlite_url):
     svc = recipes.Service("shop", endpoints=node.endpoint, namespace=namespace, ttl=60)
@@ -190,7 +189,6 @@ async def test_async_outbox_uses_the_engine_that_a_resource_creates(node, namesp
     await svc.client.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("workers", [False, True])
 def test_flask_sqlalchemy_factory_runs_twice(kv_service, tmp_path, workers):  # noqa: F811
     flask, flask_sqlalchemy = pytest.importorskip("flask"), pytest.importorskip("flask_sqlalchemy")
@@ -235,7 +233,6 @@ def test_flask_sqlalchemy_factory_runs_twice(kv_service, tmp_path, workers):  # 
             db.engine.dispose()
 
 
-@pytest.mark.slow
 def test_sqlmodel_session_commits_the_event_and_the_claim(kv_service, sqlite_url):  # noqa: F811
     sqlmodel = pytest.importorskip("sqlmodel")
     from sqlalchemy.orm import registry
@@ -268,7 +265,6 @@ def test_sqlmodel_session_commits_the_event_and_the_claim(kv_service, sqlite_url
     assert names == ["Ada"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("workers", [False, True])
 def test_relay_follows_the_dependency_overrides_of_fastapi(new_engine, kv_service, metadata, workers):  # noqa: F811
     fastapi, testclient = pytest.importorskip("fastapi"), pytest.importorskip("fastapi.testclient")
@@ -330,7 +326,6 @@ os.wait()
 """
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_forked_worker_gets_a_new_pool_although_its_parent_never_called_the_function(sqlite_url, node, namespace):
     command = [sys.executable, "-c", PRELOADED_FACTORY, sqlite_url, node.endpoint, namespace]

@@ -27,6 +27,8 @@ from tests.support.processes import NodeProcess
 from tests.support.telemetry import reset_providers
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def drop_as_advised(shop, problem) -> None:
     with shop.engine.begin() as connection:
@@ -337,7 +339,6 @@ def test_harness_relays_the_rows_of_the_test_and_of_its_handlers(open_shop, sqli
     assert (sorted(receipts), shop.rows()) == (["1", "2"], 0)
 
 
-@pytest.mark.slow
 def test_harness_names_a_row_that_cannot_be_stored(open_shop, sqlite_url, kv_service):  # noqa: F811
     open_shop(sqlite_url, namespace="elsewhere/").publish("1")
     shop = open_shop(sqlite_url)

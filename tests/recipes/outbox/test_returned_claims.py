@@ -21,14 +21,13 @@ from tests.recipes.outbox.shop import Shop, define_models
 from tests.support.databases import async_url
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("no_checks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_checks")]
 
 OPEN_ACCOUNT = text("INSERT INTO accounts VALUES (1, 0)")
 
-slow = pytest.mark.slow
 strict = pytest.mark.usefixtures("strict_inbox")
 each_database = pytest.mark.parametrize("shop", ["sqlite", *SERVERS], indirect=True)
-both_kinds = pytest.mark.parametrize("item", ["message", pytest.param("job", marks=slow)], indirect=True)
+both_kinds = pytest.mark.parametrize("item", ["message", "job"], indirect=True)
 
 
 @pytest.fixture
@@ -74,7 +73,7 @@ def fail_in_block(item) -> None:
 
 
 @both_kinds
-@pytest.mark.parametrize("method", ["nack", "reject", "release", pytest.param("block", marks=slow)])
+@pytest.mark.parametrize("method", ["nack", "reject", "release", "block"])
 def test_returned_item_leaves_no_claim_and_the_other_changes_commit(shop, item, method):
     with shop.begin() as session:
         session.add(shop.Account(id=1))
@@ -158,7 +157,6 @@ def test_writes_of_a_rolled_back_savepoint_do_not_refuse_the_commit(shop, item):
     assert (claims(shop), accounts(shop)) == (0, [1])
 
 
-@slow
 @pytest.mark.parametrize("ending", ["commit", "rollback"])
 def test_claim_in_a_savepoint_does_not_outlive_a_nack(shop, item, ending):
     with shop.begin() as session:
@@ -173,7 +171,7 @@ def test_claim_in_a_savepoint_does_not_outlive_a_nack(shop, item, ending):
     assert (claims(shop), accounts(shop)) == (0, [1])
 
 
-@pytest.mark.parametrize("ending", ["commit", pytest.param("rollback", marks=slow)])
+@pytest.mark.parametrize("ending", ["commit", "rollback"])
 @strict
 def test_nack_after_the_transaction_does_not_affect_the_next_one(shop, item, ending):
     with shop.engine.connect() as connection:
@@ -219,7 +217,6 @@ def test_item_that_was_nacked_first_is_not_claimed(shop, item):
     assert claims(shop) == 0
 
 
-@slow
 @pytest.mark.parametrize("shop", ["mariadb"], indirect=True)  # PostgreSQL disables prepared transactions by default.
 def test_two_phase_commit_leaves_no_claim_of_a_nacked_item(shop, item):
     with Session(shop.engine, twophase=True) as session, session.begin():
@@ -229,7 +226,6 @@ def test_two_phase_commit_leaves_no_claim_of_a_nacked_item(shop, item):
     assert (claims(shop), accounts(shop)) == (0, [1])
 
 
-@slow
 @pytest.mark.parametrize("late_call", ["nack", "write"])
 @each_database
 def test_timed_out_handler_commits_its_claim_only_with_its_effect(shop, late_call):
@@ -311,7 +307,6 @@ def test_by_default_a_batch_applies_a_message_behind_a_nacked_one_once(shop):
     assert run_batches(shop, ["a", "a"], first_call) == []
 
 
-@slow
 @pytest.mark.parametrize("skips_key", [False, True])
 @strict
 def test_batch_that_applies_a_message_behind_a_nacked_one_is_refused_until_it_skips_it(shop, skips_key):
@@ -326,7 +321,6 @@ def test_batch_that_applies_a_message_behind_a_nacked_one_is_refused_until_it_sk
     assert ["skip the batch's later messages" in error for error in errors] == ([] if skips_key else [True])
 
 
-@slow
 @strict
 def test_batch_with_an_acknowledged_message_is_not_rolled_back(shop, caplog):
     def first_call(session, deliveries):
@@ -339,7 +333,6 @@ def test_batch_with_an_acknowledged_message_is_not_rolled_back(shop, caplog):
     assert "call ack() only after the commit" in caplog.text
 
 
-@slow
 @pytest.mark.asyncio
 @pytest.mark.parametrize("has_written", [False, True])
 async def test_async_nack_leaves_no_claim(url, node, namespace, has_written):

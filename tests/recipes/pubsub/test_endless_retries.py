@@ -11,7 +11,7 @@ from recipes.pubsub.consumer_group import shard
 from tests.recipes.pubsub.groups import causes, commit_prepared, service
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 async def dead_letters(kv: Client) -> list[tuple[str, int]]:

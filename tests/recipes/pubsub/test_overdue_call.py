@@ -15,7 +15,7 @@ from recipes.pubsub.consumer_group._admin.steering import SkipOutcome, skip_mess
 from tests.recipes.pubsub.groups import KEYS, causes
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 GIVEN_UP = "is still running, but its keys proceed because"
 OTHER = 99

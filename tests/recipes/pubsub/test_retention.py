@@ -22,7 +22,7 @@ from recipes.pubsub.retention_policy import RetentionPolicy
 from tests.recipes.conftest import Connect
 from tests.recipes.leases import in_use
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 WEEK = 7 * 86_400

@@ -9,7 +9,7 @@ import pytest
 from recipes import Client, InUseError, Message, Partitioner, Queue, Topic
 from tests.recipes.conftest import Connect
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 

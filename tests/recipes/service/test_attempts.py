@@ -14,7 +14,7 @@ from recipes._core import attempt, prefetch_policy, threads
 from tests.recipes.leases import revoke_all
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 @pytest.fixture

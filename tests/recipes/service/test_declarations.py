@@ -151,6 +151,7 @@ def test_lock_name_template_rejects_an_argument_without_stable_text():
         LockNameTemplate("{order_id}", HandlerSignature(pay, "locked")).fill({"order_id": object()})
 
 
+@pytest.mark.slow
 def test_declaring_handlers_starts_no_thread_and_importing_lock_loads_no_service_module():
     program = """
 import sys, threading

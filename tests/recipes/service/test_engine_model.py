@@ -55,6 +55,7 @@ def run_scripts(scenario: str, scripts: Iterable[Script]) -> list[str]:
     return traces
 
 
+@pytest.mark.slow
 @needs_fork
 @pytest.mark.processes
 @pytest.mark.parametrize("scenario", EXAMPLES)
@@ -66,7 +67,7 @@ def test_examples_and_first_seeds_break_no_rule(scenario: str) -> None:
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.parametrize("scenario", SCENARIOS)
-@pytest.mark.parametrize("count", [10, in_release(23)])
+@pytest.mark.parametrize("count", [4, in_release(23)])
 def test_further_seeds_break_no_rule(scenario: str, count: int) -> None:
     first = FIRST_SEEDS.stop if scenario in EXAMPLES else 0
     output = run_model(scenario, f"--seed={first}", f"--seeds={count}", "--no-shrink")

@@ -16,6 +16,8 @@ from recipes.testing import ServiceHarness
 from recipes.testing import tornado as tornado_testing
 from recipes.testing.plugin import kv_env, kv_service
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["kv_env", "kv_service"]
 
 

@@ -14,6 +14,8 @@ from recipes.service.topics import broadcast, registry
 from recipes.testing.plugin import kv_env, kv_service
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["kv_env", "kv_service"]
 
 SECONDS = 60

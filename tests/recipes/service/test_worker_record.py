@@ -14,7 +14,7 @@ from recipes.inventory.key_classifier import RecipeKind, role_of
 from recipes.testing import expire_session
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 @pytest.fixture

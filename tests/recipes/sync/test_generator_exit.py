@@ -17,6 +17,8 @@ from recipes.client.event_loops.cross_thread import run_blocking
 from tests.recipes.sync.test_interrupts import BLOCKS, TTL, leased
 from tests.support.waiting import SECONDS_MAX, eventually, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def kv(node, namespace):

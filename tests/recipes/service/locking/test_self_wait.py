@@ -16,6 +16,8 @@ from recipes import Client, Lock, MultiLock, RWLock, Semaphore, SessionLostError
 from recipes.locks import _self_wait, acquirable, acquisition
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 ITSELF = "is waiting for itself"
 ACQUIRED = "which it has acquired itself; the library cannot tell"
 STARTER = "held by the call that started its task"
