@@ -36,8 +36,10 @@ def test_relay_replaces_a_read_only_connection(open_shop, url):
 def test_stop_relays_and_leaves_a_disposed_pool_empty(shop):
     shop.start_relay()
     shop.publish_without_wakeup("x")
+    first_pool = shop.engine.pool
     shop.engine.dispose()
     shop.svc.stop()
+    first_pool.dispose()  # A connection that the relay was using has returned to this pool.
     assert (shop.engine.pool.checkedin(), shop.stored()) == (0, ["x"])
 
 
