@@ -33,6 +33,9 @@ pytestmark = pytest.mark.slow
 SHORT = 0.02
 """A timeout that is meant to expire. No test depends on an attempt that succeeds within it."""
 
+HANDSHAKE_SECONDS = 0.5
+"""It must expire after the TCP connection is made. A cancellation at that very moment can leak the socket."""
+
 HTTPX = ["httpx", "httpx-async", "httpx2", "httpx2-async"]
 
 
@@ -137,7 +140,7 @@ def untrusted_certificate(plan: Plan) -> None:
 def handshake_timeout(plan: Plan) -> None:
     silent = plan.stack.enter_context(socket.create_server(("127.0.0.1", 0)))
     plan.address = f"https://127.0.0.1:{silent.getsockname()[1]}"
-    plan.expire("connect")
+    plan.expire("connect", HANDSHAKE_SECONDS)
 
 
 @provokes(Failure.CONNECT_FAILED, ["aiohttp"])
