@@ -141,10 +141,13 @@ def _close_idle_connections(pool: Any) -> None:
 
     ``pool.close()`` would fail a request that another thread is about to send, or that urllib3 retries.
     """
-    with suppress(queue.Empty):
-        while (idle := pool.pool) is not None:
-            if (connection := idle.get(block=False)) is not None:
-                connection.close()
+    while (idle := pool.pool) is not None:
+        try:
+            connection = idle.get(block=False)
+        except queue.Empty:
+            return
+        if connection is not None:
+            connection.close()
 
 
 class _RequestsCall(HttpCall):

@@ -53,10 +53,7 @@ class Supervisor:
         """
         with handling_stop_signals(self._on_signal):
             try:
-                while self._first_signal is None:
-                    for slot in self._slots:
-                        self._tend(slot)
-                    self._wait()
+                self._tend_until_signalled()
             finally:
                 self._stop_children()
         for slot in self._slots:
@@ -64,6 +61,13 @@ class Supervisor:
                 is_failed_replacement = slot.has_served and not slot.child.has_started  # it had no requests to lose
                 if not is_failed_replacement:
                     raise RuntimeError(f"service {self._service!r}: {slot.child.describe_exit()}")
+
+    def _tend_until_signalled(self) -> None:
+        """Keep the children running. In the caller's frame, Python 3.13 would let an interrupt skip its ``finally``."""
+        while self._first_signal is None:
+            for slot in self._slots:
+                self._tend(slot)
+            self._wait()
 
     def _on_signal(self, number: int) -> None:
         if self._first_signal is None:
