@@ -150,7 +150,8 @@ def test_json_codec_rejects_a_list_over_the_item_limit(monkeypatch: pytest.Monke
 
 
 def test_json_codec_rejects_deep_nesting() -> None:
-    body = b'{"a":' * 50_000 + b"1" + b"}" * 50_000
+    depth = 1_000_000  # Since Python 3.14, only the size of the C stack limits the parser.
+    body = b'{"a":' * depth + b"1" + b"}" * depth
     with pytest.raises(JsonError):
         codec_of(PutRequest.DESCRIPTOR).from_json(body)
 
