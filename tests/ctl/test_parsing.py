@@ -24,6 +24,8 @@ from recipes.ctl.tree import build
 from tests.ctl.genuine import CLEAN_ENVIRON
 from tests.support.processes import refusing_port
 
+pytestmark = pytest.mark.slow
+
 NOBODY = f"127.0.0.1:{refusing_port()}"
 
 

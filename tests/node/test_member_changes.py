@@ -12,6 +12,8 @@ from kvserver.raft import ConfChange
 from tests.node.cluster import LEARNER, members, request, running
 from tests.node.shell import Ticket, failed
 
+pytestmark = pytest.mark.slow
+
 VOTER = addition(Member(4, ("http://127.0.0.1:4",)))
 
 

@@ -24,7 +24,7 @@ from tests.peer.members import CLUSTER, Member, append, cluster, connected, is_u
 from tests.support.processes import free_port
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("transport")]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.usefixtures("transport")]
 
 
 async def test_peer_messages_arrive_in_order_and_intact() -> None:

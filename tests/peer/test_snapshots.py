@@ -13,7 +13,7 @@ from kvserver.peer.identity import SNAPSHOTS_PATH
 from tests.peer.members import Taker, append, cluster, is_up, snapshot_message, url_of
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.usefixtures("transport")]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.usefixtures("transport")]
 
 
 async def test_snapshot_transfer_arrives_intact_and_does_not_block_peer_messages(

@@ -17,7 +17,7 @@ from recipes.jobs.queue import dead_letter_hook
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 HEADERS = {"tenant": "acme"}

@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from recipes import Client, Cron, Election, HotConfig, Partitioner, Queue, Service, Topic, Work
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 30
 REASON = "its task was cancelled"

@@ -27,7 +27,7 @@ from recipes.client.transport.store_identity import VALUE_BYTES_MAX, StoreIdenti
 from recipes.testing import EmbeddedNode, FaultProxy, compact
 from tests.support.etcd import GenuineEtcd
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 

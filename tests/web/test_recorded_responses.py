@@ -12,6 +12,8 @@ from kvserver.config import Config, address_of
 from kvserver.server import Server
 from tests.web.steps import DIFFERENT, RECORDED, STEPS, comparable, run_step
 
+pytestmark = pytest.mark.slow
+
 
 async def answers_of_a_node(directory: Path) -> list[dict[str, object]]:
     config = Config(

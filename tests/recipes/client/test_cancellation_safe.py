@@ -28,7 +28,7 @@ from tests.recipes.leases import in_use
 from tests.recipes.timeouts import short_timeout
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 TTL = 600
 PATIENCE = 60.0
@@ -78,7 +78,6 @@ async def limited(work: Awaitable[object]) -> None:
         await work
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("acquire", ACQUIRE.values(), ids=ACQUIRE)
 async def test_acquire_timeout_is_honoured_during_an_outage(
     proxy: FaultProxy,

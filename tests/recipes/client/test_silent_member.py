@@ -20,7 +20,7 @@ from recipes.testing import FaultProxy
 from tests.recipes.conftest import not_through_proxy
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, not_through_proxy("keeps its own connections to the server")]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, not_through_proxy("keeps its own connections to the server")]
 
 NEVER = 600
 """A timeout that no test may wait for."""

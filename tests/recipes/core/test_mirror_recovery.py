@@ -42,7 +42,7 @@ from tests.support.clock import NEVER, Clock
 from tests.support.interceptor import Requests
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 VIEW: dict[str, Any] = {"subject": "the price list", "reported_as": ("cache", "app")}
 """The options of a long-lived view, which reports its problems."""

@@ -24,7 +24,7 @@ from tests.recipes.discovery.both_apis import both_apis, entered
 from tests.support.certificates import TestAuthority
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 class Database:

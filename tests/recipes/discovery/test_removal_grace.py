@@ -21,7 +21,7 @@ from tests.recipes.discovery.both_apis import both_apis, entered
 from tests.support.platforms import needs_fork
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 class Fleet:
@@ -110,7 +110,6 @@ async def test_drained_replaced_and_unleased_instances_get_no_grace(fleet: Fleet
     await lists(view, "d")
 
 
-@pytest.mark.slow
 async def test_overdue_renewal_reveals_a_stall_that_breaks_no_connection(
     fleet: Fleet, namespace: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,7 +32,7 @@ from tests.recipes.leases import in_use, revoke_unannounced
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 KEY = "services/web/a:1"
 REQUEST_KEY = requested_status_key("web", "a:1")

@@ -14,7 +14,7 @@ from tests.recipes.discovery.interception import paused_watches, watching
 from tests.recipes.leases import revoke_unannounced
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 KEY = "services/web/1"
 TTL = 600

@@ -28,11 +28,13 @@ from tests.support.platforms import needs_linux
 from tests.support.processes import free_port
 from tests.support.waiting import SECONDS_MAX, until
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).resolve().parents[3]
 
 
 def with_processes(test: Any) -> Any:
-    return pytest.mark.slow(pytest.mark.processes(needs_linux("/proc")(test)))
+    return pytest.mark.processes(needs_linux("/proc")(test))
 
 
 class Server:
@@ -273,7 +275,6 @@ async def test_serve_on_a_running_event_loop_is_rejected() -> None:
         serve(Service("shop"), Application(), port=0, address="127.0.0.1")
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_service_imports_no_tornado_and_the_integration_installs_no_signal_handler() -> None:
     program = """

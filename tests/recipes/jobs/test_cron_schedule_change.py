@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 
 __all__ = ["clock"]
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 MORNING = "0 6 * * *"

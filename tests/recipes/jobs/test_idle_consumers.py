@@ -22,7 +22,7 @@ from tests.support.etcd import OLD, GenuineEtcd
 from tests.support.interceptor import Requests
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 TTL = 600
 
@@ -157,7 +157,6 @@ async def test_election_candidate_notices_a_resignation_compacted_during_an_outa
     await resign_during_outage(endpoint, monkeypatch)
 
 
-@pytest.mark.slow
 async def test_election_candidate_notices_a_compacted_resignation_on_old_etcd(monkeypatch):
     with GenuineEtcd(release=OLD) as server:
         await resign_during_outage(server.endpoint, monkeypatch)

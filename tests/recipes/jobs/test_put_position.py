@@ -16,7 +16,7 @@ from tests.recipes.unreliable import Deliver, lose_response
 
 __all__ = ["meter"]
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 @pytest.fixture(autouse=True)

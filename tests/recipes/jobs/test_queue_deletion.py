@@ -10,7 +10,7 @@ from recipes import Client, InUseError, Job, Lock, Queue, SessionLostError, Work
 from tests.recipes.inventory.test_commands import kvctl
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 SECONDS = 60
 

@@ -17,7 +17,7 @@ from recipes.testing.plugin import kv_env, kv_service  # noqa: F401
 from tests.support.clock import Clock
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("frequent_checks")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("frequent_checks")]
 
 OTHER_STORE = "outbox_has_other_store"
 
@@ -131,7 +131,6 @@ def test_idle_relay_renews_its_record_and_deletes_the_old_times(open_shop, url, 
         until(lambda: max(id_rows(shop))[0] > 1)
 
 
-@pytest.mark.slow
 def test_renewal_does_not_wait_for_a_serializable_writer(open_shop, mariadb, monkeypatch):
     monkeypatch.setattr(ownership, "RENEWALS_PER_PERIOD", 1e9)
     url = mariadb.create_database()
@@ -153,7 +152,6 @@ def test_namespaces_that_share_a_table_do_not_compete(open_shop, sqlite_url, nam
     assert (staging.stored(), id_rows(production)) == (["first"], record)
 
 
-@pytest.mark.slow
 def test_user_who_may_not_write_the_record_relays_with_one_warning(open_shop, server_url, monkeypatch, caplog):
     monkeypatch.setattr(ownership, "RENEWALS_PER_PERIOD", 1e9)
     administrator = open_shop(server_url)
@@ -195,7 +193,6 @@ def test_store_of_a_test_leaves_no_record_for_the_next_test(open_shop, sqlite_ur
     assert [slot for slot, _ in id_rows(shop)] == [1]
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.asyncio
 async def test_child_process_recognises_the_store_of_a_test_and_its_proxy():

@@ -22,6 +22,8 @@ from tests.recipes.leases import revoke_unannounced
 from tests.recipes.lock_costs import Costs
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 SECONDS = 30
 NAME = "billing"
 
@@ -351,6 +353,7 @@ async def test_partitioner_run_propagates_the_handlers_exception(kv: Client) -> 
 
 
 @pytest.mark.asyncio
+@pytest.mark.guarantee
 async def test_partition_never_has_two_owners(kv: Client, connect: Connect) -> None:
     """Members come, go, crash and lose their sessions; every accepted write of a partition is by its newest owner."""
     rng = random.Random(7)

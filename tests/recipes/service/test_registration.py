@@ -24,6 +24,8 @@ from tests.support.platforms import needs_signals
 from tests.support.processes import free_port, refusing_port
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 async def listen(port):
     return await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", port)

@@ -12,7 +12,7 @@ from recipes.jobs.queue.debounce import take_turn
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.asyncio
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 
 async def waiting(kv) -> list[int]:

@@ -23,6 +23,8 @@ from recipes.service.declarations import _lock_cancellation
 from recipes.service.handlers.handler_scope import is_handler_of
 from tests.support.waiting import SECONDS_MAX, eventually, run_ready_tasks
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def logged(monkeypatch, caplog):
@@ -254,7 +256,6 @@ async def test_anyio_does_not_repeat_its_cancellation_during_a_shielded_function
     assert cancellations == [1]
 
 
-@pytest.mark.slow
 @pytest.mark.asyncio
 async def test_retry_of_a_shielded_task_waits_for_the_attempt_that_timed_out(make, kv: Client):
     svc = make()
@@ -321,7 +322,6 @@ async def test_cancelled_reentry_and_cancelled_future_do_not_warn(make, logged):
     assert not logged()
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_documented_forms_lose_no_deposit_after_a_disconnect_or_a_timeout(node, namespace):
     command = [sys.executable, "-m", f"{__package__}.cancelled_requests", node.endpoint, namespace]

@@ -20,6 +20,8 @@ from recipes.service.handlers._dual_view import DualView
 from recipes.service.handlers.handler_signature import HandlerSignature
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:
     from recipes import Job as AsyncJob
     from recipes.sync import Job as BlockingJob

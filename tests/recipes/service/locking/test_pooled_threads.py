@@ -15,6 +15,8 @@ from recipes import AcquireTimeoutError, Service, sync
 from recipes._core import pooled_caller
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 fastapi = pytest.importorskip("fastapi")
 httpx = pytest.importorskip("httpx")
 to_thread = pytest.importorskip("anyio.to_thread")
