@@ -147,6 +147,7 @@ async def test_a_topic_that_fills_the_store_can_be_trimmed(tmp_path: Path) -> No
         await topic.publish("x" * 4000)
 
 
+@pytest.mark.release
 @pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")

@@ -14,7 +14,7 @@ import pytest
 from recipes import Client
 from tests.support.processes import NodeProcess
 
-pytestmark = [pytest.mark.asyncio, pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.asyncio, pytest.mark.processes, pytest.mark.slow, pytest.mark.release]
 
 BUDGET_BYTES = 256 << 20
 

@@ -24,7 +24,7 @@ from tests.support.clock import Clock
 from tests.support.stalled import stalled_http1, stalled_http2
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release]
 
 MIB = 1 << 20
 LIMIT_BYTES = 4 * MIB

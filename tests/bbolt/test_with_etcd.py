@@ -27,7 +27,7 @@ from tests.support.clusters import ClusterProcesses
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes, pytest.mark.release]
 
 
 async def test_genuine_etcd_restores_a_kvserver_snapshot(tmp_path: Path) -> None:

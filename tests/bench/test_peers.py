@@ -15,7 +15,7 @@ from tests.bench.peers.entrants import AGAINST_RELEASE, ENTRANTS, KVSERVER, ROWS
 from tests.bench.peers.tables import tables
 from tests.bench.test_pages import FACTS
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 
 @pytest.mark.processes

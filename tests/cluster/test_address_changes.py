@@ -25,7 +25,7 @@ from tests.cluster.test_clone_detection import starting as starting_all
 from tests.cluster.test_manager import serving
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release]
 
 
 def members(server: Server) -> dict[int, tuple[str, tuple[str, ...], bool]]:

@@ -17,7 +17,7 @@ from tests.cluster.trials import kvctl, voters, wait_replaced
 from tests.recipes.console.form_client import FormClient
 from tests.support.waiting import SECONDS_MAX, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release]
 
 PATIENT = ("--command-timeout=60s", "--dial-timeout=60s")
 

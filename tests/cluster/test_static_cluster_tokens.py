@@ -16,7 +16,7 @@ from tests.released.test_upgrade import run_with
 from tests.support.clusters import OURS, ClusterProcesses, MemberProcess
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release]
 
 
 def metrics_of(member: MemberProcess) -> str:

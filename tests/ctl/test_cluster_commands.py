@@ -18,9 +18,8 @@ from tests.differential.clusters import ClusterSide
 from tests.differential.harness import comparable_table
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import OLD, newest
-from tests.support.suites import in_release
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 NAMES = ("put", "get", "del", "txn", "txn, wrong", "lease", "compaction", "endpoint", "cluster", "auth")
 """The scripts in which servers have a part."""
@@ -60,7 +59,7 @@ class Kind:
 
 @pytest.fixture(
     scope="module",
-    params=[in_release((1, "kvctl")), (3, "kvctl"), in_release((3, "etcdctl"))],
+    params=[(1, "kvctl"), (3, "kvctl"), (3, "etcdctl")],
     ids=lambda one: f"{one[1]}, {one[0]}",
 )
 def kind(request: pytest.FixtureRequest) -> Iterator[Kind]:

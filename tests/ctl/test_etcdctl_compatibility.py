@@ -16,7 +16,7 @@ from tests.ctl.genuine import Server, Step, Twin, plain_client
 from tests.support.etcd import newest
 from tests.support.processes import refusing_port
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 FORMATS = ("simple", "json", "fields", "table", "protobuf")
 NOBODY = f"127.0.0.1:{refusing_port()}"

@@ -10,7 +10,7 @@ from tests.differential.clusters import ClusterSide, Ctl, Do, Lead, Step, ask, c
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import OLD, newest
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 
 def join(name: str, *, wait: bool = True) -> Step:

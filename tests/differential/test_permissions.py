@@ -347,6 +347,7 @@ def test_every_rpc_has_an_authorization_policy() -> None:
     assert paths <= POLICIES.keys()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("way", "rpc"),
     [
@@ -378,6 +379,7 @@ def test_permission_matrix_matches_genuine_etcd(pair, plain_pair, way: str, rpc:
     assert {code for code, _ in mine.values()} <= {int(code) for code in Code}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("rpc", ["KV/Range", "KV/Put", "Watch/Watch", "Auth/UserList", "Cluster/MemberList"])
 def test_http_gateway_rejects_client_certificates_with_a_common_name_even_with_an_auth_token(
     pair: tuple[Pair, tuple[Callers, Callers]], rpc: str

@@ -14,7 +14,7 @@ from examples.shop.__main__ import Shop
 from recipes.testing import EmbeddedNode
 from tests.support.processes import free_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.only_warnings]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.only_warnings, pytest.mark.release]
 
 
 @pytest.mark.only_warnings("fulfil failed on attempt", "'orders.fulfil' is dead-lettered")

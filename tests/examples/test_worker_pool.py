@@ -10,7 +10,7 @@ import pytest
 from examples.worker_pool.worker import count_primes
 from recipes.testing import EmbeddedNode
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.only_warnings]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.only_warnings, pytest.mark.release]
 
 
 @pytest.mark.parametrize(("first", "last", "count"), [(0, 1, 0), (0, 10, 4), (10, 20, 4), (24, 29, 0), (0, 1000, 168)])

@@ -12,7 +12,7 @@ from tests.support.clusters import ClusterProcesses
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(600), pytest.mark.release]
 
 
 def said(endpoint: str) -> str:

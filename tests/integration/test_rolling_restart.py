@@ -16,7 +16,7 @@ from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import OLD, etcdctl_environment, newest
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release]
 
 CLIENTS: dict[str, Callable[[], Sequence[str]]] = {
     "etcdctl 3.5.1": lambda: (OLD.etcdctl,),

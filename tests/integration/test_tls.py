@@ -18,7 +18,7 @@ from tests.support.processes import free_port
 from tests.support.waiting import until
 from tests.support.writing import writing
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release]
 
 
 def has_moved_on(acknowledged: list[int]) -> None:

@@ -37,6 +37,7 @@ def checked_read(store, rng):
     assert (yield from store.range_slices(start, end, options)) == expected
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", range(8))
 def test_pages_equal_a_plain_sort_beside_other_reads_writes_and_compactions(seed, monkeypatch):
     monkeypatch.setattr(store_module, "SLICE_KEYS", 8)

@@ -64,6 +64,7 @@ def test_member_with_a_wal_dir_keeps_its_data_across_an_upgrade(
             assert [item.text for item in kv.range("n/", prefix=True)] == expected
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("release", OLDER_FORMATS)
 def test_earlier_release_refuses_an_upgraded_log_that_has_no_snapshot_yet(release: str) -> None:
     with ClusterProcesses(server(release), 1) as cluster:

@@ -14,7 +14,6 @@ import pytest
 from recipes.testing import EmbeddedNode
 from recipes.testing.plugin import kv_node
 from tests.released.checkout import ROOT, V0_1, V0_2, V0_3, V0_4, V0_6, V0_7, V0_8, checkout
-from tests.support.suites import in_release
 
 __all__ = ["kv_node"]
 
@@ -120,7 +119,8 @@ def test_released_service_examples_print_their_documented_output(name: str, kv_n
 
 
 # The shop of 0.6.0 and 0.7.0 differs from that of 0.8.0 only in one subscription, which it declares as 0.4.0 did.
-@pytest.mark.parametrize("release", [in_release(V0_4), V0_8], ids=["0.4.0", "0.8.0"])
+@pytest.mark.release
+@pytest.mark.parametrize("release", [V0_4, V0_8], ids=["0.4.0", "0.8.0"])
 def test_released_shop_of_five_service_processes_prints_its_documented_output(release: str) -> None:
     examples = checkout(release, "examples")
     done = subprocess.run(

@@ -25,7 +25,7 @@ from tests.released.checkout import LATEST, ROOT, V0_2, V0_3, V0_4, checkout
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes, pytest.mark.one_server_suffices]
 
 COMMITS = (None, V0_3, None, V0_2, None, V0_4, LATEST)
 """The release of each process, or None for this one. Further processes repeat the sequence."""

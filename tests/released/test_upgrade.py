@@ -77,7 +77,8 @@ def test_upgrade_from_0_1_0_keeps_writes_and_allows_rollback_until_complete() ->
         until(lambda: REFUSED.search(third.log_tail()), third.log_tail)
 
 
-@pytest.mark.parametrize("release", [in_release(V0_2), in_release(V0_3), V0_4], ids=["0.2.0", "0.3.0", "0.4.0"])
+@pytest.mark.release
+@pytest.mark.parametrize("release", [V0_2, V0_3, V0_4], ids=["0.2.0", "0.3.0", "0.4.0"])
 def test_a_rolling_upgrade_loses_no_write_and_can_be_rolled_back_until_it_is_complete(release: str) -> None:
     old = server(release)
     with ClusterProcesses(old, args=["--snapshot-count=15"]) as cluster:
@@ -177,6 +178,7 @@ def store_hash(member: MemberProcess) -> tuple[str, str]:
     return fields["header"]["revision"], fields["hash"]
 
 
+@pytest.mark.release
 def test_cluster_formed_with_a_join_token_keeps_members_and_writes_in_a_rolling_upgrade(tmp_path: Path) -> None:
     machines = Machines(tmp_path)
     for machine in machines:

@@ -23,7 +23,7 @@ from recipes.sync import Client
 from tests.support.etcd import newest
 from tests.support.processes import NodeProcess
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release]
 
 KVCTL = (sys.executable, "-m", "recipes.ctl")
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.processes import NodeProcess
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 pytest_plugins = ["pytester"]
 

@@ -8,9 +8,8 @@ from recipes.errors import UnavailableError
 from tests.support.etcd import OLD, RELEASE_VARIABLE
 from tests.support.processes import NodeProcess, ProcessFailedError, StartTimeoutError
 from tests.support.reruns import HEADING, is_infrastructure
-from tests.support.suites import in_release
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 pytest_plugins = ["pytester"]
 
@@ -82,14 +81,13 @@ def test_listed_error_and_assertion_in_teardown(checked_afterwards):
     assert result.ret == pytest.ExitCode.TESTS_FAILED
 
 
-@pytest.mark.release
 def test_rerun_policy_fails_the_run_when_a_pytest_worker_exits(pytester: pytest.Pytester) -> None:
     result = run(pytester, "def test_exits():\n    if is_first_attempt():\n        os._exit(1)", "-n1")
     assert result.parseoutcomes() == {"failed": 1}
     assert result.ret == pytest.ExitCode.TESTS_FAILED
 
 
-@pytest.mark.parametrize("workers", [in_release(0), 1])
+@pytest.mark.parametrize("workers", [0, 1])
 def test_rerun_policy_reruns_a_start_timeout_with_new_fixtures_and_reports_it(
     pytester: pytest.Pytester, workers: int
 ) -> None:
@@ -121,7 +119,6 @@ def test_next(shared):
     result.stdout.fnmatch_lines(["genuine etcd: 3.5.1*"])
 
 
-@pytest.mark.release
 def test_rerun_policy_reruns_only_once_and_still_fails_resource_leaks(pytester: pytest.Pytester) -> None:
     tests = """
 def test_never_starts():
@@ -133,7 +130,6 @@ def test_leaks():
     assert run(pytester, tests).parseoutcomes() == {"failed": 2, "rerun": 1}
 
 
-@pytest.mark.release
 def test_flaky_test_policy_reruns_a_lost_connection_to_a_crashed_etcd_but_no_failed_assertion(
     pytester: pytest.Pytester,
 ) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from tests.campaigns.soak.campaign import Campaign
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.release]
 
 SECONDS = 40.0
 """How long faults go on; start, judgement and end take another quarter of a minute."""

@@ -74,6 +74,7 @@ def check_greeting(reader: Reader, *addresses: str) -> None:
         assert reader.desk.until(f"ETCDCTL_ENDPOINTS={address}:2379 kvctl get greeting").endswith("greeting\nhello\n")
 
 
+@pytest.mark.release
 def test_documented_tls_backup_certificate_revocation_and_restore_steps_work_in_sequence(reader: Reader) -> None:
     secure_cluster(reader)
     reader.follow("back-up-and-restore#take-a-backup")

@@ -36,7 +36,7 @@ from tests.recipes.ctl.test_problems import listed, on_terminal, run
 from tests.recipes.service.test_problems import reporter_of
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release]
 
 ODD = "-it's odd"
 """A name that a command has to quote, and to separate from its flags."""

@@ -14,7 +14,7 @@ from tests.support.waiting import until
 
 __all__ = ["_shared_browser", "browser", "console", "url"]
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.release]
 
 
 def test_console_shows_the_source_of_each_field_and_redacts_the_secret_of_a_base(

@@ -13,7 +13,7 @@ from tests.support.waiting import until
 
 __all__ = ["_shared_browser", "browser", "console", "url"]
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.release]
 
 LEAP_DAY = "0 3 29 2 *"
 

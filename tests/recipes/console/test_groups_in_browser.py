@@ -11,7 +11,7 @@ from tests.recipes.console.browser import PHONE
 from tests.recipes.console.test_browser import HOSTILE, _shared_browser, browser, console, url  # noqa: F401
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.release]
 
 
 @pytest.fixture

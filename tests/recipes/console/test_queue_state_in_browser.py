@@ -15,7 +15,7 @@ from tests.recipes.console.test_browser import _shared_browser, browser, console
 from tests.recipes.inventory.test_commands import kvctl
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.one_server_suffices]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.release]
 
 WORKER = """
 import sys

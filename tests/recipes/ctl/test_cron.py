@@ -26,7 +26,7 @@ from tests.support.waiting import eventually
 
 __all__ = ["kvctl"]
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 SECONDS = 60
 LEAP_DAY = "0 3 29 2 *"

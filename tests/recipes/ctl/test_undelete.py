@@ -25,7 +25,7 @@ from tests.support.etcd import GenuineEtcd, newest
 from tests.support.platforms import not_on_windows
 from tests.support.processes import refusing_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_suffices]
 
 
 class Keyboard(io.BytesIO):

@@ -17,7 +17,7 @@ from recipes.testing import expire_session
 from tests.recipes.leases import revoke_all
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.guarantee, pytest.mark.asyncio]
+pytestmark = [pytest.mark.guarantee, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 SECONDS = 60
 

@@ -109,6 +109,7 @@ async def working(
             queue.stop()
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("backlog", [400, 4000])
 @pytest.mark.parametrize(("slots", "requests_max"), [(1, 1.1), (200, 0.15)])
 async def test_queue_worker_requests_and_memory_are_independent_of_the_backlog(
@@ -129,6 +130,7 @@ async def test_queue_worker_requests_and_memory_are_independent_of_the_backlog(
     assert remembered <= 2 * queue_candidates.SCANNED_CLAIMS * JOBS_MAX + slots
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("workers", "requests_max"), [(8, 2), (80, 4)])
 async def test_requests_per_queue_item_are_bounded_with_many_workers(
     kv: Client, meter: Meter, workers: int, requests_max: int
@@ -146,6 +148,7 @@ async def test_requests_per_queue_item_are_bounded_with_many_workers(
     assert max(number - turn for turn, number in enumerate(numbers)) <= queue_candidates.CHOICES + workers
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("claims", "consumers"), [(100, 5), (1000, 40)])
 async def test_requests_per_queue_item_are_bounded_with_many_open_claims(
     kv: Client, meter: Meter, claims: int, consumers: int

@@ -15,7 +15,7 @@ from tests.support.waiting import eventually
 
 __all__ = ["clock", "meter"]
 
-pytestmark = [pytest.mark.guarantee, pytest.mark.asyncio]
+pytestmark = [pytest.mark.guarantee, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 SECONDS = 60
 

@@ -13,7 +13,7 @@ from recipes import Client, Session
 from tests.recipes.exclusion_checker import checking
 from tests.released.checkout import LATEST, ROOT, V0_2, V0_3, V0_4, checkout
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.processes, pytest.mark.one_server_suffices]
 
 TASKS = 20
 

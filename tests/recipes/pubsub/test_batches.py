@@ -17,7 +17,7 @@ from recipes.testing import expire_session
 from tests.recipes.pubsub.groups import KEYS, causes, commit_prepared, service
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 async def fill(kv: Client, count: int, *, keys: int) -> None:

@@ -17,7 +17,7 @@ from recipes.service.topics._group_kinds import GroupKinds
 from tests.recipes.pubsub.groups import causes
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 BASE = "partitions/orders@billing/"
 WAIT_WARNING = "this member has no handler for kind='refunded'"

@@ -20,7 +20,7 @@ from tests.recipes.pubsub.groups import COUNT, KEYS, causes, publish, service, t
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.guarantee, pytest.mark.asyncio]
+pytestmark = [pytest.mark.guarantee, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 async def ignore(order: int) -> None:

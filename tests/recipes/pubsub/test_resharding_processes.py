@@ -17,7 +17,7 @@ from tests.recipes.pubsub.groups import COUNT, KEYS
 from tests.released.checkout import ROOT, V0_6, checkout
 from tests.support.waiting import SECONDS_MAX, until
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.one_server_suffices]
 
 BASE = KEYS.partitions("billing")
 CUSTOMERS = 23

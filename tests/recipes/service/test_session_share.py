@@ -23,7 +23,7 @@ from tests.support.etcd import OLD, GenuineEtcd, Release, newest
 from tests.support.processes import NodeProcess
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 TTL = 600
 

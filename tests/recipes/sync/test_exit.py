@@ -15,7 +15,7 @@ from tests.recipes.leases import revoke_all
 from tests.support.platforms import needs_signals
 from tests.support.waiting import SECONDS_MAX
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_suffices]
 
 PRELUDE = """
 import _thread, asyncio, atexit, contextlib, logging, sys, threading

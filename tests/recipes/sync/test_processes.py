@@ -15,7 +15,7 @@ import pytest
 from recipes.sync import Client, Lock, Queue, Topic
 from tests.support.platforms import needs_fork, needs_signals
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_suffices]
 
 INTERRUPTED = {
     "waiting": "Lock(kv, 'jobs', ttl=600).acquire()",

@@ -20,7 +20,7 @@ from tests.recipes.inventory.guarded_cluster import cluster  # noqa: F401
 from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX, eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 
 class Settings(BaseModel):

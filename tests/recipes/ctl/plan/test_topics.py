@@ -19,7 +19,7 @@ from recipes.service.keys import handler_lists_prefix
 from tests.recipes.ctl.plan.deployment import TARGET
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 
 KEYS = TopicKeys("sales")
 

@@ -17,6 +17,8 @@ from recipes.service.recipe_use import RecipeUse
 from tests.released.checkout import V0_6, checkout
 from tests.support.waiting import SECONDS_MAX, eventually, until
 
+pytestmark = pytest.mark.one_server_suffices
+
 both_services = pytest.mark.parametrize("kind", [Service, sync.Service], ids=["async", "blocking"])
 
 
