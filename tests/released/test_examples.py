@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from recipes.testing import EmbeddedNode
-from recipes.testing.plugin import kv_node
+from tests.examples.conftest import kv_node
 from tests.released.checkout import ROOT, V0_1, V0_2, V0_3, V0_4, V0_6, V0_7, V0_8, checkout
 
 __all__ = ["kv_node"]
