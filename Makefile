@@ -1,6 +1,8 @@
 # The project's commands. Each works on a fresh machine as the only command; see README.md.
 .DEFAULT_GOAL := help
-PYTHON ?= python3
+# The system's build of python3's version, if it can create environments. It is optimised, unlike pyenv's by default.
+SYSTEM_PYTHON = /usr/bin/python$(shell python3 -c 'import sysconfig; print(sysconfig.get_python_version())')
+PYTHON ?= $(shell $(SYSTEM_PYTHON) -c 'import ensurepip' 2>/dev/null && echo $(SYSTEM_PYTHON) || echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
 CONSTRAINTS := .ci/constraints.txt
