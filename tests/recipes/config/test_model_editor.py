@@ -219,6 +219,15 @@ async def test_store_publishes_the_values_of_default_factories_so_that_all_reade
     assert (await kv.get("c")).json() == {"salt": published.salt, "hosts": ["a"]}
 
 
+@pytest.mark.asyncio
+async def test_store_does_not_delete_a_tree_by_publishing_only_values_of_factories(kv: Client) -> None:
+    class Limits(BaseModel):
+        limits: dict[str, int] = Field(default_factory=lambda: {"free": 1})
+
+    await ConfigStore(kv, "c", tree=True).publish(Limits())
+    assert await kv.range("c/", prefix=True)
+
+
 def test_value_that_a_validator_always_renews_blocks_nothing() -> None:
     class Stamped(BaseModel):
         price: int = 1
