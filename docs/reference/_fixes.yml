@@ -931,6 +931,12 @@
         The published object has an outdated derived value, as after `model_copy`. Call `update` with the fields that you
         want to change. If the value is stored already, remove it with `kvctl config unset`.
     - messages:
+        - it has only secrets and generated values, which are not stored
+        - "configuration …: … is stored, and now applies to every process, because"
+      fix: |
+        With `tree=True`, a configuration without keys counts as deleted. Add a field with a constant default to the
+        model, so that `publish` always has a value to store.
+    - messages:
         - it would store the secret … from the default of its group
         - "configuration …: … from a default factory is stored, and now applies to every process"
       fix: |

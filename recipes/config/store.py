@@ -548,7 +548,7 @@ class ConfigStore(ConfigReader):
 
     def _serialize(self, document: Storable) -> str:
         if is_settings(type(document)):  # omit values that came from the environment
-            return ModelEditor(Binding(self.key, type(document), self._format)).write(document)
+            return ModelEditor(Binding(self.key, type(document), self._format, shares_generated=True)).write(document)
         try:
             if isinstance(document, bytes):
                 return decode_text(document)

@@ -139,6 +139,27 @@ class ModelEditor(Generic[Model]):
             search.add_defaults(lambda node: node.is_stored or not (self._has_other_sources or node.is_in_kept_item))
         if not self._raw(search.document):  # A tree without keys would count as deleted.
             search.add_defaults()
+        return search.document if self._raw(search.document) else self._with_a_key(value, source)
+
+    def _with_a_key(self, value: Model, source: Source) -> Json:
+        """Return a tree with a value that the model would supply anyway, preferably one from a default factory."""
+        tree = self._binding.input_tree(value, source)
+        values = [one for one in tree.walk() if one.children is None and one.data not in (ABSENT, None)]
+        reason = "a tree without keys counts as deleted: to avoid this, add a field with a constant default"
+        if not (public := [one for one in values if not one.is_secret]):
+            if values or any(one.is_generated for one in tree.walk()):
+                raise ValueError(f"it has only secrets and generated values, which are not stored, and {reason}")
+            return tree.render()
+        chosen = next(filter(_is_from_factory, public), public[0])
+        search = self._searcher(tree, self._read, lambda node: node in chosen.lineage())
+        self._check(search.failures())
+        _check_secrets(search.copied_defaults(lambda node: node.is_secret))
+        logger.warning(
+            "configuration %s: %s is stored, and now applies to every process, because %s",
+            self._binding.key,
+            ".".join(chosen.path),
+            reason,
+        )
         return search.document
 
     def _check_derived(self, search: InputSearch, source: Source) -> None:

@@ -5,8 +5,9 @@ rejected fields from the version in use. It must not restore any other field, si
 those values, and they may be kill switches themselves.
 
 If no service is listed for the configuration, a version counts as rejected by all processes only if it also violates
-the stored schema. An edit that repeats the rejected value is stored again, and the processes validate it again. They
-also do so at each full reload, in case the cause lay outside the document, such as a missing file.
+the stored schema. An edit that repeats the value of a field that a rejection names is stored again, and the processes
+validate it again. They also do so at each full reload, in case the cause lay outside the document, such as a missing
+file.
 
 ``history``, ``rollback`` and ``publish`` work even if the stored document or tree cannot be read. If a key of a tree is
 both a value and a group, the history shows its value under the empty name in that group.

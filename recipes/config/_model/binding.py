@@ -124,13 +124,17 @@ class Binding(Generic[Model]):
         key: The configuration key, used in error messages.
         model: A pydantic model or a dataclass.
         format: The document format, or None for a tree of keys.
+        shares_generated: Whether a document gets the generated values of an object, such as a random salt.
     """
 
-    def __init__(self, key: str, model: type[Model], format: DocumentFormat | None) -> None:
+    def __init__(
+        self, key: str, model: type[Model], format: DocumentFormat | None, *, shares_generated: bool = False
+    ) -> None:
         self.key = key
         self.format = format
         self._adapter: pydantic.TypeAdapter[Model] = _adapter_of(model)
         self._name = getattr(model, "__name__", str(model))
+        self._shares_generated = shares_generated
         self.generated = GeneratedDefaults(to_plain)
 
     def read(self, raw: Raw, bases: Sequence[ParsedDocument] = ()) -> Model:
@@ -370,7 +374,7 @@ class Binding(Generic[Model]):
 
     @cached_property
     def _trees(self) -> TreeBuilder:
-        return TreeBuilder(input_fields(self._adapter.core_schema), self.secrets(), to_plain)
+        return TreeBuilder(input_fields(self._adapter.core_schema), self.secrets(), to_plain, self._shares_generated)
 
     def presets(self, default: Model) -> Presets:
         """Return the least input from which the model makes a configuration."""

@@ -147,11 +147,13 @@ class TreeBuilder:
         fields: The fields of the model's classes.
         secrets: The paths of the model's secret fields.
         to_plain: Dumps a value by its own type.
+        shares_generated: Whether a value that a default factory has made counts as chosen.
     """
 
     fields: InputFields
     secrets: tuple[Path, ...]
     to_plain: Callable[[object], Json]
+    shares_generated: bool
 
     def build(self, value: object, dump: Json, source: Source, path: Path) -> Node:
         """Return the tree of the object at a path, given its dump by alias with its secrets revealed."""
@@ -210,7 +212,7 @@ class TreeBuilder:
     def _field(self, group: Node, name: str, value: object, dump: dict[str, Json], declared: InputField) -> Node:
         stored_paths = (path for path in declared.paths if has_field(group.data, path))
         path = next(stored_paths, min(declared.paths, key=len))
-        is_unset = name not in getattr(group.value, "model_fields_set", (name,))
+        is_unset = not self.shares_generated and name not in getattr(group.value, "model_fields_set", (name,))
         # Nobody can have edited an immutable value in place.
         is_generated = declared.factory is not None and is_unset and isinstance(value, Hashable) and not is_model(value)
         data: Json = ABSENT

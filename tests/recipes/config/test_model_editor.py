@@ -209,6 +209,25 @@ def test_update_warns_if_it_must_copy_from_the_factory_of_a_group(caplog: pytest
 
 
 @pytest.mark.asyncio
+async def test_store_publishes_the_generated_values_of_a_settings_model_but_not_its_environment(
+    kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Cookies(BaseModel):
+        key: str = Field(default_factory=secrets.token_hex)
+
+    class Signed(BaseSettings):
+        price: int = 1
+        salt: str = Field(default_factory=secrets.token_hex)
+        pepper: str = Field(default_factory=secrets.token_hex)
+        cookies: Cookies = Field(default_factory=Cookies)
+
+    monkeypatch.setenv("PEPPER", "from the environment")
+    signed = Signed(price=2)
+    await ConfigStore(kv, "c").publish(signed)
+    assert (await kv.get("c")).json() == {"price": 2, "salt": signed.salt, "cookies": {"key": signed.cookies.key}}
+
+
+@pytest.mark.asyncio
 async def test_store_publishes_the_values_of_default_factories_so_that_all_readers_share_them(kv: Client) -> None:
     class Signed(BaseModel):
         salt: str = Field(default_factory=secrets.token_hex)
@@ -220,12 +239,45 @@ async def test_store_publishes_the_values_of_default_factories_so_that_all_reade
 
 
 @pytest.mark.asyncio
-async def test_store_does_not_delete_a_tree_by_publishing_only_values_of_factories(kv: Client) -> None:
-    class Limits(BaseModel):
+@pytest.mark.parametrize("parent", [BaseModel, BaseSettings])
+async def test_store_does_not_delete_a_tree_by_publishing_only_values_of_factories(kv: Client, parent: Any) -> None:
+    class Limits(parent):
         limits: dict[str, int] = Field(default_factory=lambda: {"free": 1})
 
     await ConfigStore(kv, "c", tree=True).publish(Limits())
-    assert await kv.range("c/", prefix=True)
+    assert (await kv.get("c/limits/free")).json() == 1
+
+
+@pytest.mark.asyncio
+async def test_publishing_only_values_of_factories_reaches_the_readers_of_a_tree(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Limits(BaseModel):
+        token: SecretStr = Field(default_factory=lambda: SecretStr(secrets.token_hex()))
+        limits: dict[str, int] = Field(default_factory=lambda: {"free": 1, "paid": 9})
+
+    await kv.put("c/limits/free", "5")
+    async with HotConfig(kv, "c", model=Limits, tree=True) as settings:
+        await settings.publish(Limits())
+        await settings.wait_for(lambda current: current.limits == {"free": 1, "paid": 9}, timeout=SECONDS)
+    assert await kv.get("c/token") is None
+    assert "limits.free is stored" in caplog.text
+
+
+def test_tree_whose_values_all_come_from_the_environment_keeps_a_key_that_is_no_secret(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    class Login(BaseSettings):
+        shop_token: SecretStr
+
+    class Connection(Login):
+        shop_host: str
+
+    monkeypatch.setenv("SHOP_TOKEN", "hidden")
+    monkeypatch.setenv("SHOP_HOST", "main")
+    assert json.loads(editor_of(Connection, None).write(Connection())) == {"shop_host": "main"}
+    with pytest.raises(ConfigInvalidError, match="a tree without keys counts as deleted"):
+        editor_of(Login, None).write(Login())
 
 
 def test_value_that_a_validator_always_renews_blocks_nothing() -> None:
