@@ -33,7 +33,7 @@ class Settings(BaseModel):
 
 svc = Service("shop")
 settings = svc.config("config/shop", Settings, default=Settings(), cache="settings-cache.json")
-stock = svc.discover("stock")
+stock = svc.discover("stock", cache="stock-cache.json")
 http = ServiceHTTPClient(svc, services=[stock], defaults={"request_timeout": 10})
 browsers: set[WebSocketHandler] = set()  # those that are connected to this process
 

@@ -42,7 +42,7 @@ class ThreadPool:
         self._spare_threads = spare_threads
         self._idle: dict[_Worker, bool] = {}  # oldest first; removing one is atomic, and gives control of it
         after_fork_in_child(self._idle.clear)
-        atexit.register(self._end_threads_in_hubs)  # Hooks run in reverse, so this follows those that use the pool.
+        atexit.register(self._end_threads_in_hubs)  # Hooks run in reverse, so this follows those registered later.
 
     def run(self, function: Callable[[], bool], ended: Callable[[], None] = lambda: None) -> None:
         """Call a function on a dedicated thread, in an empty context.
