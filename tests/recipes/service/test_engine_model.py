@@ -77,6 +77,16 @@ def test_further_seeds_break_no_rule(scenario: str, count: int) -> None:
 @needs_fork
 @pytest.mark.slow
 @pytest.mark.processes
+def test_jobs_that_a_drain_has_abandoned_are_not_isolated_as_if_they_had_crashed() -> None:
+    lane = Lane("b", concurrency=2, max_tries=2)
+    script = TaskScript(144, (lane,), (Send(0, "b", count=2, seconds=12), Drain(1.5)), blocking=True)
+    events = [line.split() for line in run_scripts("tasks", [script])[0].splitlines() if "attempt 2 " in line]
+    assert [event[-1] for event in events] == ["begins", "begins", "returns", "returns"]
+
+
+@needs_fork
+@pytest.mark.slow
+@pytest.mark.processes
 def test_cron_time_that_a_wrong_clock_made_due_is_not_run_after_its_correction() -> None:
     steps = (ClockStep(4, seconds=9), Outage(6.01, seconds=8))
     script = TaskScript(1116, (Lane("b", "cron", retry=True, seconds=2),), steps, workers=3)

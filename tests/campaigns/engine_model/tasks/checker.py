@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from tests.campaigns.engine_model.fleet import TTL
+from tests.campaigns.engine_model.fleet import TTL, Worker
 from tests.campaigns.engine_model.tasks.ledger import FAULT, TOLERANCE_SECONDS, Attempt, Job, Ledger
 from tests.campaigns.engine_model.tasks.script import Lane, TaskScript
 from tests.campaigns.engine_model.world import Process, World
@@ -67,14 +67,17 @@ class Checker:
 
     # faults
 
-    def note_exit(self, process: Process, culprit: object) -> None:
-        """Others may wait for a dead process until its lease expires."""
+    def note_exit(self, process: Worker, culprit: object) -> None:
+        """Others may wait for a dead process until its lease expires.
+
+        An attempt that has outlasted its timeout or the drain period has already failed, and is no crash.
+        """
         now = self._world.now
         self.workers.pop(process, None)
         for attempt in self._attempts(process):
             was_counted = attempt.is_running and attempt.began_at < now - NOTICE_SECONDS
             is_held = attempt.job.holder == process.name and now < attempt.deadline and now > self._connected_at
-            attempt.history.certain_crashes += was_counted and is_held
+            attempt.history.certain_crashes += was_counted and is_held and now < process.drained_at
         self._ledger.note_crash(process, culprit)
         self._ledger.note_exit(process)
         self.calm_at = max(self.calm_at, now + TTL + 1)
