@@ -207,7 +207,7 @@ BUGS = (
         HealingPolicy._is_healthy,
         ">= self._times.healthy_seconds",
         "or self.detector.is_present(member.member_id)",
-        91,
+        23,
     ),
     Bug(
         "admits the namesake of a living member",
@@ -240,7 +240,7 @@ BUGS = (
         FailureDetector.observe,
         " or progress.state is ProgressState.SNAPSHOT",
         "",
-        39,
+        941,
     ),
     Bug(
         "replaces without a limit",
@@ -258,14 +258,14 @@ BUGS = (
         "",
         3,
     ),
-    Bug("grows to an even number", "no spare to follow", HealingPolicy._promote, " and len(ready) >= 2", "", 39),
+    Bug("grows to an even number", "no spare to follow", HealingPolicy._promote, " and len(ready) >= 2", "", 151),
     Bug(
         "shrinks whoever is there",
         "majority was given away",
         HealingPolicy._shrink,
         "if not self._can_remove(leaving):",
         "if not (leaving := next(one for one in ordered if one.member_id != self._raft.id)):",
-        43,
+        201,
     ),
     Bug(
         "shrinks without a roll call",
@@ -273,6 +273,6 @@ BUGS = (
         HealingPolicy.decide,
         "if not self._relies_on_others(decision):",
         "if True:",
-        1457,
+        4201,
     ),
 )
