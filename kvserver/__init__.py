@@ -4,6 +4,6 @@ from __future__ import annotations
 
 from kvserver._moved_modules import MOVED, MovedModuleFinder
 
-__version__ = "0.10.0"
+__version__ = "0.11.0.dev0"
 
 MovedModuleFinder(MOVED).install()

@@ -33,8 +33,8 @@ V0_10 = "fe84fc3c"
 
 RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10)
 
-LATEST = V0_9
-LATEST_VERSION = "0.9.0"
+LATEST = V0_10
+LATEST_VERSION = "0.10.0"
 """The last release before this checkout's version. The benchmarks compare with it, and many tests run beside it."""
 
 
