@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 from importlib import import_module
 
 import pytest
 
-from tests.released.surface import RELEASED, Parameter, Surface, parameters
+from tests.released.checkout import ROOT
+from tests.released.surface import INTEGRATIONS, RELEASED, Parameter, Surface, parameters
 
 pytestmark = pytest.mark.slow
 
@@ -61,6 +63,14 @@ def test_released_public_api_keeps_compatible_signatures(release: str, module: s
         if found:
             faults[path] = found
     assert not faults
+
+
+def test_every_documented_name_of_an_integration_is_recorded_for_the_next_release() -> None:
+    manual = "\n".join(page.read_text() for page in (ROOT / "docs").rglob("*.md"))
+    documented = set(re.findall(r"(recipes\.integrations(?:\.[a-z]\w*)+)[.:]([A-Z]\w+)", manual))
+    documented |= set(re.findall(r"autofunction:: (recipes\.integrations\S+)\.(\w+)", manual))
+    assert ("recipes.integrations.tornado", "serve") in documented
+    assert documented <= {(module, name) for module, names in INTEGRATIONS.items() for name in names}
 
 
 @pytest.mark.parametrize(
