@@ -42,7 +42,8 @@ def delete_if_put_late(
         is_in_use: Returns whether the key has a new owner on the same lease, who then deletes it.
     """
     late_put = _LatePut(client, lease, key, value_hashes, is_in_use)
-    client._core.unfinished.adopt(start_detached(late_put.run(), name=f"recipes-late-put {key!r}"), idle=True)
+    task = start_detached(late_put.run(), name=f"recipes-late-put {key!r}", log_failure=False)
+    client._core.unfinished.adopt(task, idle=True)
 
 
 class _LatePut:

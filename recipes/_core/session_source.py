@@ -22,7 +22,7 @@ from typing import Protocol
 
 from kvserver.errors import Code
 from kvserver.proto.rpc_pb2 import DeleteRangeRequest, LeaseTimeToLiveRequest, RequestOp, TxnRequest
-from recipes._base.lifecycle import Condition, concurrently, result_of, start_detached
+from recipes._base.lifecycle import ClosedError, Condition, concurrently, result_of, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.late_puts import delete_if_put_late
 from recipes._core.session_share import BATCH_KEYS, SessionShare, write_leased
@@ -80,7 +80,7 @@ class PrivateSession:
         """See :meth:`SessionSource.live`."""
         async with self._opening:
             if self._is_closed:
-                raise RuntimeError("the session is closed")
+                raise ClosedError("the session is closed")
             if self.current.state is SessionState.LOST:
                 await self.current.close()
                 self.current = await self._open()
@@ -175,7 +175,7 @@ class SharedSession(PrivateSession):
         """Close the last share of a user."""
         if self._is_ending:
             share.end(CLOSED)
-            self._closing.add(start_detached(share.close(), name="recipes-closing a share"))
+            self._closing.add(start_detached(share.close(), name="recipes-closing a share", log_failure=False))
         else:
             await share.close()
 
@@ -230,7 +230,7 @@ class SharedSession(PrivateSession):
             return False
         if self._check is not None and not self._check.done():
             await result_of(self._check)  # it may have been answered before the permission was revoked
-        await result_of(self._start_check(self._check_renewal_and_keys))
+        await result_of(self._start_check(self._check_renewal_and_keys, log_failure=False))
         async with self._opening:  # during a move, the check has tested the new lease
             return now() - self._replaced_at < RECOVERY_SECONDS
 
@@ -240,9 +240,10 @@ class SharedSession(PrivateSession):
         elif state is SessionState.LOST:
             self.client._core.channel.pacer.require_probe()
 
-    def _start_check(self, check: _LeaseCheck) -> asyncio.Task[None]:
+    def _start_check(self, check: _LeaseCheck, *, log_failure: bool = True) -> asyncio.Task[None]:
         if self._check is None or self._check.done():
-            self._check = start_detached(self._replace_if_denied(self.current, check), name="recipes-lease-check")
+            work = self._replace_if_denied(self.current, check)
+            self._check = start_detached(work, name="recipes-lease-check", log_failure=log_failure)
         return self._check
 
     async def _check_renewal_and_keys(self, lease: Session) -> None:
@@ -341,7 +342,7 @@ class _ShareSource:
                 self._current = await self._shared.open_share(self._prefixes)
             if self._is_closed or self._current is None:
                 await self._close_current()  # it may have been opening when the source was closed
-                raise RuntimeError("the session is closed")
+                raise ClosedError("the session is closed")
             return self._current
 
     async def recover(self, error: ClientError) -> bool:

@@ -67,7 +67,7 @@ async def servers_now(client: Client, seconds: float | None = None) -> float:
     """
     clock = clock_of(client)
     if clock.needs_sample():
-        sampling = start_detached(clock.time(), name="recipes-clock")
+        sampling = start_detached(clock.time(), name="recipes-clock", log_failure=False)
         client._core.unfinished.adopt(sampling, idle=True)
         await asyncio.wait({sampling}, timeout=client._core.config.timeout_seconds if seconds is None else seconds)
     return clock.estimate()

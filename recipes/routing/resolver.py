@@ -154,7 +154,7 @@ class Resolver:
         if (upstream := self.find(host)) is not None:
             return upstream
         if host not in self._opening:
-            self._opening[host] = start_detached(self._open(host), name=f"recipes-resolve {host}")
+            self._opening[host] = start_detached(self._open(host), name=f"recipes-resolve {host}", log_failure=False)
             self._opening[host].add_done_callback(lambda _: self._opening.pop(host))
         return await asyncio.shield(self._opening[host])
 

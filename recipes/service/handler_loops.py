@@ -130,7 +130,7 @@ class HandlerLoops:
             self._stop.set()
             for task in self._tasks.values():
                 task.cancel()  # each recipe waits for its running handlers, and cancels them after the drain period
-            self._draining = start_detached(self._wait_for_handlers(), name="recipes-drain-handlers")
+            self._draining = start_detached(self._wait_for_handlers(), name="recipes-drain-handlers", log_failure=False)
         return self._draining
 
     async def _wait_for_handlers(self) -> None:

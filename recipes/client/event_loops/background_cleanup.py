@@ -10,7 +10,9 @@ import asyncio
 from typing import Any
 from weakref import WeakSet
 
+from recipes._base.lifecycle import CLOSED_ERRORS
 from recipes._base.loggers import get_logger
+from recipes.errors import RecipeError
 
 logger = get_logger("recipes.client.unfinished")
 
@@ -50,7 +52,8 @@ class BackgroundTasks:
     def _ended(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            logger.warning("background task %s failed: %r", task.get_name(), error)
+            defect = None if isinstance(error, (RecipeError, *CLOSED_ERRORS)) else error
+            logger.warning("background task %s failed: %r", task.get_name(), error, exc_info=defect)
 
     async def wait(self) -> None:
         """Wait until no cleanup is in progress, including any that the current tasks start."""

@@ -28,7 +28,7 @@ from recipes._base.callables import (
     run_in_background,
     self_cancellation_error,
 )
-from recipes._base.lifecycle import Condition, start_detached
+from recipes._base.lifecycle import Condition, log_if_failed, start_detached
 from recipes._base.loggers import get_logger
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
@@ -214,6 +214,7 @@ class Callbacks(Generic[Model]):
         lifetime = self._lifetime
         if self._task is None and lifetime is not None and not lifetime.cancelling():
             self._task = lifetime.get_loop().create_task(self._run(lifetime), name="recipes-handler", context=Context())
+            self._task.add_done_callback(log_if_failed, context=Context())
 
     async def _run(self, lifetime: asyncio.Task[None]) -> None:
         """Run the next callback whose value has changed, and leave any further ones to a new task."""

@@ -181,7 +181,7 @@ class Database(NamedTuple):
         async def run() -> None:
             await (OnThread(perform, pool=_threads)() if self.spawn is None else self.spawn(perform))
 
-        task = start_detached(run(), name="recipes-database")
+        task = start_detached(run(), name="recipes-database", log_failure=False)
         task.add_done_callback(_retrieve_error)
         try:
             await asyncio.wait({task}, timeout=OPERATION_SECONDS_MAX)

@@ -329,7 +329,8 @@ class ActiveRuns:
                 logger.warning(
                     "job %r at %s was left unfinished and will be retried", self._job, run.time, extra=self._fields
                 )
-                self._client._core.unfinished.adopt(start_detached(run.claim.release(), name="recipes-closing"))
+                releasing = start_detached(run.claim.release(), name="recipes-closing", log_failure=False)
+                self._client._core.unfinished.adopt(releasing)
 
     def forget(self, name: str) -> None:
         """Reset in a forked child: the runs belong to the parent."""
