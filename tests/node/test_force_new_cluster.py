@@ -10,7 +10,7 @@ from kvserver.config import Config
 from kvserver.errors import DataDirError
 from kvserver.node.core import log_records
 from kvserver.node.core.engine import Engine
-from kvserver.node.core.membership import Member, addition
+from kvserver.node.core.membership import Member, addition, removal
 from kvserver.node.start.assembly import assemble
 from kvserver.node.start.bootstrap import Identity
 from kvserver.node.start.data_dir import encode_identity
@@ -67,6 +67,10 @@ def put(index: int, key: bytes) -> Entry:
     return Entry(2, index, EntryType.NORMAL, log_records.PUT + pb.PutRequest(key=key, value=b"v").SerializeToString())
 
 
+def remove(index: int, member_id: int) -> Entry:
+    return Entry(2, index, EntryType.CONF_CHANGE, removal(member_id).encode())
+
+
 def test_force_new_cluster_member_leads_alone_and_keeps_uncommitted_entries() -> None:
     fs = write_log(founding(put(4, b"committed"), put(5, b"received")), HardState(2, 3, 4))
     for force in (True, True, False):
@@ -100,3 +104,25 @@ def test_force_new_cluster_turns_a_learner_into_a_voter() -> None:
 def test_force_new_cluster_fails_on_a_member_that_never_received_data() -> None:
     with pytest.raises(DataDirError, match="member 2 has not received its cluster's data"):
         run(write_log([], HardState(1, 0, 0)))
+
+
+@pytest.mark.guarantee
+@pytest.mark.parametrize("crashes", [False, True])
+def test_force_new_cluster_commits_a_pending_removal_of_the_only_other_voter(
+    crashes: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    fs = write_log(founding(remove(4, 3), remove(5, 1), put(6, b"received")), HardState(2, 2, 4))
+    if crashes:
+        assemble(Config(data_dir="/data", force_new_cluster=True), fs, Random(0))
+        fs.restart()
+    engine = run(fs, force=not crashes)
+    assert engine.is_leader
+    assert engine.machine.membership.removed() == [1, 3]
+    assert engine.machine.store.get(b"received") is not None
+    assert "with all entries up to 6; removed: 1" in caplog.text
+
+
+def test_force_new_cluster_does_not_warn_on_a_member_that_is_already_alone(caplog: pytest.LogCaptureFixture) -> None:
+    engine = run(write_log(founding(remove(4, 3), remove(5, 1), put(6, b"received")), HardState(2, 2, 5)))
+    assert engine.is_leader
+    assert "forced" not in caplog.text

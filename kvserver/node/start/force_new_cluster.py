@@ -1,6 +1,6 @@
 """``--force-new-cluster``: turns one member of a cluster that permanently lost quorum into a single-member cluster.
 
-The whole log is kept, including uncommitted entries, because an acknowledged entry may not be marked as committed on
+The whole log is kept and committed, because an entry that a client saw acknowledged may not be marked as committed on
 this member. Anything that only the lost members had is unknown. Removals of all other members are then appended as
 committed entries. They use a new, higher term, so that a log of the old cluster is never mistaken for a continuation.
 """
@@ -65,7 +65,7 @@ def archive_advice(config: Config) -> str:
 
 
 def force_new_cluster(config: Config, data_dir: DataDir, initial: InitialState) -> InitialState:
-    """Durably make this member the only one in its cluster. Does nothing if it already is.
+    """Durably make this member the only one in its cluster, and commit its whole log.
 
     Args:
         config: the member's configuration.
@@ -87,20 +87,25 @@ def force_new_cluster(config: Config, data_dir: DataDir, initial: InitialState) 
         if entry.type == EntryType.CONF_CHANGE and entry.index > initial.applied:
             state = apply_change(state, ConfChange.decode(entry.data))
     changes = _changes_to_be_alone(member_id, state, config)
-    if not changes:
+    last = initial.snapshot.index + len(initial.entries)
+    # Even if the log already removes all other members, committing those removals could need their votes.
+    if not changes and initial.hard_state.commit == last:
         return initial
     term = initial.hard_state.term + 1
-    last = initial.snapshot.index + len(initial.entries)
     entries = [Entry(term, last + at, EntryType.CONF_CHANGE, change.encode()) for at, change in enumerate(changes, 1)]
-    hard_state = HardState(term, member_id, entries[-1].index)
-    written = [(log_records.ENTRIES, payload) for payload in log_records.encode_entries(entries)]
+    hard_state = HardState(term, member_id, last + len(entries))
+    payloads = log_records.encode_entries(entries) if entries else []
+    written = [(log_records.ENTRIES, payload) for payload in payloads]
     data_dir.wal.write([*written, (log_records.HARD_STATE, log_records.encode_hard_state(hard_state))])
-    log.warning(
-        "forced a new single-member cluster of %x, with all entries up to %d; removed: %s",
-        member_id,
-        last,
-        ", ".join(f"{other:x}" for other in sorted({*state.voters, *state.learners} - {member_id})) or "nobody",
-    )
+    applied_state = initial.snapshot.conf_state
+    removed = {*applied_state.voters, *applied_state.learners, *state.voters, *state.learners} - {member_id}
+    if changes or removed:
+        log.warning(
+            "forced a new single-member cluster of %x, with all entries up to %d; removed: %s",
+            member_id,
+            last,
+            ", ".join(f"{other:x}" for other in sorted(removed)) or "nobody",
+        )
     return initial._replace(hard_state=hard_state, entries=[*initial.entries, *entries])
 
 
