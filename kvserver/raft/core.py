@@ -18,6 +18,8 @@ Invariants:
 - A leader counts itself only up to ``log.stable``, and a candidate counts its own vote only once it is durable.
 - Only entries of the current term are committed by counting replicas (paper 5.4.2).
 - A configuration takes effect when its entry is applied, and only one change is in flight at a time.
+- A member knows that all membership changes in its log but the last are committed, even after a restart, and applies
+  them before it campaigns. A candidate's or leader's configuration is therefore at most one change behind its log.
 - A member found to lack what it acknowledged (a restored disk) raises ``RolledBackError`` and must stop.
 
 ``step`` and ``propose`` do not send appends; they only mark them as due. :meth:`Raft._flush_appends` runs once per

@@ -15,7 +15,8 @@ backlog larger than ``write_bytes_max`` is written in several batches, and each 
 Two rules apply to the hard state. Its commit index is a hint, so a change to that alone is written once per tick,
 together with any entries. However, a committed membership change is handed out only after a hard state that commits it
 is durable. Otherwise a restarted member could revert to an older configuration and win an election with a majority that
-is no longer valid.
+is no longer valid. For the same reason, a member starts with every membership change but the last one committed, even
+if its hard state has a lower commit index. Those changes also wait for a durable hard state.
 """
 
 from __future__ import annotations
