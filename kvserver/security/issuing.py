@@ -7,7 +7,6 @@ alternative names and reject server certificates that are valid for much longer 
 from __future__ import annotations
 
 import ipaddress
-import os
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -21,6 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvserver import limits
 from kvserver.errors import StartupError
+from kvserver.system._atomic_file import AtomicFile
 from kvserver.system.bounded_input import read_file
 
 CLOCK_LEEWAY = timedelta(hours=15)
@@ -311,10 +311,6 @@ def _pem_of(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 def replace_file(path: Path, data: bytes, mode: int = 0o644) -> None:
     """Write a file, atomically replacing any existing one."""
-    temporary = path.with_name(f".{path.name}.new")
-    temporary.unlink(missing_ok=True)
-    with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())  # otherwise a power loss could replace the old file with an empty one
-    os.replace(temporary, path)
+    with AtomicFile(path, mode) as new:
+        new.file.write(data)
+        new.commit()

@@ -9,8 +9,10 @@ from __future__ import annotations
 import errno
 import os
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from io import FileIO
+
+_UNSUPPORTED = (errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP)
 
 
 def try_lock(path: str, *, shared: bool) -> FileIO | None:
@@ -52,9 +54,40 @@ def try_lock_directory(path: str) -> ExitStack | None:
         except BlockingIOError:
             return None
         except OSError as error:
-            if error.errno not in (errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOTSUP, errno.EOPNOTSUPP):
+            if error.errno not in _UNSUPPORTED:
                 raise
         return held.pop_all()
+
+
+def try_lock_temporary(path: str) -> ExitStack | None:
+    """Hold an exclusive lock file until the result is closed, and then delete it. Return None if it is locked.
+
+    On a file system without locks, this always succeeds.
+    """
+    with ExitStack() as held:
+        try:
+            file = try_lock(path, shared=False)
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+            _delete(path)
+            return ExitStack()
+        if file is None:
+            return None
+        if sys.platform == "win32":  # It can only delete a file that no process has open.
+            held.callback(_delete, path)
+            held.enter_context(file)
+        else:
+            held.enter_context(file)
+            if not is_at(file.fileno(), path):  # The previous holder has just deleted it.
+                return None
+            held.callback(_delete, path)
+        return held.pop_all()
+
+
+def _delete(path: str) -> None:
+    with suppress(FileNotFoundError, PermissionError):  # The next holder reuses a lock file that remains.
+        os.unlink(path)
 
 
 def is_at(file: int | os.stat_result, path: str) -> bool:

@@ -1,4 +1,4 @@
-"""``snapshot save`` with several endpoints."""
+"""``snapshot save`` with several endpoints, and with several writers of one file."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import pytest
 from recipes.ctl.cli import main
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.etcd import newest
+from tests.support.processes import NodeProcess
 
 pytestmark = pytest.mark.slow
 
@@ -43,3 +44,21 @@ def test_snapshot_save_prefers_a_healthy_member_and_falls_back_to_an_unhealthy_o
         second.kill()
         assert "no endpoint can provide" in kvctl("snapshot", "save", f"{tmp_path}/none.db", "--dial-timeout=50ms")
         assert not list(tmp_path.glob("none*"))
+
+
+@pytest.mark.processes
+def test_overlapping_saves_leave_a_valid_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = tmp_path / "backup.db"
+
+    def snapshot(command: str) -> int:
+        words = ["snapshot", command, str(path), f"--endpoints={node.endpoint}", "--dial-timeout=60s"]
+        return main(words, io.BytesIO(), io.BytesIO(), io.BytesIO(), {})
+
+    def save_meanwhile(descriptor: int) -> None:
+        monkeypatch.undo()
+        assert snapshot("save") == 0
+
+    with NodeProcess() as node:
+        monkeypatch.setattr("os.fsync", save_meanwhile)
+        assert snapshot("save") == snapshot("status") == 0
+    assert list(tmp_path.iterdir()) == [path]

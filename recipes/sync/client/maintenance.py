@@ -46,8 +46,8 @@ class Maintenance(BlockingProxy):
     def save_snapshot(self, path: str | os.PathLike[str], endpoint: str | None = None) -> int:
         """Save a snapshot of a member's data to a file.
 
-        The snapshot is written to ``<path>.part`` and renamed once it is complete, verified and synced. The file is
-        readable only by its owner, since it contains all data.
+        The snapshot is written to ``<path>.<random>.part`` and renamed once it is complete, verified and synced. The
+        file is readable only by its owner, since it contains all data.
 
         Args:
             path: The destination. An existing file is replaced.

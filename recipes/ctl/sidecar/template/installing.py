@@ -2,7 +2,7 @@
 
 A backup of each old file, or a marker if there was none, exists from before the rename until after the reload. A
 leftover one means that the process was killed in between: the file may be unchecked or not loaded, so it is
-reinstalled.
+reinstalled. These files need fixed names, so processes that install the same file take turns, through a lock file.
 
 A file that is a mount point, such as ``/etc/hosts`` in a container, cannot be replaced; it is overwritten in place.
 """
@@ -18,12 +18,14 @@ import stat
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
 from kvserver.limits import INPUT_LARGE_FILE_BYTES_MAX
 from kvserver.system.bounded_input import read_file
+from kvserver.system.file_lock import try_lock_temporary
 from recipes._base.loggers import get_logger
 from recipes.ctl.sidecar.template.targets import TargetFile
 
@@ -35,11 +37,13 @@ NEW_FILE = "{file}"
 OUTPUT_BYTES_MAX = 4096
 """How much trailing output of a failed check or reload is shown."""
 
+_LOCK_POLL_SECONDS = 0.05
+
 _CONTENT_ATTRIBUTES = {"security.capability", "security.evm", "security.ima"}  # valid for the old content only
 
 
 class InstallError(Exception):
-    """A check or a reload failed."""
+    """A check or a reload failed, or another process is installing the same file."""
 
 
 def content_of(path: Path) -> bytes | None:
@@ -56,15 +60,35 @@ def install(contents: Mapping[TargetFile, bytes], environ: Mapping[str, str], se
     Args:
         contents: The new content of each file.
         environ: The environment of the commands.
-        seconds: The timeout for each command.
+        seconds: The timeout for each command, and for the wait for another process that is installing a file.
 
     Raises:
-        InstallError: A command failed. The old files have been restored.
+        InstallError: A command or that wait failed. The old files have been restored.
         OSError: A file cannot be written. The old files have been restored.
     """
-    changed = [target for target, content in contents.items() if not _is_installed(target, content)]
-    if not changed:
-        return []
+    outdated = [target for target, content in contents.items() if not _is_installed(target, content)]
+    with ExitStack() as locks:
+        for path in sorted({_sibling(target, "lock") for target in outdated}):  # A common order prevents deadlocks.
+            locks.enter_context(_lock(path, seconds))
+        # The previous holder of a lock may have installed the same content.
+        changed = [target for target in outdated if not _is_installed(target, contents[target])]
+        if changed:
+            _install(changed, contents, environ, seconds)
+    return changed
+
+
+def _lock(path: Path, seconds: float) -> ExitStack:
+    deadline = time.monotonic() + seconds
+    while (lock := try_lock_temporary(str(path))) is None:
+        if time.monotonic() >= deadline:
+            raise InstallError(f"another process still holds {path}: run only one kvctl template for each file")
+        time.sleep(_LOCK_POLL_SECONDS)
+    return lock
+
+
+def _install(
+    changed: Sequence[TargetFile], contents: Mapping[TargetFile, bytes], environ: Mapping[str, str], seconds: float
+) -> None:
     with ExitStack() as undo:
         for target in changed:
             new = _sibling(target, "new")
@@ -81,7 +105,6 @@ def install(contents: Mapping[TargetFile, bytes], environ: Mapping[str, str], se
     for target in changed:
         _sibling(target, "old").unlink(missing_ok=True)
         _sibling(target, "none").unlink(missing_ok=True)
-    return changed
 
 
 def _is_installed(target: TargetFile, content: bytes) -> bool:

@@ -1,0 +1,95 @@
+"""Replaces a file atomically, also while other processes or machines do the same.
+
+Each writer has its own temporary file, ``<name>.<random>.part``, so the last one to finish wins with a complete file.
+A writer locks that file. The next writer deletes the unlocked ones, which killed processes have left behind.
+
+On a share whose locks do not reach other machines, that can delete the file of a live writer. Its rename then fails,
+and the destination stays intact.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import time
+from contextlib import suppress
+from typing import BinaryIO, Self
+
+ABANDONED_SECONDS = 600
+"""Where files cannot be locked, a temporary file counts as a leftover once it has not changed for this long."""
+
+
+class AtomicFile:
+    """The next content of a file. Leaving its ``with`` block without :meth:`commit` discards it.
+
+    Attributes:
+        file: The temporary file to write to.
+    """
+
+    def __init__(self, path: str | os.PathLike[str], mode: int = 0o600) -> None:
+        self._path = os.fspath(path)
+        _remove_leftovers(self._path)
+        self._temporary, self.file = _create_temporary(self._path, mode)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        try:
+            self.file.close()
+        finally:
+            with suppress(FileNotFoundError):
+                os.unlink(self._temporary)
+
+    def commit(self) -> None:
+        """Sync the content, and rename it into place."""
+        self.file.flush()
+        os.fsync(self.file.fileno())  # Otherwise, a power loss could replace the old file with an empty one.
+        if sys.platform == "win32":  # It cannot rename an open file. Elsewhere, the lock must outlast the rename.
+            self.file.close()
+        os.replace(self._temporary, self._path)
+
+
+def _create_temporary(path: str, mode: int) -> tuple[str, BinaryIO]:
+    while True:
+        temporary = f"{path}.{os.urandom(6).hex()}.part"
+        file = open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode))  # noqa: SIM115
+        is_locked = _try_lock(file)
+        if is_locked is None or (is_locked and os.path.exists(temporary)):
+            return temporary, file
+        file.close()  # Another writer took it for a leftover before it was locked.
+
+
+def _remove_leftovers(path: str) -> None:
+    """Delete the temporary files of dead writers. A lack of permission for that must not prevent the write."""
+    directory, name = os.path.split(path)
+    pattern = re.compile(re.escape(name) + r"\.[0-9a-f]{12}\.part")
+    with suppress(OSError):
+        for found in filter(pattern.fullmatch, os.listdir(directory or ".")):
+            with suppress(OSError):
+                _remove_if_abandoned(os.path.join(directory, found))
+
+
+def _remove_if_abandoned(temporary: str) -> None:
+    with open(temporary, "r+b") as file:
+        is_locked = _try_lock(file)
+        if is_locked:
+            os.unlink(temporary)
+    if is_locked is None and time.time() - os.path.getmtime(temporary) > ABANDONED_SECONDS:
+        os.unlink(temporary)
+
+
+def _try_lock(file: BinaryIO) -> bool | None:
+    """Lock a file until it is closed. Return False if another writer has the lock, and None if there are no locks."""
+    if sys.platform == "win32":
+        return None
+    import fcntl
+
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    except OSError:
+        return None
+    return True
