@@ -77,7 +77,7 @@ class Views:
         self._is_open = True
         try:
             async with asyncio.TaskGroup() as group:
-                for view in self._all():
+                for view in self.all():
                     group.create_task(view.open())
         except BaseException as error:
             await self.close()
@@ -90,8 +90,9 @@ class Views:
             if internals.is_rejected(view):
                 await view.close()
         self._forget_closed()
-        for view in self._all():
+        for view in self.all():
             await view.close()
 
-    def _all(self) -> list[Discovery]:
+    def all(self) -> list[Discovery]:
+        """Return the views that were added before and after the start."""
         return [*self._declared, *self._late.copy().values()]

@@ -28,6 +28,8 @@ READERS = {
     "_return_signal": {"integrations", "pubsub"},  # of a job or a delivery, for the inbox and for a batch
     "_runtime": {"ctl", "integrations", "testing"},  # of a service
     "_store": {"integrations", "service"},  # of a queue
+    "_tags": {"ctl"},  # of a discovery view
+    "_views": {"ctl"},  # of a service
 }
 """The other packages that may read an attribute. Its underscore only hides it from applications."""
 

@@ -14,6 +14,10 @@ from recipes.service.topics._kind_fields import KindField, kind_fields
 from recipes.service.topics.subscription import MessageParser
 
 
+class MissingKindError(InvalidPayloadError):
+    """A message lacks the field that ``match=`` names."""
+
+
 class KindHandler(NamedTuple):
     """One of the functions that share a subscription."""
 
@@ -63,10 +67,10 @@ class KindRouter:
         return unmatched if chosen is None else chosen.handler
 
     def parser_for(self, message: Message) -> MessageParser | None:
-        """Return the parser of a message's kind, if it has a handler. Without a kind, raise ``InvalidPayloadError``."""
+        """Return the parser of a message's kind, if it has a handler. Without a kind, raise ``MissingKindError``."""
         kind = self.kinds.kind_of(message)
         if kind is None:
-            raise InvalidPayloadError(self._expected)
+            raise MissingKindError(self._expected)
         chosen = self._handlers.get(kind)
         return None if chosen is None else chosen.parser
 

@@ -110,6 +110,11 @@ class GroupCheck:
             effect = f"it would dead-letter {sample.invalid:,} of {checked} ({sample.error})"
             alternative = "let the old release handle them" if before else "pass replay=False"
             remedy = f"Make the model accept them, for example with a default for each new field, or {alternative}."
+            if sample.lacks_kind:
+                remedy = (
+                    "Deploy the publishers first, so that every message has the field that match= names. "
+                    f"For the waiting messages, {alternative}."
+                )
             self._plan.add(Finding("messages_invalid", self._subject, effect, remedy, count=sample.invalid))
         if dropped:
             effect = f"it would ignore {len(dropped):,} of {checked}, with kinds such as {min(dropped)}"

@@ -13,6 +13,7 @@ from recipes.client.txn import Get
 from recipes.client.types import KeyValue
 from recipes.ctl.admin._plan.findings import Plan
 from recipes.service.handlers.handler_signature import InvalidPayloadError
+from recipes.service.topics._kinds import MissingKindError
 
 SAMPLE_ITEMS = 1000
 
@@ -30,6 +31,8 @@ class Sample:
     checked: int = 0
     invalid: int = 0
     error: str = ""
+    lacks_kind: bool = False
+    """Whether a message lacks the field that ``match=`` names. A default in the model does not help then."""
 
     def counted(self, noun: str) -> str:
         """Describe the checked items, so that a sample is not taken for the whole backlog."""
@@ -50,6 +53,7 @@ class Sample:
                 validate(item)
             except Exception as error:  # Whatever a validator raises fails the worker's attempt too.
                 self.invalid += 1
+                self.lacks_kind |= isinstance(error, MissingKindError)
                 text = str(error) if isinstance(error, InvalidPayloadError) else repr(error)
                 self.error = self.error or text[:ERROR_CHARS_MAX]
 

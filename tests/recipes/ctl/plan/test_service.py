@@ -312,6 +312,23 @@ async def test_discovered_service_without_instances_is_not_checked(site):
 
 
 @pytest.mark.one_server_suffices
+async def test_discovered_service_needs_an_instance_that_its_view_would_pick(site):
+    svc = site.service()
+    svc.discover("stock")
+    for tags in ([], ["us"], ["eu"], ["us", "gpu"]):
+        svc.discover("prices", tags=tags)
+    registry = Registry(site.kv)
+    async with (
+        registry.register("stock", "127.0.0.1:81", ttl=60, status="draining"),
+        registry.register("prices", "127.0.0.1:82", ttl=60, tags=["us"]),
+        registry.register("prices", "127.0.0.1:83", ttl=60, tags=["eu"], status="draining"),
+    ):
+        await site.plan(svc, "--strict", code=0)
+    assert "draining or down" in site.unchecked.pop("service 'stock'")
+    assert site.unchecked.keys() == {"service 'prices' with the tags eu", "service 'prices' with the tags gpu, us"}
+
+
+@pytest.mark.one_server_suffices
 async def test_change_that_breaks_earlier_calls_is_noted_without_waiting_jobs(site):
     async def unchecked(function):
         await site.plan(worker(site, function), "--strict", code=0)

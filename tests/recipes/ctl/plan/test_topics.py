@@ -239,6 +239,29 @@ async def test_changed_model_is_checked_against_the_newest_messages(site, monkey
     assert site.warnings["newest_messages_invalid"]["count"] == 2
 
 
+async def test_first_match_loses_no_event_if_the_publishers_are_deployed_first(site, monkeypatch):
+    """Follows the plan's advice, and the steps for a new event type in "Change a running system"."""
+    monkeypatch.setattr("recipes.ctl.admin._plan.newest_messages.NEWEST_MESSAGES", 1)
+    with_default = create_model("Placed", kind=(Literal["placed"], "placed"))
+    old = subscriber(site, create_model("Placed"))
+    new = subscriber(site, with_default, Paid, match="kind")
+    topic = Topic(site.kv, "sales")
+    await site.deploy(old)
+    await topic.publish({"id": 7}, headers={})
+    assert (await site.plan(new, code=7))["messages_invalid"]["remedy"].startswith("Deploy the publishers first")
+    await handle(site, old, 1)
+    await site.plan(new, code=0)
+    assert site.warnings["newest_messages_invalid"]["remedy"].startswith("Deploy the publishers first")
+
+    await publish(site, "placed")
+    await site.plan(new, "--strict", code=0)
+    async with site.running(new):
+        await publish(site, "paid")
+        await eventually(lambda: len(new.seen) == 2)
+    assert {event.kind for event in new.seen} == {"placed", "paid"}
+    assert not await topic.consume("shop").dead_letters()
+
+
 async def test_invalid_message_that_the_deployed_release_rejected_is_no_warning(site):
     await publish(site, "placed", "invalid")
     async with site.running(subscriber(site, Sale)):
