@@ -80,3 +80,15 @@ def test_failed_snapshot_restore_creates_no_data_dir(tmp_path: Path, arguments: 
     assert found == code
     assert errors.startswith(f"Error: {error}")
     assert not made.exists()
+
+
+@pytest.mark.parametrize("wal", ["", "wal"])
+def test_snapshot_restore_fills_a_volume_in_place(snapshot: Path, tmp_path: Path, wal: str) -> None:
+    volume = tmp_path / "volume"
+    (volume / "lost+found").mkdir(parents=True)
+    (volume / ".restoring" / "member").mkdir(parents=True)  # left by a killed restore
+    flags = [f"--data-dir={volume}", f"--wal-dir={wal and volume / wal}"]
+    assert kvctl("snapshot", "restore", str(snapshot), *flags)[0] == 0
+    assert {path.name for path in volume.iterdir()} == {"lost+found", "member", wal} - {""}
+    assert any((volume / (wal or "member/wal")).glob("*.wal"))
+    assert "not empty" in kvctl("snapshot", "restore", str(snapshot), *flags)[2]

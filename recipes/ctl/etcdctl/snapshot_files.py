@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from pathlib import Path
 from typing import TypeVar
 
 from kvserver.bbolt.contents import Contents
@@ -17,7 +16,7 @@ from kvserver.errors import KvError, StartupError
 from kvserver.mvcc import Store
 from kvserver.mvcc.requests import apply_range, check_range
 from kvserver.node.core.transport import whole
-from kvserver.node.start.initial_snapshot import InitialSnapshot, counted, make_data_dir
+from kvserver.node.start.initial_snapshot import InitialSnapshot, counted, is_empty, make_data_dir
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from kvserver.storage import OsFileSystem
@@ -132,7 +131,7 @@ def restore(invocation: Invocation) -> None:
         )
     except (StartupError, ValueError) as error:
         raise CommandError(EXIT_ERROR, str(error)) from None
-    if config.data_path.exists() and not _is_empty(config.data_path):
+    if config.data_path.exists() and not is_empty(config.data_path):
         raise CommandError(EXIT_ERROR, f'data-dir "{config.data_path}" not empty or could not be read')
     if config.wal_dir and config.wal_path.exists():
         raise CommandError(EXIT_ERROR, f'wal-dir "{config.wal_path}" exists')
@@ -149,10 +148,3 @@ def restore(invocation: Invocation) -> None:
         f"restored {path} to {config.data_path}, for member {identity.member_id:x} of the new cluster "
         f"{identity.cluster_id:x}"
     )
-
-
-def _is_empty(path: Path) -> bool:
-    try:
-        return not any(path.iterdir())
-    except OSError:
-        return False
