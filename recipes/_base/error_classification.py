@@ -49,6 +49,9 @@ _DEFINITE_CODES = frozenset(
     }
 )
 
+_LONG_PASSWORD_TEXT = "bcrypt: password length exceeds 72 bytes"
+"""Its code is UNKNOWN, although the server hashes a password before it changes anything."""
+
 _NO_ROOM_FOR_REQUEST_TEXTS = (
     "etcdserver: too many requests",
     "etcdserver: mvcc: database space exceeded",  # but see recipes.errors.may_have_written
@@ -82,4 +85,6 @@ def is_definite_failure(code: int, message: str) -> bool:
     """Return whether the status guarantees that the request was not applied."""
     if code == Code.RESOURCE_EXHAUSTED:
         return message.startswith(_NO_ROOM_FOR_REQUEST_TEXTS)
+    if message == _LONG_PASSWORD_TEXT:
+        return True
     return code in _DEFINITE_CODES or needs_failover(message) or needs_new_token(message)
