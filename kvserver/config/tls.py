@@ -82,6 +82,11 @@ def notices(config: Options) -> list[str]:
         found.append("--client-cert-file has no effect without --console: nothing else connects to this node")
     if gone := CIPHERS_GONE.intersection(config.cipher_suites):
         found.append(f"--cipher-suites: ignoring the insecure {', '.join(sorted(gone))}")
+    if config.cipher_suites and CIPHERS.keys().isdisjoint(config.cipher_suites):
+        found.append(
+            "--cipher-suites names no usable TLS 1.2 suite, so TLS 1.2 is not restricted: "
+            "add one, or replace the flag with --tls-min-version=TLS1.3"
+        )
     return found
 
 
