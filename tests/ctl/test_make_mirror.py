@@ -127,3 +127,17 @@ def test_make_mirror_retries_a_busy_destination_and_fails_on_a_full_one(monkeypa
     waiting, end = errors.getvalue().decode().splitlines()
     assert "waiting for a server: etcdserver: too many requests" in waiting
     assert "database space exceeded" in end
+
+
+@pytest.mark.asyncio
+@pytest.mark.processes
+async def test_advice_after_a_compaction_warns_of_deleted_keys() -> None:
+    with NodeProcess() as node:
+        async with Client(node.endpoint, timeout=PATIENCE_SECONDS) as kv:
+            await kv.put("app/key", "value")
+            await kv.delete("app/key")
+            await kv.compact(3)
+        words = [f"--endpoints={node.endpoint}", "make-mirror", "--rev=2", "--prefix=app/", "--dest-prefix=copy/"]
+        screen = io.BytesIO()
+        assert await asyncio.to_thread(main, [*words, node.endpoint], io.BytesIO(), screen, screen, {}) == 1
+    assert b"restart without --rev; keys that the source has deleted stay in the copy" in screen.getvalue()
