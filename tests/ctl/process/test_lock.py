@@ -7,12 +7,14 @@ import re
 import signal
 import socket
 import sys
+from pathlib import Path
 
 import pytest
 
 from recipes import Client, Lock
 from tests.ctl.process.launching import PATIENCE, complaint, end_of, kvctl, kvctl_here, launched, line_of
 from tests.ctl.process.trials import FAULTS, trial
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
@@ -40,6 +42,16 @@ async def test_kvctl_forced_lock_release_prints_the_holder_and_stops_the_holders
         owner = rf"\S+@{socket.gethostname()}:{holder.pid}"
         assert re.fullmatch(rf"job is held by {owner} \(token {token}\)\nreleased\n", said)
         assert await end_of(holder) == (1, "", f"Error: the {what} was lost, so sh was stopped\n")
+
+
+async def test_command_in_the_manual_breaks_a_lock(endpoint: str, kv: Client) -> None:
+    page = await asyncio.to_thread((Path(__file__).parents[3] / "docs/reference/locks.md").read_text, "utf-8")
+    (command,) = re.findall(r"To break a lock by force, run `kvctl (.+?) NAME`", page)
+    async with Lock(kv, "locks/nightly", ttl=200, on_lost="event") as held:
+        assert await kv.get("locks/nightly") is None
+        assert (await kv.range("locks/nightly/", prefix=True)).count == 1
+        assert (await kvctl_here(endpoint, *command.split(), "locks/nightly"))[0] == 0
+        await eventually(held.lost.is_set)
 
 
 async def test_kvctl_forced_lock_release_needs_the_exact_lock_name_not_a_prefix(endpoint: str, kv: Client) -> None:
