@@ -1087,10 +1087,14 @@ class Raft:
         self.conf_state = state
         self._rebuild_progress()
         self._logger.info("%x: configuration is now %s", self.id, state)
-        if self.role is not Role.LEADER:
-            return
         own = self._progress.get(self.id)
-        if own is None or own.is_learner:
+        is_voter = own is not None and not own.is_learner
+        if self.role is not Role.LEADER:
+            if self.role is not Role.FOLLOWER and not is_voter:
+                # A rejected vote has revealed that the change is committed. The other votes must not elect this member.
+                self._become_follower(self.term, 0)
+            return
+        if not is_voter:
             self._resign()
             return
         self._update_accepting()
