@@ -1,4 +1,4 @@
-"""Cores with a bug each, of the kind that was found in Raft implementations: the simulation has to find every one."""
+"""Cores with a bug each, of the kind that was found in Raft implementations: the tests have to find every one."""
 
 from __future__ import annotations
 
@@ -156,6 +156,37 @@ class CountsLearners(RawNode):
             self._appends_due = True
             return self.log.commit_to(index)
         return super()._maybe_commit()
+
+
+@mutant("restarts with only its stored commit index")
+class TrustsStoredCommit(RawNode):
+    def __init__(self, config: Config, initial: InitialState) -> None:
+        super().__init__(config, initial)
+        self.log.commit = max(initial.hard_state.commit, initial.snapshot.index)
+
+
+@mutant("campaigns before it has applied its membership changes")
+class CampaignsEarly(RawNode):
+    def _has_unapplied_conf_change(self) -> bool:
+        return False
+
+
+@mutant("commits entries that an append has not verified")
+class CommitsUnverified(RawNode):
+    def _on_append(self, message: Message) -> None:
+        is_commit_update = message.force and not message.entries
+        is_accepted = message.index >= self.log.commit and self.log.matches(message.index, message.log_term)
+        super()._on_append(message)
+        if is_accepted and not is_commit_update:
+            self.log.commit_to(min(message.commit, self.log.last))
+
+
+@mutant("keeps unsent acknowledgements in a new term")
+class KeepsAcknowledgements(RawNode):
+    def _reset(self, term: int) -> None:
+        unsent = self._after_persist
+        super()._reset(term)
+        self._after_persist = unsent
 
 
 class VotesForAnyLog(RaftLog):

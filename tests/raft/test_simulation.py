@@ -26,8 +26,12 @@ SEEDS_PER_MUTANT = 130
 NOT_BY_STORM = {
     "commits entries of earlier terms by counting",
     "confirms reads by answers to an earlier round",
+    "restarts with only its stored commit index",
+    "campaigns before it has applied its membership changes",
+    "commits entries that an append has not verified",
+    "keeps unsent acknowledgements in a new term",
 }
-"""Found by the scenarios of ``test_paper`` instead: the storm hits the few steps that tell too rarely."""
+"""Random faults expose these too rarely. ``test_paper`` or ``tests.campaigns.raft_explorer`` finds each of them."""
 
 
 @pytest.mark.slow
