@@ -8,12 +8,13 @@ import ssl
 import threading
 from base64 import b64encode
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, closing, nullcontext
 from pathlib import Path
 from typing import Any
 
 import pytest
 from tornado.httpclient import AsyncHTTPClient
+from tornado.simple_httpclient import SimpleAsyncHTTPClient
 
 import recipes
 from recipes import sync
@@ -260,3 +261,31 @@ async def test_instance_that_accepts_only_its_service_name_is_listed(api: Any, s
         view = svc.discover("web")
         async with entered(svc), entered(bare):
             await eventually(lambda: len(view.available) == 2)
+
+
+class CustomClient(SimpleAsyncHTTPClient):
+    """Stands for another implementation, such as the curl client."""
+
+
+@pytest.mark.parametrize("implementation", [None, CustomClient])
+async def test_check_has_the_settings_of_the_applications_client_but_not_its_queue(implementation: Any) -> None:
+    settings = {"hostname_mapping": {"web.invalid": "127.0.0.1"}, "max_clients": 1}
+    AsyncHTTPClient().close()
+    AsyncHTTPClient.configure(implementation, **(settings if implementation else {}))
+    accepted: asyncio.Queue[asyncio.StreamWriter] = asyncio.Queue()
+    try:
+        async with (
+            virtual_hosts(address=200) as (address, _),
+            await asyncio.start_server(lambda _, writer: accepted.put_nowait(writer), "127.0.0.1") as silent,
+        ):
+            slow_call = AsyncHTTPClient(**settings).fetch(
+                f"http://127.0.0.1:{silent.sockets[0].getsockname()[1]}", request_timeout=600
+            )
+            with closing(await accepted.get()) as writer:
+                check: Any = health_check.check_of("/healthz", address.replace("127.0.0.1", "web.invalid"), 30, "web")
+                assert await check()
+                writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+                await slow_call
+    finally:
+        AsyncHTTPClient().close()
+        AsyncHTTPClient.configure(None)
