@@ -6,12 +6,13 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import aclosing
 from io import BytesIO
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
 
 from kvserver.errors import Code
-from recipes import Client, ClientError, Discovery, Registry, Service, Status
+from recipes import Client, ClientError, Discovery, Registry, Service, Status, UnavailableError
 from recipes._base.error_classification import LOGIN_FAILED_TEXT
 from recipes._base.lifecycle import first_of
 from recipes.client.cluster import Cluster, Member
@@ -59,7 +60,7 @@ class Machine:
 
     async def polled(self) -> None:
         """Wait until the library has acted on the current state."""
-        enough = self.polls + 2
+        enough = self.polls + 3  # One round may ask twice.
         await eventually(lambda: self.polls >= enough)
 
 
@@ -115,6 +116,32 @@ async def test_instance_moves_only_once_its_address_is_gone_and_never_to_loopbac
             machine.use(host)
             await listed(view, host)
             assert view.pick().weight == 3
+
+
+async def test_address_is_kept_if_it_comes_back_before_the_cluster_responds(
+    machine: Machine, kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    members = AsyncMock(side_effect=UnavailableError(Code.UNAVAILABLE, "no route"))
+    monkeypatch.setattr(Cluster, "members", members)
+    machine.use(NEW)
+
+    async def restart_interface() -> None:
+        await machine.polled()
+        members.side_effect = lambda: machine.addresses.add(OLD)
+        await machine.polled()
+
+    async def follow() -> None:
+        raise AssertionError(f"moved to {await own_address.next_host(kv, OLD)}")
+
+    await first_of(follow(), restart_interface())
+
+
+async def test_address_changes_for_a_user_who_may_not_list_the_members(
+    machine: Machine, kv: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Cluster, "members", AsyncMock(side_effect=ClientError(Code.PERMISSION_DENIED, "denied")))
+    machine.use(NEW)
+    assert await asyncio.wait_for(own_address.next_host(kv, OLD), 60) == NEW
 
 
 async def test_explicit_address_is_not_followed(machine: Machine, svc: Service, view: Discovery) -> None:
