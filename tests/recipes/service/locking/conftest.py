@@ -10,8 +10,8 @@ def make(endpoint, namespace, monkeypatch):
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
     services = []
 
-    def make(kind=Service):
-        services.append(kind("shop", endpoints=endpoint, namespace=namespace, ttl=60))
+    def make(kind=Service, ttl=60):
+        services.append(kind("shop", endpoints=endpoint, namespace=namespace, ttl=ttl))
         return services[-1]
 
     yield make

@@ -18,7 +18,7 @@ import anyio
 import pytest
 from asgiref.sync import sync_to_async
 
-from recipes import Client, HeldLock, Lock, Service, SessionLostError, sync
+from recipes import AcquireTimeoutError, Client, HeldLock, Lock, Service, SessionLostError, sync
 from recipes.service.declarations import _lock_cancellation
 from recipes.service.handlers.handler_scope import is_handler_of
 from tests.support.waiting import SECONDS_MAX, eventually, run_ready_tasks
@@ -154,7 +154,9 @@ def test_loop_shutdown_that_cancels_a_shielded_function_warns(make, logged):
     assert "shield=True" not in logged()[0].getMessage()
 
 
-@pytest.mark.parametrize("bridge", ["to_thread", "run_in_executor", "sync_to_async", "gather", "anyio"])
+@pytest.mark.parametrize(
+    "bridge", ["to_thread", "run_in_executor", "sync_to_async", "gather", "wait", "shield", "anyio"]
+)
 def test_lock_of_a_shielded_function_outlasts_its_thread_when_the_loop_shuts_down(make, store, logged, bridge):
     has_begun, is_cancelled, is_over = threading.Event(), threading.Event(), threading.Event()
     holders = []
@@ -164,12 +166,17 @@ def test_lock_of_a_shielded_function_outlasts_its_thread_when_the_loop_shuts_dow
         is_cancelled.wait(SECONDS_MAX)
         holders.extend(sync.Lock(store, "x").holder() for _ in range(5))
 
+    def submit():
+        return asyncio.get_running_loop().run_in_executor(pool, write)
+
     @make().locked("x", shield=True)
     async def settle():
         try:
             await {
                 "to_thread": lambda: asyncio.to_thread(write),
-                "run_in_executor": lambda: asyncio.get_running_loop().run_in_executor(pool, write),
+                "run_in_executor": submit,
+                "wait": lambda: asyncio.wait({submit()}),
+                "shield": lambda: asyncio.shield(submit()),
                 "sync_to_async": lambda: sync_to_async(write)(),
                 "gather": lambda: asyncio.gather(asyncio.to_thread(write)),
                 # Before AnyIO 4.17, a cancellation by asyncio abandons the thread without this option too.
@@ -180,10 +187,11 @@ def test_lock_of_a_shielded_function_outlasts_its_thread_when_the_loop_shuts_dow
 
     async def main():
         unrelated = asyncio.get_running_loop().run_in_executor(pool, copy_context().run, is_over.wait, SECONDS_MAX)
+        without_context = asyncio.get_running_loop().run_in_executor(pool, is_over.wait, SECONDS_MAX)
         in_anyio = asyncio.create_task(anyio.to_thread.run_sync(is_over.wait, SECONDS_MAX, abandon_on_cancel=True))
         call = asyncio.create_task(settle())
         await eventually(has_begun.is_set)
-        return call, unrelated, in_anyio
+        return call, unrelated, without_context, in_anyio
 
     with ThreadPoolExecutor() as pool:
         other = pool.submit(is_over.wait, SECONDS_MAX)
@@ -193,6 +201,35 @@ def test_lock_of_a_shielded_function_outlasts_its_thread_when_the_loop_shuts_dow
     assert len(holders) == 5
     assert all(holders)
     assert sync.Lock(store, "x").holder() is None
+    assert not logged()
+
+
+@pytest.mark.one_server_suffices
+def test_thread_of_a_shielded_function_keeps_its_lock_for_longer_than_the_ttl(make, store, logged):
+    ttl = 4
+    has_begun = threading.Event()
+    waits = []
+
+    def write():
+        has_begun.set()
+        try:
+            with sync.Lock(store, "x", timeout=ttl + 1):
+                waits.append("acquired")
+        except AcquireTimeoutError:
+            waits.append("timed out")
+
+    @make(ttl=ttl).locked("x", shield=True)
+    async def settle():
+        await asyncio.get_running_loop().run_in_executor(pool, write)
+
+    async def main():
+        call = asyncio.create_task(settle())
+        await eventually(has_begun.is_set)
+        return call
+
+    with ThreadPoolExecutor() as pool:
+        asyncio.run(main())
+    assert waits == ["timed out"]
     assert not logged()
 
 
