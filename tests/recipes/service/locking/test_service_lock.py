@@ -269,3 +269,11 @@ def test_lock_created_at_import_is_granted():
     svc = Service("shop")
     svc.lock("odd/{name}")
     assert RecipeUse("lock", "odd/{{name}}") in svc._runtime.uses
+
+
+def test_service_accepts_a_whole_float_as_its_ttl(make):
+    svc = make(sync.Service, ttl=60.0)
+    svc.register(address="127.0.0.1:80", check=None, drain=0)
+    svc.task(name="idle")(lambda: None)
+    with svc, svc.lock("x") as held:
+        assert held.session.ttl == 60
