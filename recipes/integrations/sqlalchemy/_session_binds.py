@@ -37,8 +37,7 @@ class BindChooser:
     def choose(self, session: Session, table: Table) -> Bind:
         """Return the engine or connection that the caller's changes use. Warn if that is not certain."""
         try:
-            with as_in_flush(session):
-                default = session.get_bind(clause=table.insert())
+            default = _bind_for_insert(session, table)
         except UnboundExecutionError:
             default = None
         except AssertionError as error:
@@ -81,6 +80,15 @@ class BindChooser:
                 _advice(table),
             )
         return candidates.pop() if len(candidates) == 1 else default or self._binding.engine
+
+
+def _bind_for_insert(session: Session, table: Table) -> Bind:
+    """Ask the session where it sends an insert into a table that has no mapper."""
+    try:
+        with as_in_flush(session):
+            return session.get_bind(clause=table.insert())
+    except (AttributeError, KeyError):  # A real flush always passes a mapper, so get_bind may rely on having one.
+        return session.get_bind(clause=table.insert())
 
 
 def _advice(table: Table) -> str:

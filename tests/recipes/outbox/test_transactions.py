@@ -155,6 +155,18 @@ def test_event_and_claim_follow_the_flush_of_a_routing_session(impatient_shop, w
     assert (len(used), shop.rows(), warnings()) == (1, 1, [])
 
 
+def test_get_bind_may_rely_on_a_mapper_during_a_flush(shop, warnings):
+    class RoutingSession(Session):
+        def get_bind(self, mapper=None, clause=None):
+            return {shop.Account: shop.engine}[mapper.class_] if self._flushing else shop.engine
+
+    used = connections_that_insert(shop)
+    with RoutingSession() as session, session.begin():
+        session.add(shop.Account(id=1))
+        shop.outbox.publish(session, "events", "opened")
+    assert (len(used), shop.rows(), warnings()) == (1, 1, [])
+
+
 @pytest.mark.parametrize("is_released", [False, True])
 def test_changes_of_a_savepoint_choose_the_engine_unless_it_is_rolled_back(shop, is_released):
     variant = variant_of(shop)
