@@ -12,6 +12,7 @@ from enum import Enum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, TypeVar
 
+from recipes._base._mapped_objects import check_expired_fields
 from recipes._base.loggers import get_logger
 
 if TYPE_CHECKING:
@@ -134,6 +135,7 @@ def validation_summary(error: Exception) -> str:
 def write_verified(value: Model, adapter: TypeAdapter[Model], what: str) -> bytes:
     """Serialize a value to JSON that round-trips."""
     written, _, changed = round_trip(value, adapter)
+    check_expired_fields(value)
     if changed:
         raise ValueError(
             f"{what} does not round-trip through JSON for {', '.join(changed)}: check these fields "

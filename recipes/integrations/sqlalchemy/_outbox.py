@@ -12,6 +12,7 @@ from sqlalchemy import Connection, Engine, MetaData, event
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
+from recipes._base._mapped_objects import allowing_expired_fields
 from recipes._base.loggers import get_logger
 from recipes.integrations._outbox.outbox import OutboxCore
 from recipes.integrations._outbox.rows import Row, job_id_of, job_row, message_row
@@ -74,7 +75,8 @@ class _Writer:
         session = unscoped(transaction)
         connection = self.transactions.connection_of(session, self._tables.table)
         self._expired_fields.load(payload)
-        row = encode()  # only now, because the flush has given new objects their ids
+        with allowing_expired_fields():
+            row = encode()  # only now, because the flush has given new objects their ids
         if commits_each_statement(connection):
             self._warn_of_autocommit()
             self._insert(connection, row)

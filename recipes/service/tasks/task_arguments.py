@@ -17,6 +17,7 @@ from inspect import Parameter
 from types import GenericAlias
 from typing import TYPE_CHECKING, Annotated, Any, NewType, NoReturn, NotRequired, TypeAlias
 
+from recipes._base._mapped_objects import check_expired_fields
 from recipes._base.loggers import for_recipe, get_logger
 from recipes._base.serialization import round_trip, validation_summary
 from recipes.service.handlers.handler_signature import (
@@ -212,6 +213,7 @@ class TaskArguments:
         except ValueError:
             self._reject_first_fault(values)
             raise
+        check_expired_fields(values)
         # Reading restores a default of Field() that was omitted.
         if faults := [fault for fault in faults if fault in values or fault not in self._defaults]:
             self._reject_first_fault(values)

@@ -1,0 +1,112 @@
+"""Finds SQLAlchemy's mapped objects in a payload, and reports their expired fields. It does not import SQLAlchemy.
+
+SQLAlchemy expires an attribute by removing it from the object's ``__dict__``, as a commit does with all of them.
+Pydantic serializes that dictionary, so it would silently omit the field.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections import deque
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import lru_cache
+from typing import Any
+
+from recipes._base.loggers import get_logger
+
+logger = get_logger("recipes._base.models")
+
+CLASSES_MAX = 256
+"""The size of the caches that are keyed by class."""
+
+_SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
+
+_is_checked = ContextVar("recipes_checks_expired_fields", default=True)
+
+
+def mapped_objects(payload: object) -> Iterator[tuple[object, Any, tuple[str, ...]]]:
+    """Yield each mapped object at any depth, with its ``InstanceState`` and the names of its serialized fields.
+
+    This sends no query. If the caller loads fields of the object that it was given, they are searched too.
+    """
+    seen: dict[int, object] = {}  # It keeps the values alive, so that their ids stay unique.
+    waiting: list[Any] = [payload]
+    for value in waiting:
+        kind: type = type(value)
+        if kind in _SCALARS or id(value) in seen:
+            continue
+        seen[id(value)] = value
+        if (fields := _serialized_fields(kind)) is not None:
+            attributes = getattr(value, "__dict__", {})  # Pydantic warns when a deprecated field is read.
+            if "_sa_instance_state" in attributes:
+                yield value, attributes["_sa_instance_state"], fields
+                waiting += map(attributes.get, fields)
+            else:
+                waiting += [attributes[name] if name in attributes else getattr(value, name, None) for name in fields]
+            waiting.append(getattr(value, "__pydantic_extra__", None))
+        elif isinstance(value, list | tuple | set | frozenset | deque):
+            waiting += value
+        elif isinstance(value, Mapping):
+            waiting += value.values()
+
+
+@lru_cache(maxsize=CLASSES_MAX)
+def _serialized_fields(kind: type) -> tuple[str, ...] | None:
+    """Return the names of the fields that a dataclass or a pydantic model serializes, or None for another class."""
+    if dataclasses.is_dataclass(kind):
+        return tuple(field.name for field in dataclasses.fields(kind))
+    if hasattr(kind, "model_dump_json"):
+        return tuple(name for name, field in getattr(kind, "model_fields", {}).items() if not field.exclude)
+    return None
+
+
+def check_expired_fields(payload: object) -> None:
+    """Warn of the expired fields in a payload. Call this after serializing it, because a serializer may load them.
+
+    Raises:
+        ValueError: All fields of one of its objects are expired.
+    """
+    if "sqlalchemy.orm" not in sys.modules or not _is_checked.get():
+        return
+    for value, state, fields in mapped_objects(payload):
+        if not state.expired_attributes:
+            continue
+        columns = [name for name in fields if name in state.mapper.column_attrs]
+        expired = ", ".join(name for name in columns if _is_expired(state, name))
+        if not expired:
+            continue
+        if state.dict.keys().isdisjoint(columns):
+            raise ValueError(
+                f"SQLAlchemy has expired all fields of this {type(value).__name__}, so it would be stored empty: "
+                "call session.refresh() on it after the commit, or create its session with expire_on_commit=False"
+            )
+        _warn_once(type(value).__name__, expired)
+
+
+def _is_expired(state: Any, column: str) -> bool:
+    """A column that the mapping or a query defers stays marked as expired when the others are loaded again."""
+    is_deferred = state.mapper.column_attrs[column].deferred or column in state.callables
+    return column in state.expired_attributes and column not in state.dict and not is_deferred
+
+
+@lru_cache(maxsize=CLASSES_MAX)
+def _warn_once(model: str, fields: str) -> None:
+    logger.warning(
+        "SQLAlchemy has expired some fields of %s (%s), so it is stored without them: call session.refresh() on the "
+        "object first",
+        model,
+        fields,
+    )
+
+
+@contextmanager
+def allowing_expired_fields() -> Iterator[None]:
+    """Turn :func:`check_expired_fields` off, for a caller that has reported those fields itself."""
+    token = _is_checked.set(False)
+    try:
+        yield
+    finally:
+        _is_checked.reset(token)
