@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
+from copy import deepcopy
 from typing import Any, Self, cast
+
+from google.protobuf.message import Message
 
 from recipes._base.callables import run_in_background
 from recipes._base.lifecycle import start_detached
@@ -82,6 +85,9 @@ class AsyncRoute(GrpcCall[AsyncConnection]):
             request = _observe_async(request, self.progress)
         elif method.streams_requests and request is not None:
             request = _observe(request, self.progress)
+        elif isinstance(request, Message):
+            # The caller may reuse it before an attempt starts. It is not serialized yet, since interceptors edit it.
+            request = deepcopy(request)
         self._request = request
         self._call: Any = None
         self._is_cancelled = False

@@ -111,7 +111,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
                 unchanged if it is debounced.
         """
         item = self._arguments.encode(args, kwargs)
-        return self._send(partial(self._put, item))
+        return self._send(partial(self._put, item, self._copy_options()))
 
     @overload
     def enqueue_many(self: Task[P, F, str], calls: Iterable[Arguments], /) -> list[str]: ...
@@ -142,7 +142,7 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         batches = split_into_batches(self._arguments.encode_many(calls))
         if len(batches) > 1 and "id" in self._options:
             raise ValueError(f"id= identifies one batch: pass at most {len(batches[0])} of these calls, or omit id=")
-        return self._send(partial(self._put_batches, batches))
+        return self._send(partial(self._put_batches, batches, self._copy_options()))
 
     def _send(self, put: Callable[[], Awaitable[object]]) -> Enqueued:
         if self._worker_check.is_due():
@@ -156,17 +156,17 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
     def _store(self) -> QueueStore:
         return self._queue()._store
 
-    async def _put(self, item: bytes) -> str:
+    async def _put(self, item: bytes, options: dict[str, Any]) -> str:
         queue = self._queue()
-        options = await self._put_options(queue)
+        options = await self._put_options(queue, options)
         if "debounce" in options:
             await to_loop()
             return await put_debounced(queue._store, options.pop("debounce"), item, **options)
         return await queue.put(item, **options)
 
-    async def _put_batches(self, batches: list[list[bytes]]) -> list[str]:
+    async def _put_batches(self, batches: list[list[bytes]], options: dict[str, Any]) -> list[str]:
         queue = self._queue()
-        options = await self._put_options(queue)  # once: with one delay, no batch is due before an earlier one
+        options = await self._put_options(queue, options)  # once: with one delay, no batch is due before an earlier one
         ids: list[str] = []
         for batch in batches:
             try:
@@ -178,8 +178,8 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
                 raise
         return ids
 
-    async def _put_options(self, queue: Queue) -> dict[str, Any]:
-        options = dict(self._options)
+    async def _put_options(self, queue: Queue, given: dict[str, Any]) -> dict[str, Any]:
+        options = dict(given)
         if "at" in options:
             await to_loop()
             options["delay"] = await seconds_until_due(queue._store, options.pop("at"))
@@ -201,11 +201,11 @@ class Task(TaskSchedules[Enqueued], Generic[P, F, Enqueued]):
         if "debounce" in self._options:
             raise ValueError("a debounced call cannot be part of a txn: use enqueue(), or omit debounce=")
         item = self._arguments.encode(args, kwargs)
-        return self._submit(partial(self._prepare_put, item))
+        return self._submit(partial(self._prepare_put, item, self._copy_options()))
 
-    async def _prepare_put(self, item: bytes) -> Handoff:
+    async def _prepare_put(self, item: bytes, options: dict[str, Any]) -> Handoff:
         queue = self._queue()
-        return await queue.prepare_put(item, **await self._put_options(queue))
+        return await queue.prepare_put(item, **await self._put_options(queue, options))
 
     def options(
         self,

@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo
 
 from recipes._base.arguments import whole_seconds
 from recipes._base.time_zones import standard_zone
-from recipes._core.metadata import encode_metadata
+from recipes._core.metadata import copy_headers, encode_metadata
 from recipes.jobs.cron.schedule import INTERVAL_SECONDS_MAX, NEVER, CronExpression
 from recipes.jobs.schedules.record import Definition
 from recipes.jobs.schedules.store import ITEM_BYTES_MAX, ScheduleStore, StoredSchedule, call_headers, check_name
@@ -92,12 +92,17 @@ class TaskSchedules(Generic[Enqueued]):
             schedule = whole_seconds("schedule", schedule, most=INTERVAL_SECONDS_MAX)
         elif len(schedule) > EXPRESSION_CHARS_MAX:
             raise ValueError(f"cron expression {schedule[:40]!r}...: must be at most {EXPRESSION_CHARS_MAX} characters")
-        definition = Definition(schedule, _zone_name(zone), self._encode_call(args, kwargs or {}), **self._options)
+        options = self._copy_options()
+        definition = Definition(schedule, _zone_name(zone), self._encode_call(args, kwargs or {}), **options)
         encode_metadata(call_headers(name, definition, NEVER), in_id=True)  # validates their size
         if isinstance(times := definition.times, CronExpression):
             for surprise in times.surprises:
                 warnings.warn(surprise, stacklevel=2)
         return self._request(lambda: self._schedules().put(name, definition))
+
+    def _copy_options(self) -> dict[str, Any]:
+        """Return the options of one call. The caller may change its dict of headers before that call is sent."""
+        return self._options | {"headers": copy_headers(self._options["headers"])}
 
     def _request(self, send: Callable[[], Awaitable[T]]) -> T | Awaitable[T]:
         return cast("T | Awaitable[T]", self._submit(send))

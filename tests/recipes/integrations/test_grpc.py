@@ -15,6 +15,7 @@ import grpc
 import pytest
 import trustme
 from google.protobuf import descriptor_pb2, descriptor_pool
+from google.protobuf.wrappers_pb2 import StringValue
 
 from recipes import Ejection, sync
 from recipes.integrations.grpc import AsyncChannel, Channel
@@ -263,6 +264,16 @@ def test_pending_grpc_future_neither_blocks_nor_sees_later_changes_to_its_reques
         assert waiting.result(60) == b"1"
         assert waiting.initial_metadata() == (("x-user", "ada"),)
     assert other.received == [b"1"]
+
+
+@pytest.mark.asyncio
+async def test_async_grpc_call_does_not_see_later_changes_to_its_request(cluster: sync.Client, server: Start) -> None:
+    register(cluster, server().address)
+    async with AsyncChannel(cluster, "payments") as channel:
+        request = StringValue(value="ada")
+        call = channel.unary_unary("/t.Stock/Reserve", StringValue.SerializeToString, StringValue.FromString)(request)
+        request.value = "bob"
+        assert await call == StringValue(value="ada")
 
 
 @pytest.mark.asyncio
