@@ -79,8 +79,9 @@ class LocalMember:
 
     def ask(self, what: str, **fields: object) -> Json:
         """Send a request to the member and return its response. Raises ``KvError`` on failure."""
+        request = {"ask": what, **fields}
         try:
-            return asyncio.run(call(self._url, self.home.operator_token(), {"ask": what, **fields}))
+            return asyncio.run(call(self._url, self.home.operator_token(), request, is_only_attempt=True))
         except NoResponseError as error:
             raise NoResponseError(
                 f"the member of {self.home.data_path} does not respond at {error}. It must be running this "

@@ -124,7 +124,7 @@ class ClusterManager:
     async def _check_no_live_cluster(self) -> None:
         """Refuse to force a second cluster, as would happen if the flag were added on every machine."""
         try:
-            url = await _find_majority(self._given, self._home)
+            url = await _find_majority(self._given, self._home, is_only_attempt=True)
         except UnknownTokenError as error:
             raise ConfigError(
                 f"--force-new-cluster could make a second cluster: {error}. Give this machine the token of that "
@@ -217,7 +217,7 @@ class ClusterManager:
             self._lock.release()
 
 
-async def _find_majority(config: Config, home: ClusterDir) -> str:
+async def _find_majority(config: Config, home: ClusterDir, *, is_only_attempt: bool) -> str:
     """Return the peer URL of a member that has a leader, or an empty string.
 
     Raises:
@@ -226,7 +226,7 @@ async def _find_majority(config: Config, home: ClusterDir) -> str:
     token = JoinToken.read(config.token_file)
     for url in dict.fromkeys([*await addresses.join_urls(config), *home.others()]):
         try:
-            answer = await call(url, token, {"ask": "standing"})
+            answer = await call(url, token, {"ask": "standing"}, is_only_attempt=is_only_attempt)
         except UnknownTokenError:
             raise
         except KvError as error:
@@ -247,7 +247,7 @@ async def wait_until_replaceable(config: Config, loss: DataDirError) -> None:
     if config.force_new_cluster:
         raise loss
     try:
-        while not await _find_majority(config, home):
+        while not await _find_majority(config, home, is_only_attempt=not any(home.others())):
             if not any(home.others()):
                 raise loss
             log.warning("this member's data is incomplete, and it waits for a majority of the others: %s", loss)

@@ -18,7 +18,7 @@ async def fetch_view(urls: Sequence[str], seconds_max: float, credentials: Crede
     """Query all URLs concurrently; return the first cluster view received, or None if none arrives in time."""
     if not urls:
         return None
-    tasks = [asyncio.create_task(_fetch(url, credentials)) for url in urls]
+    tasks = [asyncio.create_task(_fetch(url, seconds_max, credentials)) for url in urls]
     try:
         for response in asyncio.as_completed(tasks, timeout=seconds_max):
             view = await response
@@ -33,9 +33,9 @@ async def fetch_view(urls: Sequence[str], seconds_max: float, credentials: Crede
     return None
 
 
-async def _fetch(url: str, credentials: Credentials) -> ClusterView | None:
+async def _fetch(url: str, seconds_max: float, credentials: Credentials) -> ClusterView | None:
     try:
-        response = await http_get(url, "/members", {}, credentials)
+        response = await http_get(url, "/members", {}, credentials, lookup_seconds=seconds_max)
         return decode_view(response.body, response.headers.get(CLUSTER_HEADER, ""))
     except (UnreachableError, ValueError) as error:
         log.info("could not fetch the member list from %s: %s", url, error)

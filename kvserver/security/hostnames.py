@@ -5,12 +5,14 @@ Certificates are in the format of ``ssl.SSLSocket.getpeercert``.
 
 from __future__ import annotations
 
-import asyncio
 import ipaddress
 import socket
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any
+
+from kvserver.system._dialing import first_to_connect, wait_for_lookup
+from kvserver.system._lookups import look_up
 
 HOSTS_FILE = "/etc/hosts"
 
@@ -61,12 +63,28 @@ async def is_from(certificate: Certificate, address: str, resolve: Resolve) -> b
         return True
     if not names:
         return False
-    if any(is_for_host({"subjectAltName": (("DNS", name),)}, one) for one in await resolve(address) for name in names):
+
+    async def confirm(host: str) -> bool:
+        found = await resolve(host)
+        if host == address:
+            matches = any(is_for_host({"subjectAltName": (("DNS", name),)}, one) for one in found for name in names)
+        else:
+            matches = address in found
+        if not matches:
+            raise _MismatchError
         return True
-    for name in names:
-        if not name.startswith("*.") and address in await resolve(name):
-            return True
-    return False
+
+    def skip_mismatch(_: str, error: BaseException) -> None:
+        if not isinstance(error, _MismatchError):
+            raise error
+
+    # The lookups are staggered, because a certificate that the members share also names those whose lookups hang.
+    hosts = [address, *(name for name in names if not name.startswith("*."))]
+    return bool(await first_to_connect(hosts, confirm, lambda _: None, skip_mismatch))
+
+
+class _MismatchError(Exception):
+    """One lookup does not link a certificate to an address."""
 
 
 def _alt_names(certificate: Certificate, kind: str) -> list[str]:
@@ -83,13 +101,11 @@ def _address_of(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | No
 
 async def resolve(host: str) -> frozenset[str]:
     """Query the system resolver; see :data:`Resolve`."""
-    if _address_of(host) is not None:
-        return await asyncio.to_thread(_names_of, host)
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # UnicodeError: an empty or overlong label
+        lookup = look_up(host) if _address_of(host) is None else look_up(host, _names_of)
+        return frozenset(await wait_for_lookup(lookup))
+    except OSError:
         return frozenset()
-    return frozenset(str(one[4][0]) for one in found)
 
 
 def _names_of(address: str) -> frozenset[str]:

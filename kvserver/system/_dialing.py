@@ -10,13 +10,14 @@ decides what an attempt includes, such as the server's first response.
 from __future__ import annotations
 
 import asyncio
-import socket
+import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from ipaddress import ip_address
+from contextlib import suppress
 from typing import Any, TypeVar
 
-from kvserver.system.tcp import addresses_in, connect_progress
+from kvserver.system._lookups import Lookup, is_ip_address, look_up
+from kvserver.system.tcp import connect_progress
 
 Candidate = TypeVar("Candidate")
 Result = TypeVar("Result")
@@ -82,17 +83,31 @@ def _mark_retrieved(attempt: asyncio.Task[Any]) -> None:
         attempt.exception()
 
 
-async def resolve(host: str, port: int) -> list[str]:
-    """Return a host's IP addresses in the system's order of preference. Nothing is cached.
+async def resolve(host: str, timeout_seconds: float | None = None) -> list[str]:
+    """Return a host's IP addresses in the system's order of preference.
 
     Raises:
-        OSError: The name is unknown.
+        LookupTimeoutError: The lookup continues, and serves the next call. So does that of a cancelled call.
+        OSError: The name is unknown or invalid.
     """
-    try:
-        ip_address(host)
-    except ValueError:
-        return addresses_in(await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM))
-    return [host]
+    return [host] if is_ip_address(host) else await wait_for_lookup(look_up(host), timeout_seconds)
+
+
+async def wait_for_lookup(lookup: Lookup, timeout_seconds: float | None = None) -> list[str]:
+    """Return the result of a lookup. Raises the same errors as :func:`resolve`."""
+    loop = asyncio.get_running_loop()
+    ended = asyncio.Event()
+
+    def wake() -> None:
+        with suppress(RuntimeError):  # The loop has been closed.
+            loop.call_soon_threadsafe(ended.set)
+
+    timeout = math.inf if timeout_seconds is None else timeout_seconds
+    seconds = lookup.wait_seconds(timeout)
+    with lookup.notifying(wake), suppress(TimeoutError):
+        async with asyncio.timeout(None if seconds == math.inf else seconds):
+            await ended.wait()
+    return lookup.result(timeout)
 
 
 async def connect_to_any(

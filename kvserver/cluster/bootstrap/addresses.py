@@ -15,6 +15,7 @@ from kvserver.config.join_flags import PEER_PORT, join_url
 from kvserver.config.options import DEFAULT_NAME, DEFAULT_PEER_URL
 from kvserver.errors import ConfigError
 from kvserver.security.cert_directory import LOCAL_HOSTS
+from kvserver.system._dialing import resolve
 
 _WILDCARDS = ("0.0.0.0", "::")
 
@@ -73,15 +74,17 @@ async def join_urls(config: Config) -> list[str]:
     urls = [join_url(word) for word in config.join]
     if len(urls) >= config.cluster_size:
         return urls
-    found = set()
-    for url in urls:
-        try:
-            entries = await asyncio.get_running_loop().getaddrinfo(address_of(url).host, None, type=socket.SOCK_STREAM)
-        except OSError:
-            found.add(url)  # the connection attempt reports the error
-        else:
-            found |= {with_host(url, str(entry[4][0])) for entry in entries}
-    return sorted(found)
+    expanded = await asyncio.gather(*map(_expand, urls))
+    return sorted({url for group in expanded for url in group})
+
+
+async def _expand(url: str) -> list[str]:
+    try:
+        # No timeout: a machine that then reached itself by the shared name would take that name as its peer URL.
+        hosts = await resolve(address_of(url).host)
+    except OSError:
+        return [url]  # the connection attempt reports the error
+    return [with_host(url, host) for host in hosts]
 
 
 def member_config(config: Config, home: ClusterDir) -> Config:

@@ -25,6 +25,7 @@ from contextvars import Context
 
 from kvserver.errors import Code
 from kvserver.system._dialing import first_to_connect
+from kvserver.system._lookups import LookupTimeoutError
 from kvserver.system.tcp import FailedAddresses
 from kvserver.wire.client import GrpcConnection, GrpcError
 from kvserver.wire.client_connection import Completion
@@ -233,7 +234,7 @@ class Pool:
             has_timed_out = server is None and set(causes) == {TimeoutError}
             self._rounds_timed_out = self._rounds_timed_out + 1 if has_timed_out else 0
         if server is None:
-            hint = "" if any(issubclass(cause, ssl.SSLError) for cause in causes) else self._hint()
+            hint = "" if any(issubclass(cause, ssl.SSLError | LookupTimeoutError) for cause in causes) else self._hint()
             raise UnavailableError(f"no server reached: {', '.join(reasons) or 'no other endpoint'}{hint}")
         return server
 

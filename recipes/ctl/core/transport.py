@@ -16,6 +16,7 @@ from __future__ import annotations
 import selectors
 import socket
 import sys
+import threading
 import time
 from collections import deque
 from collections.abc import Callable
@@ -25,7 +26,8 @@ from google.protobuf.message import Message
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from kvserver.system.tcp import FailedAddresses, addresses_in, configure_tcp, connect_progress
+from kvserver.system._lookups import GRACE_SECONDS, is_ip_address, look_up
+from kvserver.system.tcp import FailedAddresses, configure_tcp, connect_progress
 from kvserver.version import KVSERVER_VERSION
 from kvserver.wire.client_connection import CallStream, ClientConnection
 from kvserver.wire.errors import GrpcError
@@ -697,7 +699,7 @@ class Client:
             return Connection(
                 target, self.tls, timeout, self._response_bytes_max, connected, has_alternative=not is_last
             )
-        found = addresses_in(socket.getaddrinfo(*target.address, type=socket.SOCK_STREAM))
+        found = self._resolve(target.address[0], timeout)
         errors: list[OSError] = []
         for ip_address in target.failed_addresses.order(found):
             has_alternative = len(errors) + 1 < len(found)
@@ -718,6 +720,26 @@ class Client:
                 if isinstance(error, TimeoutError):  # It may be merely slow, and gets the whole timeout next time.
                     target.failed_addresses.add(ip_address)
         raise max(errors, key=connect_progress)
+
+    def _resolve(self, host: str, timeout: float) -> list[str]:
+        """Return a host's IP addresses.
+
+        Raises:
+            OSError: The name is unknown, or its lookup has timed out. That lookup then serves the next attempt.
+        """
+        if is_ip_address(host):
+            return [host]
+        lookup = look_up(host)
+        seconds = lookup.wait_seconds(timeout)
+        ended = threading.Event()
+        with lookup.notifying(ended.set):
+            if not ended.wait(min(seconds, GRACE_SECONDS)):
+                # The other names may be as slow. Looking them up in turn would use up the command's timeout.
+                for other in {target.address[0] for target in self.targets if isinstance(target.address, tuple)}:
+                    if other != host and not is_ip_address(other):
+                        look_up(other)
+                ended.wait(max(0.0, seconds - GRACE_SECONDS))
+        return lookup.result(timeout)
 
     def _dial_embedded(self, data_dir: str, deadline: float | None) -> socket.socket:
         """Connect to a directory's server, which is started if none runs.

@@ -1,0 +1,190 @@
+"""DNS lookups that outlive the connection attempts that wait for them.
+
+A call to the system's resolver cannot be cancelled, and takes five seconds for each name server that is down. So a
+process runs at most one lookup per name, and every attempt waits for that lookup until its own deadline. Each lookup
+has its own daemon thread: in a pool, hanging names would delay the others, and the process's exit.
+
+A slow lookup often ends between two attempts, and an operation such as joining a cluster needs several connections in a
+row. Its result therefore stands in for the next lookup while that one is slow too. A responsive resolver always
+decides, and a slow one is followed one lookup later.
+
+This module takes no lock, which a fork could leave held, and does not import asyncio, which ``kvctl`` avoids.
+"""
+
+from __future__ import annotations
+
+import _thread
+import os
+import socket
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from copy import copy
+
+from kvserver.system.tcp import addresses_in
+
+SLOW_SECONDS = 1.0
+"""A lookup is slow if it takes this long (the resolver's shortest timeout), or outlasts the caller's timeout."""
+
+GRACE_SECONDS = 0.25
+"""How long an attempt waits for a fresh result if it could use that of a slow lookup."""
+
+RESULT_SECONDS_MAX = 60.0
+"""How long a slow lookup's result is usable. This exceeds the backoffs between connection attempts."""
+
+Query = Callable[[str], Iterable[str]]
+"""A blocking call to the resolver."""
+
+_Key = tuple[int, Query, str]  # It begins with the process ID, because uWSGI forks without running Python's hooks.
+
+_running: dict[_Key, Lookup] = {}
+_succeeded: dict[_Key, Lookup] = {}
+
+if hasattr(os, "register_at_fork"):  # In a new PID namespace, a child can have its parent's process ID.
+    os.register_at_fork(after_in_child=_running.clear)
+
+
+class LookupTimeoutError(TimeoutError):
+    """An attempt has stopped waiting for a lookup, which continues."""
+
+
+def is_ip_address(host: str) -> bool:
+    """Return whether a host needs no lookup.
+
+    >>> [is_ip_address(host) for host in ("10.0.0.1", "fe80::1%eth0", "localhost")]
+    [True, True, False]
+    """
+    try:
+        socket.inet_pton(socket.AF_INET6 if ":" in host else socket.AF_INET, host.partition("%")[0])
+    except (OSError, ValueError):
+        return False
+    return True
+
+
+def _addresses_of(host: str) -> list[str]:
+    getaddrinfo = socket.getaddrinfo
+    if _is_gevent_default(getaddrinfo):  # It would create a hub, only to call the original on yet another thread.
+        getaddrinfo = sys.modules["gevent.monkey"].get_original("socket", "getaddrinfo")
+    try:
+        return addresses_in(getaddrinfo(host, None, type=socket.SOCK_STREAM))
+    except UnicodeError:
+        raise OSError("invalid host name: each part between dots must have 1 to 63 valid characters") from None
+
+
+def _is_gevent_default(getaddrinfo: object) -> bool:
+    """Return whether gevent has patched the function, and the application has chosen no resolver of its own."""
+    is_patched = getaddrinfo is getattr(sys.modules.get("gevent.socket"), "getaddrinfo", None)
+    return is_patched and sys.modules["gevent"].config.resolver.__module__ == "gevent.resolver.thread"
+
+
+def look_up(name: str, query: Query = _addresses_of) -> Lookup:
+    """Return the running lookup of a name, after starting one if necessary. By default it finds IP addresses.
+
+    Raises:
+        OSError: No thread can be started.
+    """
+    for key, ended in _succeeded.copy().items():
+        if ended.is_expired:
+            _succeeded.pop(key, None)
+    key = (os.getpid(), query, name)
+    new = Lookup(key)
+    try:
+        lookup = _running.setdefault(key, new)
+        if lookup is new:
+            _start_os_thread(new.run)
+    except BaseException as error:
+        if _running.get(key) is new:  # Otherwise all later attempts would wait for a lookup that never ends.
+            _running.pop(key, None)
+        if isinstance(error, RuntimeError):
+            raise OSError(f"cannot start the DNS lookup: {error}") from error
+        raise
+    return lookup
+
+
+class Lookup:
+    """One call to the resolver, shared by all threads and event loops of a process.
+
+    An attempt waits up to :meth:`wait_seconds` for :meth:`notifying` to wake it, and then takes :meth:`result`.
+    """
+
+    def __init__(self, key: _Key) -> None:
+        self._key = key
+        self._started_at = time.monotonic()
+        self._ended_at = self._started_at
+        self._outcome: list[str] | Exception | None = None
+        self._waiters: set[Callable[[], None]] = set()
+
+    @property
+    def is_expired(self) -> bool:
+        """Whether the result of this finished lookup is too old to use."""
+        return time.monotonic() - self._ended_at >= RESULT_SECONDS_MAX
+
+    def run(self) -> None:
+        """Call the resolver, and wake the waiting attempts."""
+        _, query, name = self._key
+        outcome: list[str] | Exception
+        try:
+            outcome = list(query(name))
+        except Exception as error:
+            outcome = error.with_traceback(None)
+            _succeeded.pop(self._key, None)
+        else:
+            self._ended_at = time.monotonic()
+            _succeeded[self._key] = self
+        _running.pop(self._key, None)  # first, so that an attempt that has seen this outcome never gets it again
+        self._outcome = outcome
+        for wake in self._waiters.copy():
+            wake()
+
+    @contextmanager
+    def notifying(self, wake: Callable[[], None]) -> Iterator[None]:
+        """Call ``wake`` at least once, on any thread, if the lookup ends before the block does."""
+        self._waiters.add(wake)
+        try:
+            if self._outcome is not None:
+                wake()
+            yield
+        finally:
+            self._waiters.discard(wake)
+
+    def wait_seconds(self, timeout: float) -> float:
+        """Return how long an attempt with this timeout should wait."""
+        return timeout if self._slow_result(timeout) is None else min(timeout, GRACE_SECONDS)
+
+    def result(self, timeout: float) -> list[str]:
+        """Return the result for an attempt with this timeout, without waiting.
+
+        Raises:
+            LookupTimeoutError: There is none yet.
+            OSError: The name is unknown or invalid.
+        """
+        outcome = self._slow_result(timeout) if self._outcome is None else self._outcome
+        if outcome is None:
+            raise LookupTimeoutError("the DNS lookup timed out; check this machine's name servers")
+        if isinstance(outcome, Exception):
+            raise copy(outcome)  # Each attempt needs its own traceback.
+        return list(outcome)
+
+    def _slow_result(self, timeout: float) -> list[str] | Exception | None:
+        previous = _succeeded.get(self._key)
+        if previous is None or previous._ended_at - previous._started_at < min(timeout, SLOW_SECONDS):
+            return None
+        return previous._outcome
+
+
+def _start_os_thread(target: Callable[[], None]) -> None:
+    """Start a daemon thread, also under gevent: a greenlet runs only while the thread that has spawned it yields."""
+    monkey = sys.modules.get("gevent.monkey")
+    start = _thread.start_new_thread if monkey is None else monkey.get_original("_thread", "start_new_thread")
+
+    def run() -> None:
+        target()
+        # Under gevent, an application's own resolver creates a hub for this thread, whose descriptors would leak.
+        hubs = sys.modules.get("gevent._hub_local")
+        if hubs is not None and (hub := hubs.get_hub_if_exists()) is not None:
+            hub.resolver.close()
+            sys.modules["gevent"].sleep(0)  # c-ares closes in a callback, which needs the loop.
+            hub.destroy(destroy_loop=True)
+
+    start(run, ())
