@@ -177,6 +177,9 @@ def _start_os_thread(target: Callable[[], None]) -> None:
     """Start a daemon thread, also under gevent: a greenlet runs only while the thread that has spawned it yields."""
     monkey = sys.modules.get("gevent.monkey")
     start = _thread.start_new_thread if monkey is None else monkey.get_original("_thread", "start_new_thread")
+    if monkey is not None and monkey.is_module_patched("socket"):
+        # This imports the resolver. dnspython's import can run a subprocess, which gevent forbids on the new thread.
+        _ = sys.modules["gevent"].config.resolver
 
     def run() -> None:
         target()
@@ -184,7 +187,7 @@ def _start_os_thread(target: Callable[[], None]) -> None:
         hubs = sys.modules.get("gevent._hub_local")
         if hubs is not None and (hub := hubs.get_hub_if_exists()) is not None:
             hub.resolver.close()
-            sys.modules["gevent"].sleep(0)  # c-ares closes in a callback, which needs the loop.
+            hub.join(GRACE_SECONDS)  # c-ares closes in a callback, and a hub that is destroyed mid-run is never freed.
             hub.destroy(destroy_loop=True)
 
     start(run, ())
