@@ -22,6 +22,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import reduce
 
 import yaml
 
@@ -117,6 +118,19 @@ class Redactor:
         secrets = self._secrets_in(stored, format) or _Secrets(None, set(), set())
         plain = read_document(edited, format)
         return write_document(_restored(plain, secrets.shown(None), secrets.plain, ()), format)
+
+    def placeholders(self, plain: Json, at: Path = ()) -> Iterator[Path]:
+        """Yield the secret fields and URLs that have a placeholder, in a document or in its part at a path.
+
+        >>> list(Redactor().with_paths([("pin",)]).placeholders({"pin": "<secret>", "hint": "<secret>"}))
+        [('pin',)]
+        """
+        for inner, value in walk(plain):
+            if _has_placeholder(value):
+                path = (*at, *inner)
+                is_url = value not in (HIDDEN, HIDDEN_CHANGED)
+                if is_url or () in reduce(secrets_below, path, tuple(self.paths)):
+                    yield path
 
     def _secrets_in(self, document: str, format: DocumentFormat) -> _Secrets | None:
         """Return the secrets of a document, or None if it cannot be parsed."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 
@@ -98,6 +98,10 @@ class CommandStore(ConfigStore):
         edit = partial(editor.unset, names)
         update = FieldUpdate(partial(editor.paths, dict.fromkeys(names)), edit, edit, check, related)
         return await self._update(basis, update, why or f"unset {', '.join(names)}", who, None)
+
+    def placeholders(self, values: Mapping[Path, Json]) -> list[str]:
+        """Return the names of the secrets that new values would replace with a placeholder. It needs a snapshot."""
+        return [".".join(path) for at, value in values.items() for path in self._redactor.placeholders(value, at)]
 
     async def layout_warning(self) -> str:
         """Return a warning if the readers use the other layout, or ""."""
