@@ -49,6 +49,7 @@ class LoadedConfig(Generic[Model]):
         unknown_fields: Maps each ignored field of the own document to the closest known name, or "".
         notes: The warnings and errors about each layer's ambiguous YAML scalars.
         omissions: The warnings about the parts of the bases that are ignored.
+        unread_fields: Maps each stored field that a pydantic-settings class never sees to the name of that class.
     """
 
     model: Model
@@ -56,6 +57,7 @@ class LoadedConfig(Generic[Model]):
     unknown_fields: dict[str, str] = field(default_factory=dict)
     notes: tuple[ScalarNotes, ...] = ()
     omissions: tuple[str, ...] = ()
+    unread_fields: dict[str, str] = field(default_factory=dict)
 
     def new_ambiguities(self, layer: int, before: LoadedConfig[Model] | None) -> list[str]:
         """Return a layer's errors about ambiguous scalars that ``before`` did not have."""
@@ -134,8 +136,9 @@ class Loader(Generic[Model]):
             return Invalid(error, self._at_fault(error, documents))
         notes = [binding.notes_on(documents[index], model) if raw else ScalarNotes() for index, raw in enumerate(raws)]
         unknown = {} if own is None else binding.ignored_names(own, merged.plain)
+        unread = binding.unread_names(documents.values(), model)
         self._has_schemas = True
-        return LoadedConfig(model, tuple(raws), unknown, tuple(notes), tuple(merged.warnings))
+        return LoadedConfig(model, tuple(raws), unknown, tuple(notes), tuple(merged.warnings), unread)
 
     def check(self, layer: int, raw: Raw) -> list[str] | None:
         """Return a version's errors about ambiguous scalars, or None if it is invalid whatever other layers hold."""

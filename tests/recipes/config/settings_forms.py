@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta
@@ -183,6 +184,32 @@ class Forms:
             ({"validation_alias": AliasPath(upper, "value")}, [[upper, "value"]]),
         ]
         return self._rng.choice(choices)
+
+
+class Local(BaseModel):
+    """A model with values that differ between processes, as the variable ``PROCESS`` does."""
+
+    host: str = "localhost"
+    port: int = 1
+    password: SecretStr = SecretStr("")
+    token: Annotated[str, AfterValidator(os.path.expandvars)] = ""
+    region: str = Field(default_factory=lambda: os.environ["PROCESS"])
+    url: str = ""
+
+    @model_validator(mode="after")
+    def derive(self) -> Local:
+        self.url = self.url or f"{DERIVED}{self.host}, {self.region} and {self.password.get_secret_value()}"
+        return self
+
+
+class LocalForms(Forms):
+    """Generates models in which many fields are a :class:`Local`."""
+
+    def _any(self, depth: int) -> Form:
+        if depth > 0 or self._rng.random() < 0.4:
+            return super()._any(depth)
+        inputs = [{}, {"host": "a", "token": "$PROCESS"}, {"port": 2, "region": "chosen"}, {"url": "chosen"}]
+        return Form(Local, lambda: self._rng.choice(inputs))
 
 
 def _renamed(data: Any) -> Any:

@@ -1,0 +1,91 @@
+"""A pydantic-settings class that never sees the document is reported, and no other is."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from pydantic import Field, create_model
+from pydantic_settings import BaseSettings
+
+from recipes import Client, HotConfig
+from recipes.config._model.binding import Binding
+from recipes.config._reading.loader import LoadedConfig, Loader
+from recipes.config._schema.bases import Base
+
+SECONDS = 60
+
+Sources = Callable[[Any, Any], tuple[Any, ...]]
+
+
+def with_sources(sources: Sources) -> Any:
+    class Shop(BaseSettings, env_prefix="SHOP_"):
+        checkout: bool = True
+        page_size: int = Field(10, alias="pageSize")
+
+        @classmethod
+        def settings_customise_sources(cls, settings_cls: Any, init_settings: Any, env_settings: Any, **_: Any) -> Any:
+            return sources(init_settings, env_settings)
+
+    return Shop
+
+
+def unread(model: Any, own: Any, base: Any = None) -> list[str]:
+    raws = [{} if one is None else {b"": json.dumps(one).encode()} for one in (base, own)]
+    loaded = Loader(Binding("c", model, "json"), [Base("base", "json")], None).load(raws)
+    assert isinstance(loaded, LoadedConfig)
+    return list(loaded.unread_fields)
+
+
+@pytest.mark.asyncio
+async def test_process_warns_once_of_each_field_that_it_never_sees(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    model = with_sources(lambda init, env: (env, lambda: {"checkout": True}))
+    await kv.put("c", {"checkout": False})
+    async with HotConfig(kv, "c", model=model) as config:
+        version = await config.store.update({"pageSize": 5})
+        await config.wait_for(lambda _: config.version == version, timeout=SECONDS)
+    warnings = [one.args for one in caplog.records if "omit init_settings" in one.getMessage()]
+    assert warnings == [("c", "checkout", "Shop"), ("c", "pageSize", "Shop")]
+
+
+def test_nested_class_is_reported_only_if_a_document_has_values_for_it() -> None:
+    shop = with_sources(lambda init, env: (env,))
+    model = create_model("Outer", size=(int, 1), shop=(shop, Field(default_factory=shop)), others=(list[shop], []))
+    assert unread(model, {"size": 2}) == unread(model, {"shop": {}}) == []
+    assert unread(model, {}, base={"shop": {"checkout": False}}) == ["shop.checkout"]
+    assert unread(model, {"others": [{}, {"checkout": False}]}) == ["others.1.checkout"]
+
+
+@pytest.mark.parametrize(
+    "sources",
+    [
+        lambda init, env: (init, env),
+        lambda init, env: (lambda: {"checkout": True, "page_size": 1, "pageSize": 1}, init),
+        lambda init, env: (lambda: {name: str(value).upper() for name, value in init().items()},),
+        lambda init, env: (lambda: {"checkout": init()["checkout"]},),
+        lambda init, env: (lambda: {"checkout": {False: "off", True: "on"}[init()["checkout"]]},),
+    ],
+    ids=["first", "overridden", "converted", "filtered", "raises for other values"],
+)
+def test_class_that_reads_its_arguments_is_not_reported(sources: Sources) -> None:
+    class Tolerant(with_sources(sources), extra="ignore"):
+        pass
+
+    assert unread(Tolerant, {"checkout": False}) == []
+
+
+def test_class_is_asked_for_its_sources_only_once_besides_the_validations() -> None:
+    calls = []
+
+    def sources(init: Any, env: Any) -> tuple[Any, ...]:
+        calls.append(init)
+        return (env,)
+
+    model = with_sources(sources)
+    for size in range(3):
+        assert unread(model, {"checkout": False, "pageSize": size}) == ["checkout", "pageSize"]
+    assert len(calls) == 3 + 1

@@ -1,0 +1,246 @@
+"""Writers store what a process with another environment needs, and nothing that belongs to the writer alone."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import secrets
+from collections.abc import Callable
+from typing import Annotated, Any
+
+import pytest
+from pydantic import AfterValidator, BaseModel, Field, SecretStr, model_validator
+from pydantic_settings import BaseSettings
+
+from recipes import Client, ConfigInvalidError, Flag, HotConfig
+from recipes.config._editing.model_editor import ModelEditor
+from recipes.config._model.binding import Binding, raw_of
+from recipes.config._schema.bases import Base
+from tests.support.interceptor import Requests
+
+Expanded = Annotated[str, AfterValidator(os.path.expandvars)]
+
+
+class Database(BaseModel):
+    host: str = "localhost"
+    port: int = 1
+    password: SecretStr = SecretStr("")
+
+
+class Provider(BaseModel):
+    name: str = ""
+    key: Expanded = ""
+
+
+class Webhook(BaseModel):
+    token: str = Field(default_factory=secrets.token_hex)
+
+
+class Pool(BaseModel):
+    workers: int = 1
+    threads: int = 1
+
+    @model_validator(mode="after")
+    def derive(self) -> Pool:
+        if self.workers > 1 and "threads" not in self.model_fields_set:
+            self.threads = 2 * self.workers
+        return self
+
+
+class Shop(BaseModel):
+    db: Database = Database(host="main")
+    spare: Database | None = None
+    shards: dict[str, Database] = {}
+    providers: list[Provider] = []
+    keys: list[Expanded] = []
+    webhooks: list[Webhook] = []
+    routes: dict[str, str] = {}
+    pool: Pool = Pool()
+    beta: Flag = Flag(percent=5)
+    zones: Annotated[list[str], AfterValidator(sorted)] = []
+    ranked: Annotated[list[Provider], AfterValidator(lambda items: sorted(items, key=str))] = []
+    headers: Annotated[dict[str, str], AfterValidator(lambda given: {key.lower(): given[key] for key in given})] = {}
+
+
+class ShopWithEnvironment(BaseSettings, Shop, env_prefix="SHOP_", env_nested_delimiter="__"):
+    pass
+
+
+class Writer:
+    """A process that has read a document. Its methods return the document that they would store."""
+
+    def __init__(self, stored: Any, model: Any = Shop, *, base: Any = None, format: Any = "json") -> None:
+        binding = Binding("c", model, format)
+        bases = None if base is None else [binding.parse(raw_of(json.dumps(base), "json"), Base("base", "json"))]
+        self._editor = ModelEditor(binding, bases)
+        self._stored = stored
+        self._read = lambda: binding.read(raw_of(json.dumps(stored), format), bases or ())
+
+    @property
+    def current(self) -> Any:
+        return self._read()
+
+    def update(self, changes: dict[str, Any]) -> Any:
+        return self._editor.edit(self._stored, changes, None)
+
+    def publish(self, changes: dict[str, Any]) -> Any:
+        return json.loads(self._editor.write(self.current.model_copy(update=changes), self._stored))
+
+
+Write = Callable[[Writer, dict[str, Any]], Any]
+
+both_writes = pytest.mark.parametrize("write", [Writer.update, Writer.publish])
+
+
+@pytest.mark.parametrize("model", [Shop, ShopWithEnvironment])
+def test_update_of_a_tree_keeps_the_rest_of_a_nested_default(model: Any) -> None:
+    assert Writer({}, model, format=None).update({"db.port": 2}) == {"db": {"host": "main", "port": 2}}
+
+
+@both_writes
+@pytest.mark.parametrize("order", [["/api", "/shop", "/"], ["/", "/api"]], ids=["new entry", "reordered"])
+def test_mapping_is_stored_in_its_own_order(write: Write, order: list[str]) -> None:
+    writer = Writer({"routes": {"/api": "web", "/": "web"}})
+    assert list(write(writer, {"routes": dict.fromkeys(order, "web")})["routes"]) == order
+
+
+@both_writes
+def test_new_item_keeps_its_generated_token(write: Write) -> None:
+    hook = Webhook()
+    assert write(Writer({}), {"webhooks": [hook]})["webhooks"] == [{"token": hook.token}]
+
+
+@both_writes
+def test_value_that_is_derived_only_after_the_change_is_not_stored(write: Write) -> None:
+    assert write(Writer({"pool": {"workers": 1}}), {"pool": Pool(workers=4)})["pool"] == {"workers": 4}
+
+
+def test_value_that_the_writers_environment_has_is_stored_by_update_and_reported_by_publish(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("SHOP_DB__HOST", "new")
+    writer = Writer({"db": {"host": "old"}}, ShopWithEnvironment)
+    changes = {"db": Database(host="new", port=2)}
+    assert writer.update(changes) == {"db": {"host": "new", "port": 2}}
+    assert not caplog.records
+    assert writer.publish(changes) == {"db": {"port": 2}}
+    assert "db.host is no longer stored" in caplog.text
+
+
+@both_writes
+def test_object_copies_nothing_from_a_base_or_the_environment(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SHOP_DB__PASSWORD", "s3cret")
+    writer = Writer({}, ShopWithEnvironment, base={"db": {"host": "shared"}})
+    assert write(writer, {"db": writer.current.db.model_copy(update={"port": 2})}) == {"db": {"port": 2}}
+
+
+@both_writes
+def test_moved_and_edited_items_keep_their_unexpanded_input(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MAIL_KEY", "s3cret")
+    writer = Writer({"providers": [{"name": name, "key": "$MAIL_KEY"} for name in "ab"], "keys": ["$MAIL_KEY"]})
+    first, second = writer.current.providers
+    providers = [Provider(name="new"), first, second.model_copy(update={"name": "c"})]
+    written = write(writer, {"providers": providers, "keys": ["new", *writer.current.keys]})
+    assert written["providers"][1:] == [{"name": name, "key": "$MAIL_KEY"} for name in "ac"]
+    assert written["keys"] == ["new", "$MAIL_KEY"]
+
+
+@both_writes
+@pytest.mark.parametrize(
+    ("name", "stored", "value"),
+    [
+        ("zones", ["b", "a"], ["a"]),
+        ("ranked", [{"name": "b"}, {}], [Provider()]),
+        ("headers", {"A": "1", "B": "2"}, {"a": "1"}),
+    ],
+)
+def test_removal_works_if_a_validator_sorts_or_renames(write: Write, name: str, stored: Any, value: Any) -> None:
+    written = write(Writer({name: stored}), {name: value})
+    assert getattr(Shop.model_validate(written), name) == value
+
+
+@pytest.mark.parametrize("port", [1, "invalid"])
+@pytest.mark.parametrize("shard", [{"port": 2}, Database(port=2)], ids=["input", "object"])
+def test_update_keeps_the_fields_of_another_release(shard: Any, port: Any) -> None:
+    written = Writer({"shards": {"a": {"port": port, "tls": True}}}).update({"shards": {"a": shard}})
+    assert written["shards"]["a"].items() >= {("port", 2), ("tls", True)}
+
+
+def test_update_keeps_the_rest_of_a_nested_model_that_is_stored_under_a_legacy_name() -> None:
+    class Renamed(BaseModel):
+        db: Database = Database()
+
+        @model_validator(mode="before")
+        @classmethod
+        def rename(cls, data: Any) -> Any:
+            return {"db": data["database"]} if "database" in data else data
+
+    assert Writer({"database": {"host": "a"}}, Renamed).update({"db.port": 2}) == {"database": {"host": "a", "port": 2}}
+    assert Writer({"unknown": {}}, Renamed).update({"db.port": 2}) == {"unknown": {}, "db": {"port": 2}}
+
+
+def test_later_update_stores_only_the_defaults_of_new_objects_and_flags() -> None:
+    writer = Writer({})
+    assert writer.update({"db.host": "a"}) == writer.update({"db": Database(host="a")}) == {"db": {"host": "a"}}
+    assert writer.update({"spare": Database(host="a")}) == {"spare": {"host": "a", "port": 1}}
+    assert writer.update({"beta.percent": 9})["beta"].keys() == {"enabled", "percent", "allow", "deny", "salt"}
+
+
+def test_defaults_of_a_new_object_are_not_stored_where_they_could_override_the_environment() -> None:
+    written = Writer({}, ShopWithEnvironment).update({"spare": Database(host="a"), "providers": [Provider(name="a")]})
+    assert written == {"spare": {"host": "a"}, "providers": [{"name": "a", "key": ""}]}
+
+
+@both_writes
+@pytest.mark.parametrize(("parent", "base"), [(BaseModel, None), (BaseModel, {}), (BaseSettings, None)])
+def test_large_mapping_costs_no_more_validations_than_a_small_one(write: Write, parent: Any, base: Any) -> None:
+    class Fleet(parent):
+        shards: dict[str, Database] = Field({})
+
+        @model_validator(mode="after")
+        def count(self) -> Fleet:
+            validations.append(self)
+            return self
+
+    validations: list[Fleet] = []
+    counts = []
+    for length in (2, 20):
+        writer = Writer({"shards": {f"old{n}": {"port": 5} for n in range(length)}}, Fleet, base=base)
+        shards = writer.current.shards | {f"new{n}": Database(port=6) for n in range(length)}
+        validations.clear()
+        write(writer, {"shards": shards})
+        counts.append(len(validations))
+    assert counts[0] == counts[1]
+
+
+class Regional(BaseModel):
+    size: int = 1
+    db: Database = Database()
+    quotas: dict[str, int] = {"confidential": 1}
+    region: str = Field(default_factory=lambda: "eu")
+
+
+@pytest.mark.asyncio
+async def test_first_update_logs_the_names_of_the_defaults_once_they_are_stored(
+    kv: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "recipes")
+    config = HotConfig(kv, "c", model=Regional, default=Regional())
+    with pytest.raises(ConfigInvalidError):
+        await config.update(size="invalid")
+    await config.update(size=2)
+    await config.update(size=3)
+    (record,) = [one for one in caplog.records if "first update" in one.getMessage()]
+    assert (record.levelno, record.args) == (logging.INFO, ("c", "db.host, db.port, quotas"))
+
+
+@pytest.mark.asyncio
+async def test_update_that_loses_the_race_to_be_first_logs_no_defaults(
+    kv: Client, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caplog.set_level(logging.INFO, "recipes")
+    Requests(kv, monkeypatch).after("Txn", lambda: kv.put("c", {"size": 5}))
+    await HotConfig(kv, "c", model=Regional, default=Regional()).update(size=2)
+    assert (await kv.get("c")).json() == {"size": 2}
+    assert "first update" not in caplog.text
