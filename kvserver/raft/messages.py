@@ -238,7 +238,7 @@ class Ready:
     The order follows etcd-io/raft with asynchronous storage writes:
 
     1. ``messages`` can be sent immediately, before anything is durable.
-    2. Write ``snapshot``, ``hard_state`` and ``entries`` in one batch, in this order. If a crash can leave a partial
+    2. Write ``snapshot``, ``entries`` and ``hard_state`` in one batch, in this order. If a crash can leave a partial
        batch, it must be a prefix, and a commit index beyond the last entry found must be lowered to that entry. Entries
        replace those with the same or higher indexes.
     3. Once the batch is durable, send ``messages_after_persist`` and call ``RawNode.persisted(ready)``, in either

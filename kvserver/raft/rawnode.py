@@ -4,7 +4,7 @@ One iteration of the caller's loop::
 
     ready = node.ready()
     if ready is not None:
-        send ready.messages; start writing ready.snapshot, .hard_state, .entries; apply ready.committed_entries
+        send ready.messages; start writing ready.snapshot, .entries, .hard_state; apply ready.committed_entries
         node.applied_to(index of the last applied)
     ... once the write is durable: send ready.messages_after_persist; node.persisted(ready)
 
