@@ -6,7 +6,7 @@ it has damaged any data.
 
 - ``events``, ``member`` and ``cluster`` model the network and the disks around the cores.
 - ``invariants`` states what must hold.
-- ``exhaustive`` visits every state of the small ``scenarios``.
+- ``exhaustive`` visits every state of the small ``scenarios``, and ``transitions`` caches its calls of the core.
 - ``random_search`` plays longer runs, with snapshots and membership changes.
 - ``counterexample`` shortens and prints the steps that led to a violation.
 

@@ -48,6 +48,13 @@ CAMPAIGNS = [
         Lane.BUSY,
     ),
     Campaign(
+        "raft",
+        "[Raft stays safe when messages, writes and crashes are reordered](#raft-explorer)",
+        "python -m tests.campaigns.raft_explorer --seconds 1200",
+        Lane.SIMULATED,
+        timeout_seconds=7200,  # Its seconds are CPU time, of which this lane gets the least.
+    ),
+    Campaign(
         "sim",
         "A cluster survives power losses, disk faults and clock skew",
         "python -m tests.campaigns.sim --seeds 100 --processes 1",
