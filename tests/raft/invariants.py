@@ -6,6 +6,7 @@
 - leader completeness: a new leader has all that was committed in earlier terms
 - state machine safety: the same state at the same applied index everywhere
 - durability: when an index is first committed, a quorum has it on disk
+- membership: a member knows that all membership changes in its log but the last are committed
 - monotony: term, commit, applied of a member; match of a leader's members; next > match
 
 :class:`Invariants` is shared by the simulation of cores (``tests.raft.simulation``) and that of whole members
@@ -115,6 +116,9 @@ class Invariants:
             self.ensure(False, "the marks are out of order")
         if view.offset != log.offset or view.entries != log.entries:  # equal means identical, and is quick to tell
             self._check_log(node, view)
+        if log.conf_change_index > log.commit:
+            uncommitted = [entry.index for entry in log.entries[log.commit - log.offset :] if entry.type]
+            self.ensure(len(uncommitted) <= 1, f"a member has several uncommitted membership changes: {uncommitted}")
         if node.role is Role.LEADER:
             self._check_leader(node, view)
         else:

@@ -158,6 +158,13 @@ class Disk:
         at = index - self.snapshot.index - 1
         return at < len(self.entries) and self.entries[at].term == term
 
+    def holds_acknowledged(self, response: Message) -> bool:
+        """Return whether an acknowledged entry is on the disk, and was not replaced by one of a later term."""
+        if response.index <= self.snapshot.index:
+            return True
+        at = response.index - self.snapshot.index - 1
+        return at < len(self.entries) and self.entries[at].term <= response.term
+
     def recover(self) -> InitialState:
         last_term = self.entries[-1].term if self.entries else self.snapshot.term
         state = self.hard_state

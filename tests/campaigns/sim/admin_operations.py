@@ -73,6 +73,23 @@ class Operator:
         else:
             self._remove("shrink", partial(self._done, None))
 
+    def resize_by_two(self) -> None:
+        """Remove two members in quick succession, or add two learners and then promote both concurrently."""
+        if self.is_busy:
+            return
+        size = len(self._cluster.hosts)
+        if size > 3:
+            remove_second = partial(self._remove, "shrink", partial(self._done, None))
+            self._remove("shrink by two", remove_second)
+            return
+        self.is_busy = True
+        self._world.note("grow by two", size)
+
+        def add_second(first: Member) -> None:
+            self._start_member(is_learner=True, then=partial(self._promote, first))
+
+        self._start_member(is_learner=True, then=add_second)
+
     def _remove(self, why: str, then: Callable[[], None]) -> None:
         self.is_busy = True
         victim = self._lines.any_host()
@@ -112,8 +129,12 @@ class Operator:
         ask()
 
     def _add(self) -> None:
+        is_learner = self._world.chance(0.5)
+        self._start_member(is_learner=is_learner, then=self._promote if is_learner else self._done)
+
+    def _start_member(self, *, is_learner: bool, then: Callable[[Member], None]) -> None:
         url = f"http://{self._cluster.next_name()}:2380"
-        request = rpc_pb2.MemberAddRequest(peerURLs=[url], isLearner=self._world.chance(0.5))
+        request = rpc_pb2.MemberAddRequest(peerURLs=[url], isLearner=is_learner)
 
         def ask() -> None:
             self._call("member_add", request, then=look)
@@ -128,17 +149,22 @@ class Operator:
             if new is None:
                 self._world.after(0.4, ask)
             else:
-                self._join(new, ClusterView(answer.header.cluster_id, members))
+                self._cluster.join(new, ClusterView(answer.header.cluster_id, members))
+                then(new)
 
         ask()
 
-    def _join(self, new: Member, view: ClusterView) -> None:
-        self._cluster.join(new, view)
-        if new.is_learner:
-            request = rpc_pb2.MemberPromoteRequest(ID=new.member_id)
-            self._insist("member_promote", request, errors.MemberNotLearnerError, self._done)
-        else:
-            self._done(None)
+    def _promote(self, *learners: Member) -> None:
+        waiting = list(learners)
+
+        def promoted(learner: Member, result: object) -> None:
+            waiting.remove(learner)
+            if not waiting:
+                self._done(result)
+
+        for learner in learners:
+            request = rpc_pb2.MemberPromoteRequest(ID=learner.member_id)
+            self._insist("member_promote", request, errors.MemberNotLearnerError, partial(promoted, learner))
 
     def _done(self, result: object) -> None:
         self.is_busy = False

@@ -127,11 +127,13 @@ class Cluster:
             watch_progress_notify_interval=3,
             auth_token_ttl=1_000_000,  # clocks jump
             pre_vote=options.pre_vote,
+            max_learners=2,
             **budget,
         )
 
     def _add(self, config: Config, member_id: int, view: ClusterView | None = None) -> Host:
         host = Host(self.world, config, member_id, self._port, self, self._make_driver, view)
+        host.on_several_changes = lambda: self.storm.wrote_several_changes(host)
         self.hosts.append(host)
         self.network.hosts[member_id] = host
         return host

@@ -46,6 +46,7 @@ class FaultInjector:
             (options.transfers, cluster.operator.transfer),
             (options.memberships, cluster.operator.replace),
             (options.sizes, cluster.operator.resize),
+            (options.double_resizes, self.resize_during_pause),
         ):
             if rate:
                 self._again(rate, strike)
@@ -121,6 +122,23 @@ class FaultInjector:
             seconds = self._world.between(0.1, 8)
             self._world.note("pause", host.name, seconds)
             host.process.pause(seconds)
+
+    def resize_during_pause(self) -> None:
+        """Change two members while one is paused, so that it receives the changes together."""
+        if not self._cluster.operator.is_busy:
+            self.pause()
+            self._cluster.operator.resize_by_two()
+
+    def wrote_several_changes(self, host: Host) -> None:
+        """Perhaps cut a member's power before it can store that the membership changes it just wrote are committed."""
+
+        def strike() -> None:
+            if not self._over:
+                self._world.note("crash after changes", host.name)
+                self._down(host, self._world.rng.choice(list(Loss)))
+
+        if self._cluster.options.double_resizes and self._world.chance(0.5):
+            self._world.after(0, strike)
 
     # -- links ----------------------------------------------------------------------------------------------------
 

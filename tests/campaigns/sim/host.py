@@ -20,7 +20,7 @@ from kvserver.node.core.transport import Transport
 from kvserver.node.service import NodeService
 from kvserver.node.shell.driver import Measurements, result_or_error
 from kvserver.node.start.bootstrap import ClusterView
-from kvserver.raft import HardState
+from kvserver.raft import EntryType, HardState
 from kvserver.storage import StorageFailedError
 from tests.campaigns.sim.world import Event, World
 from tests.raft.invariants import InvariantBrokenError
@@ -281,6 +281,8 @@ class Host:
         self.applied = 0
         """The applied index that was last looked at."""
         self.observer = observer
+        self.on_several_changes: Callable[[], None] = lambda: None
+        """Called when a write with several membership changes has become durable."""
         self._transport = transport
         self._make_driver = make_driver
 
@@ -328,6 +330,8 @@ class Host:
             self.disk.write_entries(ready.entries)
         if ready.hard_state is not None:
             self.disk.hard_state = ready.hard_state
+        if sum(entry.type == EntryType.CONF_CHANGE for entry in ready.entries) > 1:
+            self.on_several_changes()
 
     def stop(self, why: str) -> None:
         """End the process; what it wrote is still there, synced or not."""

@@ -70,6 +70,7 @@ LAGGING = replace(CALM, partitions=20, power_losses=15, snapshot_count=20, catch
 COPIED = replace(CALM, rollbacks=30, clones=10, transfers=20, kills=10, watchers=0, holders=0)
 CLONED = replace(COPIED, rollbacks=0, clones=60, kills=0)
 ELECTIONS = replace(COPIED, rollbacks=60, transfers=120, clients=0, network=NetworkOptions(delay_max=0.3, loss=0.2))
+RESIZED = replace(CALM, double_resizes=30, clients=1, watchers=0, holders=0, catchup_entries=100)
 OVERWRITTEN = replace(COPIED, rollbacks=120, clones=0, kills=0, transfers=0, partitions=30, think_seconds=1.0)
 
 
@@ -278,6 +279,7 @@ MUTANTS = [
             "counts itself before its entries are durable": CALM,
             "acknowledges appends before they are durable": CALM,
             "answers reads without confirming its leadership": DEPOSED,
+            "restarts with only its stored commit index": RESIZED,
         }.items()
     ),
     Mutant("votes for a candidate whatever its log", _raft("votes for a candidate whatever its log"), SPLITS, first=17),

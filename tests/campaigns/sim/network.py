@@ -141,7 +141,7 @@ class Port:
             state = disk.hard_state
             if state.term < message.term or (state.term == message.term and state.vote != candidate):
                 self._broken(f"votes before its vote is durable: {message}")
-        elif kind is MessageType.APPEND_RESPONSE and not message.reject and disk.last() < message.index:
+        elif kind is MessageType.APPEND_RESPONSE and not message.reject and not disk.holds_acknowledged(message):
             self._broken(f"acknowledges what is not durable: {message}")
 
     def _broken(self, what: str) -> None:

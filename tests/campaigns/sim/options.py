@@ -62,6 +62,8 @@ class Options:
     """That a member is replaced."""
     sizes: float = 0.0
     """That one comes or goes."""
+    double_resizes: float = 0.0
+    """That two come or go in quick succession. Members then also lose power just after writing several changes."""
     citizens: int = 0
     """Users whose rights change; with any, authentication is enabled."""
     small_slices: bool = False
@@ -114,4 +116,5 @@ class Options:
             small_budgets=rng.random() < 0.3,
             rollbacks=often(0, 4),
             clones=often(0, 2),
+            double_resizes=often(0, 6),
         )
