@@ -33,6 +33,7 @@ from kvserver.peer._link import Link
 from kvserver.peer.clone_detector import Incumbent
 from kvserver.peer.dial import UnreachableError, Upgraded, take_socket
 from kvserver.peer.identity import DUPLICATE, GONE, MESSAGES_PATH, URGENT_PATH, RefusedError
+from kvserver.system.background_tasks import start_background_task
 from kvserver.system.runtime import Clock, Rng
 
 log = logging.getLogger(__name__)
@@ -100,7 +101,7 @@ class Outgoing:
         self._former: tuple[str, ...] = ()
         self._moving: asyncio.Task[None] | None = None
         self._moved: tuple[str, Upgraded] | None = None
-        self._task = asyncio.get_running_loop().create_task(self._run())
+        self._task = start_background_task(self._run(), f"connects to member {member_id:x}")
 
     @property
     def is_up(self) -> bool:
@@ -209,7 +210,9 @@ class Outgoing:
             self._moving.cancel()
             self._moving = None
         if self.is_up and self.url not in self.urls:
-            self._moving = asyncio.get_running_loop().create_task(self._move(self.urls))
+            self._moving = start_background_task(
+                self._move(self.urls), f"dials the new URLs of member {self.member_id:x}"
+            )
 
     def try_also(self, urls: tuple[str, ...]) -> None:
         """Also dial the URLs that the peer advertises, while its configured URLs do not respond."""
@@ -311,7 +314,10 @@ class Outgoing:
             raise UnreachableError(f"{url}: the connection was closed") from error
         self._lost = asyncio.get_running_loop().create_future()
         self._main = Link(sock, self._pong, self._down)
-        self._urgent_task = asyncio.get_running_loop().create_task(self._keep_urgent_link(url, upgraded.process_id))
+        self._urgent_task = start_background_task(
+            self._keep_urgent_link(url, upgraded.process_id),
+            f"keeps a connection for urgent messages to member {self.member_id:x}",
+        )
         self.incumbent = Incumbent(upgraded.process_id)
         self._on_connected()
         return self._lost
