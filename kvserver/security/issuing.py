@@ -311,6 +311,6 @@ def _pem_of(key: ec.EllipticCurvePrivateKey) -> bytes:
 
 def replace_file(path: Path, data: bytes, mode: int = 0o644) -> None:
     """Write a file, atomically replacing any existing one."""
-    with AtomicFile(path, mode) as new:
+    with AtomicFile(path, mode, is_hidden=True) as new:
         new.file.write(data)
         new.commit()

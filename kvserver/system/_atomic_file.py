@@ -23,14 +23,19 @@ ABANDONED_SECONDS = 600
 class AtomicFile:
     """The next content of a file. Leaving its ``with`` block without :meth:`commit` discards it.
 
+    Args:
+        is_hidden: Whether the temporary file's name starts with a dot, so that readers of the directory skip it.
+
     Attributes:
         file: The temporary file to write to.
     """
 
-    def __init__(self, path: str | os.PathLike[str], mode: int = 0o600) -> None:
+    def __init__(self, path: str | os.PathLike[str], mode: int = 0o600, *, is_hidden: bool = False) -> None:
         self._path = os.fspath(path)
-        _remove_leftovers(self._path)
-        self._temporary, self.file = _create_temporary(self._path, mode)
+        directory, name = os.path.split(self._path)
+        prefix = os.path.join(directory, f".{name}") if is_hidden else self._path
+        _remove_leftovers(prefix)
+        self._temporary, self.file = _create_temporary(prefix, mode)
 
     def __enter__(self) -> Self:
         return self
@@ -46,14 +51,16 @@ class AtomicFile:
         """Sync the content, and rename it into place."""
         self.file.flush()
         os.fsync(self.file.fileno())  # Otherwise, a power loss could replace the old file with an empty one.
-        if sys.platform == "win32":  # It cannot rename an open file. Elsewhere, the lock must outlast the rename.
+        try:
+            os.replace(self._temporary, self._path)  # The file is still locked, so no writer takes it for a leftover.
+        except OSError:  # Windows cannot rename an open file, nor can some folders that it shares with other systems.
             self.file.close()
-        os.replace(self._temporary, self._path)
+            os.replace(self._temporary, self._path)
 
 
-def _create_temporary(path: str, mode: int) -> tuple[str, BinaryIO]:
+def _create_temporary(prefix: str, mode: int) -> tuple[str, BinaryIO]:
     while True:
-        temporary = f"{path}.{os.urandom(6).hex()}.part"
+        temporary = f"{prefix}.{os.urandom(6).hex()}.part"
         file = open(temporary, "xb", opener=lambda name, flags: os.open(name, flags, mode))  # noqa: SIM115
         is_locked = _try_lock(file)
         if is_locked is None or (is_locked and os.path.exists(temporary)):
@@ -61,9 +68,9 @@ def _create_temporary(path: str, mode: int) -> tuple[str, BinaryIO]:
         file.close()  # Another writer took it for a leftover before it was locked.
 
 
-def _remove_leftovers(path: str) -> None:
+def _remove_leftovers(prefix: str) -> None:
     """Delete the temporary files of dead writers. A lack of permission for that must not prevent the write."""
-    directory, name = os.path.split(path)
+    directory, name = os.path.split(prefix)
     pattern = re.compile(re.escape(name) + r"\.[0-9a-f]{12}\.part")
     with suppress(OSError):
         for found in filter(pattern.fullmatch, os.listdir(directory or ".")):
