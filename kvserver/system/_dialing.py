@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import socket
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
@@ -91,6 +92,20 @@ async def resolve(host: str, timeout_seconds: float | None = None) -> list[str]:
         OSError: The name is unknown or invalid.
     """
     return [host] if is_ip_address(host) else await wait_for_lookup(look_up(host), timeout_seconds)
+
+
+def socket_address(ip_address: str, port: int) -> tuple[socket.AddressFamily, tuple[Any, ...]]:
+    """Return the address family and the argument of ``socket.connect`` for a result of :func:`resolve`.
+
+    >>> socket_address("fe80::1%3", 80)[1]
+    ('fe80::1', 80, 0, 3)
+    """
+    if ":" not in ip_address:
+        return socket.AF_INET, (ip_address, port)
+    host, _, zone = ip_address.partition("%")
+    if not zone:
+        return socket.AF_INET6, (host, port)
+    return socket.AF_INET6, (host, port, 0, int(zone) if zone.isdecimal() else socket.if_nametoindex(zone))
 
 
 async def wait_for_lookup(lookup: Lookup, timeout_seconds: float | None = None) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import _thread
 import asyncio
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -25,7 +26,11 @@ from kvserver.system import _lookups
 from kvserver.system._dialing import resolve
 from kvserver.system._lookups import LookupTimeoutError, look_up
 from recipes import Client
+from recipes.client.transport.endpoints import parse_endpoints
 from recipes.ctl.core import transport
+from recipes.ctl.sidecar.resolver import HostResolver
+from recipes.discovery import own_address
+from recipes.discovery.network_check import NetworkCheck
 from recipes.errors import UnavailableError
 from tests.cluster.test_join_channel import TOKEN, answering
 from tests.recipes.client.members import FakeMember
@@ -202,7 +207,7 @@ async def test_kvctl_ends_at_its_timeout_and_connects_after_a_slow_lookup(dns: S
         endpoints = [f"a.test:{member.port}"]
         with pytest.raises(transport.CallError, match="deadline exceeded"):
             read_with_kvctl(endpoints, SHORT, dial_timeout=NEVER)
-        assert TIMED_OUT in capsys.readouterr().out
+        assert re.search(f"{TIMED_OUT}.*--dial-timeout.*--command-timeout", capsys.readouterr().out)
         dns.finish()
         assert await asyncio.to_thread(read_with_kvctl, endpoints) == b"a"
 
@@ -269,6 +274,51 @@ async def test_peer_certificate_is_matched_while_other_lookups_hang(dns: SlowDns
     certificate = {"subjectAltName": (("DNS", "lost.test"), ("DNS", "localhost"))}
     async with asyncio.timeout(SECONDS_MAX):
         assert await hostnames.is_from(certificate, "127.0.0.1", hostnames.resolve)
+
+
+@pytest.mark.parametrize("scheme", ["tcp", "http"])
+@pytest.mark.asyncio
+async def test_health_checks_share_one_lookup(dns: SlowDns, scheme: str) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            if await reader.read(4096):
+                writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+
+    async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        check = NetworkCheck(f"{scheme}://a.test:{server.sockets[0].getsockname()[1]}", "", NEVER)
+        checks = asyncio.gather(*(check.verify() for _ in range(3)))
+        await eventually(lambda: len(look_up("a.test")._waiters) == 3 or len(dns.asked) > 1)
+        dns.is_slow = False
+        dns.finish()
+        await checks
+    assert dns.asked == ["a.test"]
+
+
+@pytest.mark.parametrize("first", ["a.test:1", "a..b:1"])
+@pytest.mark.asyncio
+async def test_own_address_is_detected_despite_a_hanging_or_invalid_name(dns: SlowDns, first: str, monkeypatch) -> None:
+    monkeypatch.setattr(own_address, "ipaddress", Mock(ip_address=lambda _: Mock(is_loopback=False)))
+    async with asyncio.timeout(SECONDS_MAX):
+        assert await own_address.wait_for_own_host(parse_endpoints([first, "127.0.0.1:1"])) == "127.0.0.1"
+
+
+@pytest.mark.asyncio
+async def test_sidecar_joins_a_running_lookup(dns: SlowDns) -> None:
+    await time_out()
+    with closing(HostResolver(Mock())) as names:
+        (first_lookup,) = names.follow(["a.test"])
+        await time_out()
+        dns.finish()
+        await first_lookup
+    assert dns.asked == ["a.test"]
+
+
+@pytest.mark.asyncio
+async def test_sidecar_logs_an_unexpected_error_immediately(caplog) -> None:
+    with closing(HostResolver(Mock(side_effect=RuntimeError("a bug")))) as names:
+        names.follow(["localhost"])
+        await eventually(lambda: "RuntimeError: a bug" in caplog.text)
+    caplog.clear()
 
 
 PATCH = "from gevent import monkey; monkey.patch_all()"

@@ -26,7 +26,7 @@ from google.protobuf.message import Message
 
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
-from kvserver.system._lookups import GRACE_SECONDS, is_ip_address, look_up
+from kvserver.system._lookups import GRACE_SECONDS, LookupTimeoutError, is_ip_address, look_up
 from kvserver.system.tcp import FailedAddresses, configure_tcp, connect_progress
 from kvserver.version import KVSERVER_VERSION
 from kvserver.wire.client_connection import CallStream, ClientConnection
@@ -145,6 +145,8 @@ def _reason(error: OSError, target: Target) -> str:
     if isinstance(error, ConnectionRefusedError):
         reason = f"{error.strerror}; is a node running there?"
         return f"{reason} {EMBEDDED_HINT}" if target.text == DEFAULT_ENDPOINT else reason
+    if isinstance(error, LookupTimeoutError):
+        return f"{error}, or wait longer with --dial-timeout=30s --command-timeout=30s"
     return error.strerror or str(error)
 
 

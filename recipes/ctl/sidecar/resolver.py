@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import socket
 from collections.abc import Callable, Collection, Iterable
-from concurrent.futures import ThreadPoolExecutor
 from ipaddress import IPv4Address, IPv6Address, ip_address
 
+from kvserver.system._dialing import resolve
+from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
 
 logger = get_logger(__name__)
@@ -20,7 +21,7 @@ REFRESH_SECONDS = 10.0
 """Interval between lookups of an instance's host name. The system resolver does not report a TTL."""
 
 LOOKUPS_MAX = 64
-"""Maximum concurrent host name lookups. Each occupies a thread."""
+"""Maximum host name lookups that are awaited concurrently. Each occupies a thread."""
 
 IpAddress = IPv4Address | IPv6Address
 
@@ -44,7 +45,7 @@ class HostResolver:
 
     def __init__(self, on_change: Callable[[], object]) -> None:
         self._on_change = on_change
-        self._threads = ThreadPoolExecutor(LOOKUPS_MAX, "resolver")
+        self._slots = asyncio.Semaphore(LOOKUPS_MAX)
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._addresses: dict[str, list[IpAddress]] = {}
 
@@ -58,7 +59,7 @@ class HostResolver:
         for host in hosts:
             if host and host not in self._tasks and not parse_ip(host):
                 started.append(asyncio.get_running_loop().create_future())
-                self._tasks[host] = asyncio.create_task(self._refresh(host, started[-1]))
+                self._tasks[host] = start_detached(self._refresh(host, started[-1]), name=f"resolve {host}")
         return started
 
     def keep_only(self, hosts: Collection[str]) -> None:
@@ -70,7 +71,6 @@ class HostResolver:
     def close(self) -> None:
         """Stop tracking, without waiting for lookups in flight."""
         self.keep_only(())
-        self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _refresh(self, host: str, first_lookup: asyncio.Future[None]) -> None:
         logged = ""
@@ -78,7 +78,8 @@ class HostResolver:
             known = self.addresses(host)
             found = known  # a failed lookup keeps them
             try:
-                found = await asyncio.get_running_loop().run_in_executor(self._threads, _look_up, host)
+                async with self._slots:
+                    found = await _look_up(host)
                 logged = ""
             except (OSError, ValueError) as error:  # ValueError: not a valid name
                 if isinstance(error, socket.gaierror) and error.errno in _NO_ADDRESS:
@@ -95,6 +96,6 @@ class HostResolver:
             await asyncio.sleep(REFRESH_SECONDS)
 
 
-def _look_up(host: str) -> list[IpAddress]:
-    found = {ip_address(entry[4][0]) for entry in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}
+async def _look_up(host: str) -> list[IpAddress]:
+    found = {ip_address(address.partition("%")[0]) for address in await resolve(host)}  # without IPv6 zones
     return sorted(found, key=lambda address: (address.version, address.packed))

@@ -49,7 +49,7 @@ class Machine:
         self.polls += 1
         return host in self.addresses
 
-    def source_host(self, _: Sequence[object]) -> str:
+    async def source_host(self, _: Sequence[object]) -> str:
         if self.route is None:
             raise OSError("no route")
         return self.route
@@ -192,7 +192,7 @@ async def test_failed_login_does_not_make_the_detected_address_loopback(
 
     routes = {"127.0.0.1": "127.0.0.1", "far.example": NEW}
     monkeypatch.setattr(Cluster, "members", members)
-    monkeypatch.setattr(own_address, "source_host", lambda endpoints: routes[endpoints[0].host])
+    monkeypatch.setattr(own_address, "source_host", AsyncMock(side_effect=lambda peers: routes[peers[0].host]))
     assert await own_address.routable_host(kv) == NEW
 
 
