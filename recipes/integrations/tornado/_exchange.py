@@ -32,6 +32,14 @@ from recipes.routing.failures import Failure
 from recipes.routing.http_call import PROXY_CREDENTIALS_HEADER, Target
 
 
+def copy_request(request: HTTPRequest) -> HTTPRequest:
+    """Return a shallow copy of a request."""
+    # Hot: copy.copy() takes several times as long (tests/bench/transport.py).
+    copy = object.__new__(type(request))
+    vars(copy).update(vars(request))
+    return copy
+
+
 class Phase(Enum):
     """How far an exchange has come. Nothing has been sent in the first two phases."""
 
@@ -55,6 +63,7 @@ class Exchange:
     """
 
     _resolver: Resolver
+    _response: asyncio.Future[HTTPResponse]
 
     def __init__(self, request: HTTPRequest, target: Target | None = None) -> None:
         self._request = request
@@ -70,15 +79,14 @@ class Exchange:
     async def send(self, client: ExchangeClient) -> HTTPResponse | HTTPRequest:
         """Return the response, whatever its status, or the request that its redirect asks for."""
         self._resolver = client.resolver
-        # Hot: copy.copy() takes several times as long (tests/bench/transport.py).
-        request = object.__new__(type(self._request))
-        vars(request).update(vars(self._request))
+        request = copy_request(self._request)
         request.exchange = self  # type: ignore[attr-defined]
         if self.target is not None:
             self._set_headers(request)
             self._observe_callbacks(request)
         try:
-            response = await client.fetch(request, raise_error=False)
+            self._response = client.fetch(request, raise_error=False)
+            response = await self._response
         except asyncio.CancelledError:  # Tornado would carry on, with nobody to count the outcome
             if self._stream is not None:
                 self._stream.close()
@@ -86,6 +94,11 @@ class Exchange:
         finally:
             self._has_ended = True
         return self._redirect or response
+
+    def complete(self, callback: Callable[[HTTPResponse], None], response: HTTPResponse) -> None:
+        """Pass the outcome on, unless the call was cancelled. Tornado would log its closed connection as an error."""
+        if not self._response.cancelled():
+            callback(response)
 
     def _set_headers(self, request: HTTPRequest) -> None:
         if not request.headers and tracer() is None:
@@ -194,6 +207,10 @@ class _Connection(_HTTPConnection):
 
 class ExchangeClient(SimpleAsyncHTTPClient):
     """The client through which exchanges are sent. It has their queue, limits and defaults."""
+
+    def fetch_impl(self, request: Any, callback: Callable[[HTTPResponse], None]) -> None:
+        """Queue a request, whose outcome goes through its exchange."""
+        super().fetch_impl(request, partial(request.exchange.complete, callback))
 
     def _connection_class(self) -> type:
         return _Connection

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from tornado.httpclient import HTTPClientError, HTTPRequest
+from tornado.httputil import HTTPHeaders
 from tornado.simple_httpclient import HTTPStreamClosedError
 
 from recipes import Service, sync
@@ -21,6 +22,7 @@ from recipes.testing import EmbeddedNode
 from tests.recipes.integrations.backends import Backend, calling
 from tests.recipes.integrations.conftest import register
 from tests.support.platforms import needs_linux
+from tests.support.waiting import eventually
 
 Start = Callable[..., Backend]
 
@@ -109,6 +111,55 @@ def test_reset_during_the_body_raises_the_error_of_the_socket(cluster: sync.Clie
 
         with pytest.raises(ConnectionResetError):
             asyncio.run(call())
+
+
+@pytest.mark.parametrize("kind", [dict, HTTPHeaders])
+def test_fetch_sends_the_request_as_it_was_at_the_call(cluster: sync.Client, backend: Start, kind: type) -> None:
+    server = backend()
+    register(cluster, server.address)
+
+    async def call() -> None:
+        http = ServiceHTTPClient(cluster, services=["payments"])
+        headers = kind()
+        request = HTTPRequest("http://payments/", headers=headers)
+        calls = []
+        for user in ("ada", "bob"):
+            headers["X-User"] = user
+            request.user_agent = user
+            calls.append(http.fetch(f"http://{server.address}/", headers=headers, user_agent=user))
+            calls.append(http.fetch(request))
+        responses = await asyncio.gather(*calls)
+        await http.close()
+        assert responses[0].request.headers["X-User"] == "ada"
+
+    asyncio.run(call())
+    sent = sorted((headers["X-User"], headers["User-Agent"]) for headers in server.headers)
+    assert sent == [("ada", "ada")] * 2 + [("bob", "bob")] * 2
+
+
+def test_cancelled_fetches_close_their_connections_and_log_nothing(
+    cluster: sync.Client, backend: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    responsive = backend()
+
+    async def call() -> None:
+        http = ServiceHTTPClient(cluster, max_clients=1)
+        accepted: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
+        async with await asyncio.start_server(lambda *ends: accepted.put_nowait(ends), "127.0.0.1", 0) as silent:
+            url = f"http://127.0.0.1:{silent.sockets[0].getsockname()[1]}/"
+            calls = [http.fetch(url), http.fetch(url)]  # The second one waits in the client's queue.
+            await eventually(accepted.qsize)
+            for each in calls:
+                each.cancel()
+            for _ in calls:
+                reader, writer = await accepted.get()
+                await reader.read()
+                writer.close()
+        await http.fetch(f"http://{responsive.address}/")
+        await http.close()
+
+    asyncio.run(call())
+    assert [record.message for record in caplog.records if record.name.startswith("tornado")] == []
 
 
 def test_unknown_option_is_rejected_when_the_client_is_created() -> None:
