@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import unittest
 from collections.abc import Callable
 
 import pytest
@@ -65,6 +66,32 @@ class TestServiceTestCase(tornado_testing.ServiceTestCase):
         await self.http_client.fetch(self.get_url("/"))
         await self.harness.arun_until_idle()
         assert self.handled == ["7"]
+
+
+@pytest.mark.parametrize("error", [unittest.SkipTest, LookupError])
+def test_service_is_stopped_if_the_set_up_of_a_subclass_skips_or_fails(error: type[Exception]) -> None:
+    svc = Service("shop")
+
+    class Working(tornado_testing.ServiceTestCase):
+        def get_service(self) -> Service:
+            return svc
+
+        def get_app(self) -> Application:
+            return order_app(svc)
+
+        def test_order(self) -> None:
+            assert self.fetch("/").code == 200
+
+    class Broken(Working):
+        def setUp(self) -> None:
+            super().setUp()
+            raise error("the database is missing")
+
+    broken = Broken("test_order").run()
+    [(_, reason)] = broken.skipped + broken.errors
+    assert "the database is missing" in reason
+    later = Working("test_order").run()
+    assert later.errors + later.failures == []
 
 
 @pytest.mark.asyncio
