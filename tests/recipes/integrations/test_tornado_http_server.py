@@ -35,6 +35,9 @@ class Site:
                 await site.released.wait()
                 site.finished += 1
 
+            def put(self) -> None:
+                self.write(self.request.body)
+
         app = Application([("/slow", Slow), ("/socket", WebSocketHandler)])
         self.server = GracefulServer(app, is_draining=lambda: False, xheaders=True)
         listener, self.port = bind_unused_port()
@@ -85,6 +88,25 @@ async def test_request_that_arrives_just_after_the_port_has_closed_is_served(sit
     writer.write(SLOW)
     assert b"Connection: close" in await reader.read()
     assert (await shutdown, site.finished) == (0, 1)
+
+
+async def test_upload_finishes_although_the_server_had_no_connections_earlier(site: Site, monkeypatch: Any) -> None:
+    monkeypatch.setattr(_http_server, "IDLE_SECONDS", 0)
+    _, earlier = await site.connect()
+    earlier.close()
+    await eventually(lambda: not site.server._requests)
+    idle, _ = await site.connect()
+    reader, writer = await site.connect()
+    writer.write(b"PUT /slow HTTP/1.1\r\nHost: shop\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n")
+    await reader.readuntil(b"\r\n\r\n")
+    shutdown = site.shut_down()
+    assert await idle.read() == b""
+    for _ in range(100):  # A shutdown that does not wait needs only a few iterations of the loop.
+        await asyncio.sleep(0)
+    assert not shutdown.done()
+    writer.write(b"photo")
+    assert (await reader.read()).endswith(b"photo")
+    assert await shutdown == 0
 
 
 async def test_handler_is_cancelled_also_if_instrumentation_has_wrapped_it(site: Site, monkeypatch: Any) -> None:
