@@ -169,6 +169,38 @@ def test_port_stays_open_while_draining_and_a_second_signal_ends_the_wait(start:
 
 
 @with_processes
+@pytest.mark.parametrize(("processes", "number"), [(1, signal.SIGINT), (2, signal.SIGINT), (2, signal.SIGTERM)])
+def test_process_pool_finishes_its_request_and_each_process_ends_as_a_main_program(
+    start: Start, processes: int, number: int
+) -> None:
+    server = start(processes, "pool", DELAY="0")
+    pids = server.wait_until_up()
+    pooled = server.begin("/pooled")
+    (os.killpg if number == signal.SIGINT else os.kill)(server.parent.pid, number)  # A terminal signals the group.
+    until(server.is_port_closed, server.log)
+    (server.directory / "released").touch()
+    assert pooled.getresponse().read() == b"finished"
+    assert (server.parent.wait(SECONDS_MAX), server.log()) == (0, "")
+
+    expected = {pid: ["thread", "own hook"] for pid in pids}
+    expected.setdefault(server.parent.pid, []).append("parent's hook")
+    assert {pid: (server.directory / f"exit-{pid}").read_text().splitlines() for pid in expected} == expected
+    with pytest.raises(ProcessLookupError):
+        os.killpg(server.parent.pid, 0)
+    server.assert_released_everything()
+
+
+@with_processes
+@pytest.mark.parametrize("processes", [1, 2])
+def test_process_that_a_request_forks_can_be_terminated_immediately(start: Start, processes: int) -> None:
+    server = start(processes, "pool", DELAY="0")
+    server.wait_until_up()
+    for _ in range(5):
+        assert int(server.request("/terminate").getresponse().read()) == -signal.SIGTERM
+    assert server.status() == "up"
+
+
+@with_processes
 def test_request_that_outlasts_the_drain_period_is_cancelled_and_releases_its_lock(start: Start) -> None:
     server = start(1, DRAIN="0.1")
     server.wait_until_up()  # serve() has registered the port by itself

@@ -2,15 +2,21 @@
 
 Files in the working directory control it: a request to ``/slow`` runs until ``released`` exists, and the start fails
 while ``broken`` exists. The mode is ``serve``, or ``bare`` or ``forwarding`` for Tornado's own ``fork_processes``.
+In the mode ``pool``, the application has processes, a thread and exit hooks of its own.
 """
 
 import asyncio
+import atexit
 import logging
+import multiprocessing
 import os
 import signal
 import sys
+import threading
 import time
+import warnings
 from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 from tornado.process import fork_processes
@@ -19,6 +25,9 @@ from tornado.websocket import WebSocketHandler
 
 from recipes import Service
 from recipes.integrations.tornado import serve
+from tests.support.waiting import until
+
+FORK = multiprocessing.get_context("fork")
 
 logging.basicConfig(format="%(levelname)s %(name)s %(message)s")
 svc = Service("shop", ttl=60, drain=float(os.environ.get("DRAIN", 120)))
@@ -52,6 +61,43 @@ class Stuck(RequestHandler):
         time.sleep(600)
 
 
+def compute() -> str:
+    Path("began").touch()
+    until(Path("released").exists)
+    return "finished"
+
+
+class Pooled(RequestHandler):
+    async def get(self) -> None:
+        self.write(await asyncio.wrap_future(self.settings["pool"].submit(compute)))
+
+
+class Terminate(RequestHandler):
+    def get(self) -> None:
+        child = FORK.Process(target=time.sleep, args=(30,))
+        child.start()
+        child.terminate()
+        child.join()
+        self.write(str(child.exitcode))
+
+
+def record(event: str) -> None:
+    with Path(f"exit-{os.getpid()}").open("a") as file:
+        print(event, file=file)
+
+
+def outlast_main_thread() -> None:
+    threading.main_thread().join()
+    record("thread")
+
+
+def make_app_with_pool() -> Application:
+    FORK.Process(target=time.sleep, args=(600,), daemon=True).start()
+    threading.Thread(target=outlast_main_thread).start()
+    atexit.register(record, "own hook")
+    return Application([("/pooled", Pooled), ("/terminate", Terminate)], pool=ProcessPoolExecutor(1, FORK))
+
+
 async def run_bare() -> None:
     async with svc:
         await asyncio.Event().wait()
@@ -65,6 +111,10 @@ if __name__ == "__main__":
         app = Application([("/", Pid), ("/slow", Slow), ("/stuck", Stuck), ("/socket", WebSocketHandler)])
         serve(svc, app, port=None if "DELAY" in os.environ else port, address="127.0.0.1", processes=processes)
         print("returned")
+    elif mode == "pool":
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # at each fork, since Python 3.12
+        atexit.register(record, "parent's hook")
+        serve(svc, make_app_with_pool, address="127.0.0.1", processes=processes)
     else:
         if mode == "forwarding":
             signal.signal(signal.SIGTERM, lambda *_: os.killpg(0, signal.SIGINT))
