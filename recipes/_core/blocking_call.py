@@ -37,7 +37,7 @@ from recipes.client.event_loops.background import (
     on_background_thread,
     on_library_thread,
 )
-from recipes.client.event_loops.concurrency import Latch, new_latch
+from recipes.client.event_loops.concurrency import Latch, exit_thread, new_latch
 from recipes.client.event_loops.cross_thread import BlockingRemoteCall
 from recipes.client.event_loops.forking import notice_fork
 from recipes.client.event_loops.loop_bypass import Repair, on_calling_thread, running_loop
@@ -326,4 +326,4 @@ async def wait_for_event(event: asyncio.Event, timeout: float | timedelta | None
 def _end_daemon() -> None:
     """Exit the calling thread if it is a daemon and the process is exiting; its error no longer matters."""
     if is_process_exiting() and threading.current_thread().daemon:
-        raise SystemExit
+        exit_thread()

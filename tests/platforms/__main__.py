@@ -37,8 +37,10 @@ _INTERPRETER = [
     *_PARALLEL,
     *("-k", "not etcd"),
     "tests/recipes/client/test_loop_shutdown.py",
+    "tests/recipes/integrations/test_tornado_serve.py",
     "tests/recipes/service/test_shutdown.py",
     "tests/recipes/sync/test_bridge.py",
+    "tests/recipes/sync/test_child_exit.py",
     "tests/recipes/sync/test_gevent.py",
     "tests/recipes/sync/test_interrupt_handlers.py",
     "tests/recipes/sync/test_interrupts.py",
@@ -47,7 +49,7 @@ _INTERPRETER = [
     "tests/recipes/sync/test_signal_errors.py",
     "tests/embedded/test_lifecycle.py::test_client_restarts_a_killed_embedded_server_under_gevent",
 ]
-"""Interrupts, shutdown and gevent, which depend on details that change with each Python version."""
+"""Interrupts, shutdown, child processes and gevent, which depend on details that change with each Python version."""
 
 WHOLE = {
     **dict.fromkeys(pythons.LATER_VERSIONS, _INTERPRETER),

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 from contextvars import Context
 from importlib import import_module
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 from recipes._base.callables import comes_from_signal
 
@@ -150,6 +150,15 @@ def start_os_thread(target: Callable[[], object], name: str, *, daemon: bool) ->
     else:
         thread = threading.Thread(target=target, name=name, daemon=daemon)
         Context().run(thread.start)  # since Python 3.14, threads may inherit the context
+
+
+def exit_thread() -> NoReturn:
+    """End the calling thread or greenlet without a traceback."""
+    if is_gevent_patched() and isinstance(threading.current_thread(), threading._DummyThread):
+        gevent = sys.modules["gevent"]
+        if isinstance(gevent.getcurrent(), gevent.Greenlet):
+            raise gevent.GreenletExit  # gevent would raise a SystemExit again in the main greenlet.
+    raise SystemExit
 
 
 def forward_exit(error: BaseException) -> None:

@@ -21,6 +21,8 @@ PRELUDE = """
 import _thread, asyncio, atexit, contextlib, logging, sys, threading
 
 def last_hook():  # It runs after the library's own, and keeps the daemon threads alive until the test ends it.
+    for thread in ending_threads:
+        thread.join()
     print("lost" if all(held.lost.is_set() for held in holds) else "not told", flush=True)
     sys.stdin.readline()
 
@@ -36,6 +38,7 @@ logging.basicConfig()
 endpoint, namespace, ending = sys.argv[1:]
 kv = Client(endpoint, namespace=namespace, timeout=60)
 holds = []
+ending_threads = []
 if ending == "stops":  # so that a slow machine does not make it look stuck
     _handover.WAIT_SECONDS = 60
 background.STOP_SECONDS_MAX = background.DAEMON_DELAY_SECONDS = keepalive.CLOSE_SECONDS_MAX = 60
@@ -87,9 +90,9 @@ start(asyncio.run, read())
 
 
 @contextmanager
-def exiting(endpoint: str, client: Client, body: str, ending: str) -> Iterator[None]:
+def exiting(endpoint: str, client: Client, body: str, ending: str, *, first: str = "") -> Iterator[None]:
     """Run a program up to its last exit hook. Its holders must know of their loss by then."""
-    command = [sys.executable, "-c", PRELUDE + dedent(body), endpoint, client.namespace.decode(), ending]
+    command = [sys.executable, "-c", first + PRELUDE + dedent(body), endpoint, client.namespace.decode(), ending]
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     with subprocess.Popen(command, text=True, **pipes) as process:
         try:
@@ -178,6 +181,32 @@ def test_exit_hands_over_the_rights_of_holders_that_contend_again_without_releas
         start(asyncio.run, lead())
     """
     with exiting(endpoint, client, program, "stops"):
+        assert leased_keys(client) == []
+
+
+def test_exit_ends_a_daemon_thread_inside_an_async_lock_without_a_traceback(client: Client, endpoint: str):
+    program = """
+        async def hold():
+            ending_threads.append(threading.current_thread())
+            async with recipes.Client(endpoint, namespace=namespace) as client:
+                async with recipes.Lock(client, "outer", ttl=600), recipes.Lock(client, "inner", ttl=600) as held:
+                    holds.append(held)
+                    await asyncio.Future()
+
+        start(asyncio.run, hold())
+    """
+    with exiting(endpoint, client, program, "stops"):
+        assert leased_keys(client) == []
+
+
+def test_exit_ends_greenlets_inside_locks_without_a_traceback(client: Client, endpoint: str):
+    pytest.importorskip("gevent")
+    program = """
+        ending_threads.append(gevent.spawn(within, lambda: Lock(kv, "greenlet", ttl=600)))
+        until(lambda: holds)
+        start(within, lambda: Lock(kv, "patched thread", ttl=600))
+    """
+    with exiting(endpoint, client, program, "stops", first="import gevent.monkey; gevent.monkey.patch_all()"):
         assert leased_keys(client) == []
 
 

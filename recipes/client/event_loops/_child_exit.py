@@ -1,0 +1,64 @@
+"""Runs the library's exit hooks in a child of ``multiprocessing``, once its non-daemon threads have ended.
+
+Such a child may skip ``atexit``, so the hooks are finalizers of ``multiprocessing``. Before Python 3.13, a child whose
+target has ended takes these steps:
+
+1. It runs the finalizers.
+2. It terminates its daemon processes, and waits for the other ones.
+3. It prints the target's exception, if there is one.
+4. It calls ``threading._shutdown``, which shuts the executors down and waits for the threads.
+
+A finalizer that waited for the threads would hide that exception, and would hang if a thread is stopped by step 1 or 2.
+So while threads are running, the hooks are postponed until after step 4.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from functools import partial
+from importlib import import_module
+
+from recipes.client.event_loops.forking import after_fork_in_child
+
+Hook = Callable[[], None]
+
+_postponed: list[Hook] = []
+after_fork_in_child(_postponed.clear)
+
+
+def add_finalizer(hook: Hook, *, priority: int, if_postponed: Hook = lambda: None) -> None:
+    """Call ``hook`` when the process ends, before the hooks of lower priority.
+
+    Args:
+        if_postponed: Called in the hook's place if that has to wait for threads.
+    """
+    import_module("multiprocessing.util").Finalize(None, _finalize, (hook, if_postponed), exitpriority=priority)
+
+
+def _finalize(hook: Hook, if_postponed: Hook) -> None:
+    if not _postponed and not _will_wait_for_threads():
+        hook()
+        return
+    shut_down = partial(_run_hooks_after, threading._shutdown)  # type: ignore[attr-defined]
+    threading._shutdown = shut_down  # type: ignore[attr-defined]
+    _postponed.append(hook)
+    if_postponed()
+    if not all(child.daemon for child in import_module("multiprocessing").active_children()):
+        shut_down()  # Step 2 would wait forever for a process that only an executor's shutdown or the hook ends.
+
+
+def _will_wait_for_threads() -> bool:
+    """Return whether step 4 is still to come, and has threads to wait for."""
+    main = threading.main_thread()
+    is_child = import_module("multiprocessing").parent_process() is not None
+    is_before_shutdown = is_child and threading.current_thread() is main and main.is_alive()
+    return is_before_shutdown and any(not thread.daemon and thread is not main for thread in threading.enumerate())
+
+
+def _run_hooks_after(wait_for_threads: Hook) -> None:
+    try:
+        wait_for_threads()
+    finally:
+        while _postponed:
+            _postponed.pop(0)()

@@ -1,0 +1,127 @@
+"""A child of ``multiprocessing`` keeps its locks and registrations until its threads have ended, and no longer."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from subprocess import PIPE
+from textwrap import dedent, indent
+
+import pytest
+
+from recipes.sync import Client
+from tests.support.platforms import needs_fork
+from tests.support.waiting import SECONDS_MAX
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_suffices, needs_fork]
+
+ROOT = Path(__file__).resolve().parents[3]
+
+PROGRAM = """
+import multiprocessing, multiprocessing.util, socket, sys, threading
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from recipes.client.event_loops import background
+from recipes.client.transport import keepalive
+from recipes.sync import Client, Lock, Service
+from tests.support.waiting import until
+
+background.STOP_SECONDS_MAX = keepalive.CLOSE_SECONDS_MAX = 60
+endpoint, namespace, method = sys.argv[1:]
+kv = Client(endpoint, namespace=namespace, timeout=60)
+svc = Service("bank", endpoints=endpoint, namespace=namespace, ttl=600)
+ledger = Lock(kv, "ledger", ttl=600)
+listener = socket.create_server(("127.0.0.1", 0))
+address = "%s:%d" % listener.getsockname()
+
+def is_registered():
+    return kv.get("services/bank/" + address) is not None
+
+def register():
+    svc.register(address=address, drain=0)
+    svc.start()
+    until(is_registered)
+
+def report_during_exit():
+    until(lambda: threading._SHUTTING_DOWN)
+    with Lock(kv, "another", ttl=600):
+        print("locked" if ledger.holder() else "unlocked")
+        print("registered" if is_registered() else "unregistered")
+
+def target():
+    ledger.acquire()
+{body}
+
+if __name__ == "__main__":
+    multiprocessing.get_context(method).Process(target=target).start()
+"""
+
+Run = Callable[..., list[str]]
+
+
+@pytest.fixture
+def run(client: Client, endpoint: str, tmp_path: Path) -> Run:
+    def run(body: str, method: str = "fork") -> list[str]:
+        """Return the lines that a child prints. It must have released everything at its end."""
+        program = tmp_path / "program.py"
+        program.write_text(PROGRAM.format(body=indent(dedent(body), "    ")))
+        command = [sys.executable, "-u", "-Wignore:This process", program, endpoint, client.namespace.decode(), method]
+        environ = {**os.environ, "PYTHONPATH": str(ROOT)}
+        with subprocess.Popen(
+            command, env=environ, stdout=PIPE, stderr=subprocess.STDOUT, text=True, start_new_session=True
+        ) as process:
+            try:
+                output, _ = process.communicate(timeout=SECONDS_MAX)
+            finally:
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+        assert [item.key for item in client.range("", prefix=True) if item.lease_id] == [], output
+        return output.splitlines()
+
+    return run
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn", pytest.param("forkserver", marks=pytest.mark.release)])
+def test_thread_that_outlasts_the_target_keeps_the_lock_and_the_registration(run: Run, method: str) -> None:
+    body = """
+        register()
+        threading.Thread(target=report_during_exit).start()
+    """
+    assert run(body, method) == ["locked", "registered"]
+
+
+def test_call_in_a_thread_pool_keeps_the_lock_without_a_service(run: Run) -> None:
+    assert run("ThreadPoolExecutor().submit(report_during_exit)") == ["locked", "unregistered"]
+
+
+def test_exception_of_the_target_is_printed_while_its_thread_still_runs(run: Run) -> None:
+    body = """
+        threading.Thread(target=report_during_exit).start()
+        raise LookupError
+    """
+    assert run(body)[-3:] == ["LookupError", "locked", "unregistered"]
+
+
+def test_child_with_a_process_pool_as_a_resource_exits(run: Run) -> None:
+    body = """
+        pool = svc.resource(ProcessPoolExecutor(1))
+        register()
+        pool.submit(int).result()
+        threading.Thread(target=report_during_exit).start()
+    """
+    assert run(body) == ["locked", "registered"]
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 13), reason="Python itself waits for threads before the finalizers")
+def test_finalizer_of_the_application_can_stop_its_thread(run: Run) -> None:
+    body = """
+        stopping = threading.Event()
+        multiprocessing.util.Finalize(None, stopping.set, exitpriority=0)
+        threading.Thread(target=stopping.wait).start()
+        register()
+    """
+    assert run(body) == []
