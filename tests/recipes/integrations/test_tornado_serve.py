@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import gc
 import http.client
 import json
@@ -89,7 +90,8 @@ class Server:
 
     def is_port_closed(self) -> bool:
         with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", self.port)) != 0
+            probe.settimeout(1)  # The probes fill the backlog of a port that is open but accepts nothing.
+            return probe.connect_ex(("127.0.0.1", self.port)) == errno.ECONNREFUSED
 
     def assert_released_everything(self) -> None:
         assert [item.key for item in self.kv.range("", prefix=True) if item.lease_id] == []
