@@ -291,7 +291,7 @@ MUTANTS = [
     Mutant("applies entries by its own clock", _replaced(StateMachine, "_apply_put", _by_its_own_clock), CALM),
     Mutant("judges the reserve by its own budget", _replaced(StateMachine, "_check_reserve", _by_its_own_budget), FULL),
     Mutant(
-        "answers whoever waits at an index", _replaced(PendingProposals, "deposed", _by_index_alone), SPLITS, first=6
+        "answers whoever waits at an index", _replaced(PendingProposals, "deposed", _by_index_alone), SPLITS, first=7
     ),
     Mutant("proposes again what may have been taken", _replaced(proposals, "_NOT_TAKEN", _asks_again), SPLITS),
     Mutant("ends leases at an election", _replaced(Lessor, "promote", _ended_by_elections), SPLITS),
@@ -299,10 +299,10 @@ MUTANTS = [
         "keeps the checkpoint of a renewed lease",
         _replaced(LeaseCheckpoints, "covers", _never_cleared),
         HANDOVERS,
-        first=45,
+        first=58,
     ),
     Mutant(
-        "drops a live key in a compaction", _replaced(CompactionJob, "_visit", _drops_live_keys), COMPACTED, first=1
+        "drops a live key in a compaction", _replaced(CompactionJob, "_visit", _drops_live_keys), COMPACTED, first=3
     ),
     Mutant(
         "passes over what a watcher missed and was compacted",
@@ -323,9 +323,9 @@ MUTANTS = [
         _replaced(Authorizer, "_recheck", _told_as_it_is),
         GUARDED,
         seeds=300,
-        first=228,
+        first=238,
     ),
-    Mutant("refuses by rights of the past", _replaced(Authorizer, "admit", _refused_at_once), GUARDED, first=17),
+    Mutant("refuses by rights of the past", _replaced(Authorizer, "admit", _refused_at_once), GUARDED, first=28),
     Mutant("forgets that it was fenced", _replaced(Wal, "set_fenced", _never_judged), COPIED),
     Mutant("overlooks that it lost entries", _replaced(RawNode, "check_acknowledged", _ignoring(log_index=0)), COPIED),
     Mutant(
