@@ -22,6 +22,9 @@ subtrees:
               - file: reference/integration-options
                 title: Unsupported options
           - file: reference/pubsub
+            entries:
+              - file: reference/websockets
+                title: Channels and Socket.IO
           - file: reference/outbox
           - file: reference/primitives
           - file: reference/client
@@ -69,6 +72,8 @@ subtrees:
           - file: how-to/use-with-gunicorn
           - file: how-to/push-to-browsers
             title: Push events to browsers
+          - file: how-to/channels-and-socketio
+            title: Channels and Socket.IO
       - file: how-to/rate-limiting
         title: Rate limiting
       - file: how-to/background-tasks

@@ -33,11 +33,13 @@ NOT_IMPORTED = ("__main__", "windows", "windows_fs", "_build")
 """These run a program, or load only on Windows or under setuptools."""
 
 NEW_PUBLIC_MODULES = {
+    "recipes.integrations.django.channels",
     "recipes.integrations.django.outbox",
     "recipes.integrations.django.outbox.apps",
     "recipes.integrations.django.outbox.migrations",
     "recipes.integrations.django.outbox.migrations.0001_initial",
     "recipes.integrations.django.outbox.models",
+    "recipes.integrations.socketio",
     "recipes.integrations.sqlalchemy",
     "recipes.integrations.tornado",
     "recipes.testing.tornado",

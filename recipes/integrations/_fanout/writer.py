@@ -1,0 +1,157 @@
+"""Publishes a process's messages in order and once.
+
+One publish is in flight at a time, which keeps the order. The messages that arrive meanwhile share the next publish, so
+a burst costs few disk writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from dataclasses import dataclass
+from functools import cached_property
+
+from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import get_logger
+from recipes.client.client import Client
+from recipes.client.event_loops.background import background_loop, close_at_exit
+from recipes.client.event_loops.cross_thread import run_on_loop
+from recipes.client.lease_clock import now
+from recipes.client.retry import Retry, is_transient
+from recipes.errors import ClientError, OutcomeUnknownError
+from recipes.pubsub.arguments import topic_name
+from recipes.pubsub.topic import BATCH_MESSAGES_MAX, MESSAGE_BYTES_MAX, Topic
+
+logger = get_logger("recipes.integrations.fanout")
+
+KEEP_BYTES = 32 * 1024 * 1024
+"""The topic's size limit. A flood of messages must not fill a store that also holds locks and queues."""
+
+EXIT_SECONDS = 1.5
+"""How long an exiting process waits for its queued messages. It is less than the limit for all exit hooks."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Queued:
+    payload: bytes
+    deadline: float
+    stored: asyncio.Future[int]
+
+
+class Writer:
+    """An ordered, batching publisher. Use it on the background loop.
+
+    Args:
+        name: The topic's name.
+        keep_seconds: How long the store keeps a message.
+        retry_seconds: A failed publish drops the messages that have been queued for this long.
+
+    Attributes:
+        queued_bytes: The size of the messages that wait behind the publish in flight.
+    """
+
+    def __init__(self, client: Client, name: str, *, keep_seconds: float, retry_seconds: float) -> None:
+        self.queued_bytes = 0
+        self._client = client
+        self._name = topic_name(name)
+        self._keep_seconds = keep_seconds
+        self._retry_seconds = retry_seconds
+        self._queue: deque[_Queued] = deque()
+        self._task: asyncio.Task[None] | None = None
+        self._progress_at = 0.0
+
+    @cached_property
+    def _topic(self) -> Topic:
+        """Created at the first publish, because it reads the environment, which a program may set after its imports."""
+        return Topic(
+            self._client, self._name, keep_messages=None, keep_seconds=self._keep_seconds, keep_bytes=KEEP_BYTES
+        )
+
+    @property
+    def stalled_seconds(self) -> float:
+        """For how long the store has accepted nothing although messages were waiting."""
+        return 0.0 if self._task is None else now() - self._progress_at
+
+    def put(self, payload: bytes) -> asyncio.Future[int]:
+        """Queue a message, and return a future of its offset. Cancelling the future does not withdraw the message."""
+        stored: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._queue.append(_Queued(payload, now() + self._retry_seconds, stored))
+        self.queued_bytes += len(payload)
+        if self._task is None:
+            self._progress_at = now()
+            self._task = start_detached(self._run(), name=f"writer of topic {self._name}")
+            close_at_exit(self)
+        return stored
+
+    async def end(self) -> None:
+        """Give the queued messages a last chance at process exit. Runs on the lease loop."""
+        if (task := self._task) is None:
+            return
+        await run_on_loop(asyncio.wait([task], timeout=EXIT_SECONDS), background_loop())
+        if not task.done():
+            logger.warning("topic %s: the process exits with messages that the store has not accepted", self._name)
+
+    async def _run(self) -> None:
+        while self._queue:
+            batch = self._take_batch()
+            try:
+                offset = await self._publish(batch)
+            except Exception as error:
+                self._fail([*batch, *self._take_overdue()], error)
+                continue
+            self._progress_at = now()
+            for message in batch:
+                if not message.stored.cancelled():
+                    message.stored.set_result(offset)
+        self._task = None
+
+    async def _publish(self, batch: list[_Queued]) -> int:
+        """Store a batch once, and retry until its newest message is overdue."""
+        payloads = [message.payload for message in batch]
+        timeout = min(self._retry_seconds, self._client._core.config.timeout_seconds)
+        retry = Retry(logger, f"topic {self._name}", level=logging.WARNING, seconds=batch[-1].deadline - now())
+        unknown: OutcomeUnknownError | None = None
+
+        async def attempt() -> int:
+            nonlocal unknown
+            try:
+                return await self._topic.publish_many(payloads, id=unknown.id if unknown else None, timeout=timeout)
+            except OutcomeUnknownError as error:
+                unknown = error
+                raise
+
+        try:
+            return await retry.call(attempt)
+        except ClientError as error:
+            if unknown is not None and is_transient(error):
+                # The last error may say that nothing was written, which is true of its own attempt only.
+                raise OutcomeUnknownError(
+                    unknown.code, f"the store stopped responding, and may have accepted the message for {self._name!r}"
+                ) from error
+            raise
+
+    def _take_batch(self) -> list[_Queued]:
+        batch = [self._take()]
+        room = MESSAGE_BYTES_MAX - len(batch[0].payload)
+        while self._queue and len(batch) < BATCH_MESSAGES_MAX and len(self._queue[0].payload) <= room:
+            batch.append(self._take())
+            room -= len(batch[-1].payload)
+        return batch
+
+    def _take_overdue(self) -> list[_Queued]:
+        overdue = []
+        while self._queue and self._queue[0].deadline <= now():
+            overdue.append(self._take())
+        return overdue
+
+    def _take(self) -> _Queued:
+        message = self._queue.popleft()
+        self.queued_bytes -= len(message.payload)
+        return message
+
+    def _fail(self, messages: list[_Queued], error: Exception) -> None:
+        logger.error("topic %s: gave up sending %d messages: %s", self._name, len(messages), error)
+        for message in messages:
+            if not message.stored.cancelled():
+                message.stored.set_exception(error)

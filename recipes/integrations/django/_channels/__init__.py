@@ -1,0 +1,1 @@
+"""The parts of the channel layer: the channels of a process's consumers, and the named channels of workers."""

@@ -1,0 +1,1 @@
+"""The Django Channels layer and the Socket.IO managers."""
