@@ -122,7 +122,7 @@ def test_old_kvctl_checks_edits_against_the_current_schema() -> None:
         with svc:
             until(settings.store.schema)
             assert "the rest of the program's default would be lost" in error_of_old_set("limits.pro=20")
-            assert error_of_old_set("hosts=a,b") == ""
+            assert "the processes decide" in error_of_old_set("hosts=a,b")
             settings.wait_for(lambda now: now.hosts == ["a", "b"], timeout=60)
 
 
