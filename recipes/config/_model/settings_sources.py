@@ -6,7 +6,7 @@ validation as soon as it gets its input. Sources may read files or the network, 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from typing import Any
 
@@ -18,6 +18,9 @@ from recipes.config._model.schema_generator import is_settings
 
 _MARKER = "730914628517"
 """Digits are still recognizable after a source has changed the case or the type of a value."""
+
+_NOT_VALIDATING = ("strict_schema", "default", "metadata", "serialization")
+"""The parts of a core schema that lax validation does not apply."""
 
 
 class _StoppedError(Exception):
@@ -45,6 +48,33 @@ def strings_skip_sources() -> bool:
             super().__init__(is_skipped=False)
 
     return Probe.model_validate_strings({}).is_skipped
+
+
+def has_strict_values(schema: object) -> bool:
+    """Return whether a core schema has a strict class or value, whose text only ``validate_strings`` converts."""
+    if isinstance(schema, list | tuple):
+        return any(map(has_strict_values, schema))
+    if not isinstance(schema, dict):
+        return False
+    if schema.get("strict") is True and schema.get("type") not in ("str", "union"):
+        return True
+    skipped = _NOT_VALIDATING if isinstance(schema.get("type"), str) else ()  # Otherwise the keys are names of fields.
+    return any(has_strict_values(part) for name, part in schema.items() if name not in skipped)
+
+
+def has_valid_environment(adapter: pydantic.TypeAdapter[Any]) -> bool:
+    """Return whether a model's sources cause no error of their own. It requires :func:`strings_skip_sources`."""
+
+    def errors(validate: Callable[[Any], object]) -> set[object]:
+        try:
+            validate({})
+        except pydantic.ValidationError as error:  # A document may supply what is missing, or satisfy the whole model.
+            return {line["loc"] for line in error.errors() if line["loc"] and line["type"] != "missing"}
+        except Exception as error:  # A source or a validator can raise anything.
+            return {type(error)}
+        return set()
+
+    return errors(adapter.validate_python) <= errors(adapter.validate_strings)
 
 
 def unread_fields(value: object, plain: object, path: Path = ()) -> Iterator[tuple[Path, type]]:

@@ -7,11 +7,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from pydantic import Field, create_model
+from pydantic import Field, SecretStr, StrictInt, create_model
 from pydantic_settings import BaseSettings
 
 from recipes import Client, HotConfig
-from recipes.config._model.binding import Binding
+from recipes.config._model.binding import Binding, raw_of
+from recipes.config._model.settings_sources import strings_skip_sources
 from recipes.config._reading.loader import LoadedConfig, Loader
 from recipes.config._schema.bases import Base
 
@@ -89,3 +90,46 @@ def test_class_is_asked_for_its_sources_only_once_besides_the_validations() -> N
     for size in range(3):
         assert unread(model, {"checkout": False, "pageSize": size}) == ["checkout", "pageSize"]
     assert len(calls) == 3 + 1
+
+
+needs_old_pydantic = pytest.mark.skipif(not strings_skip_sources(), reason="this pydantic always runs the sources")
+
+
+class Server(BaseSettings, env_prefix="SERVER_"):
+    workers: int
+    port: int = 80
+
+
+class StrictServer(Server, strict=True):
+    pass
+
+
+class ServerWithStrictField(Server):
+    workers: StrictInt
+
+
+def read_tree(model: type[Server]) -> Server:
+    return Binding("c", model, None).read(raw_of('{"workers": 2}', None))
+
+
+def test_tree_reads_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    class ServerWithToken(Server):
+        token: SecretStr = SecretStr("")  # pydantic's own schema for it has strict parts.
+
+    monkeypatch.setenv("SERVER_PORT", "8080")
+    assert read_tree(ServerWithToken).port == 8080
+
+
+@needs_old_pydantic
+@pytest.mark.parametrize("model", [StrictServer, ServerWithStrictField])
+def test_strict_field_accepts_the_text_of_a_tree(model: type[Server]) -> None:
+    assert read_tree(model).workers == 2
+
+
+@needs_old_pydantic
+def test_tree_ignores_an_invalid_environment_with_a_warning(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("SERVER_PORT", "not a number")
+    assert read_tree(Server).port == 80
+    assert "ignores the environment" in caplog.text

@@ -160,6 +160,88 @@ def test_removal_works_if_a_validator_sorts_or_renames(write: Write, name: str, 
     assert getattr(Shop.model_validate(written), name) == value
 
 
+def lower_keys(given: dict[str, Any]) -> dict[str, Any]:
+    return {key.lower(): value for key, value in given.items() if not key.startswith("#")}
+
+
+class LegacyProvider(Provider):
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, data: Any) -> Any:
+        names = {"token": "key", "title": "name"}
+        return data | {new: data[old] for old, new in names.items() if old in data}
+
+
+class Normalized(Shop):
+    lowered: Annotated[dict[str, Expanded], AfterValidator(lower_keys)] = {}
+    tokens: Annotated[dict[str, SecretStr], AfterValidator(lower_keys)] = {}
+    named: Annotated[list[Provider], AfterValidator(lambda items: [one for one in items if one.name])] = []
+    profiles: Annotated[dict[str, Provider], AfterValidator(lower_keys)] = {}
+    peers: Annotated[list[Expanded], AfterValidator(lambda items: list(dict.fromkeys(["self", *items])))] = []
+    legacy: LegacyProvider = LegacyProvider()
+
+
+def with_name(provider: Provider, name: str) -> Provider:
+    return provider.model_copy(update={"name": name})
+
+
+A, B = {"name": "a", "key": "$KEY_A"}, {"name": "b", "key": "$KEY_B"}
+
+EDITS_OF_REARRANGED_INPUT = {
+    "add to renamed": ("lowered", {"A": "$KEY_A"}, lambda old: old | {"b": "2"}, {"A": "$KEY_A", "b": "2"}),
+    "edit renamed": ("lowered", {"A": "$KEY_A", "B": "1"}, lambda old: old | {"b": "2"}, {"A": "$KEY_A", "B": "2"}),
+    "remove renamed": ("lowered", {"A": "$KEY_A", "B": "$KEY_B"}, lambda old: {"b": old["b"]}, {"B": "$KEY_B"}),
+    "renamed secret": ("tokens", {"A": "1"}, lambda old: old | {"b": SecretStr("2")}, {"A": "1", "b": "2"}),
+    "remove sorted": ("ranked", [B, A], lambda old: old[:1], [A]),
+    "edit sorted": ("ranked", [B, A], lambda old: [old[0], with_name(old[1], "c")], [A, B | {"name": "c"}]),
+    "remove filtered": ("named", [{}, A, B], lambda old: old[1:], [B]),
+    "move entry": ("profiles", {"a": A, "b": B}, lambda old: {"c": old["b"]}, {"c": B}),
+    "legacy name": ("legacy", {"token": "$KEY_A"}, lambda old: with_name(old, "a"), {"token": "$KEY_A", "name": "a"}),
+}
+
+
+@both_writes
+@pytest.mark.parametrize("case", EDITS_OF_REARRANGED_INPUT)
+def test_rearranged_input_stays_unexpanded(
+    write: Write, case: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("KEY_A", "first secret")
+    monkeypatch.setenv("KEY_B", "second secret")
+    name, stored, edit, expected = EDITS_OF_REARRANGED_INPUT[case]
+    writer = Writer({name: stored}, Normalized)
+    written = write(writer, {name: edit(getattr(writer.current, name))})
+    assert json.dumps(written[name]) == json.dumps(expected)
+    assert not caplog.records
+
+
+def test_dotted_name_keeps_the_rest_of_a_renamed_entry() -> None:
+    written = Writer({"profiles": {"A": {"key": "k"}}}, Normalized).update({"profiles.a.name": "new"})
+    assert Normalized.model_validate(written).profiles == {"a": Provider(name="new", key="k")}
+
+
+@both_writes
+def test_item_that_a_validator_adds_does_not_take_the_input_of_another(
+    write: Write, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PEER", "a")
+    written = write(Writer({"peers": ["$PEER"]}, Normalized), {"peers": ["self", "a", "b"]})
+    monkeypatch.setenv("PEER", "other")
+    assert len(Normalized.model_validate(written).peers) == 3
+
+
+def test_publish_keeps_an_entry_that_a_validator_hides() -> None:
+    written = Writer({"lowered": {"#a": "1", "b": "2"}}, Normalized).publish({"lowered": {"b": "3"}})
+    assert written["lowered"] == {"#a": "1", "b": "3"}
+
+
+@both_writes
+@pytest.mark.parametrize("name", ["", "new"])
+def test_legacy_name_does_not_override_a_changed_field(write: Write, name: str) -> None:
+    writer = Writer({"legacy": {"title": "old"}}, Normalized)
+    written = write(writer, {"legacy": with_name(writer.current.legacy, name)})
+    assert Normalized.model_validate(written).legacy.name == name
+
+
 @pytest.mark.parametrize("port", [1, "invalid"])
 @pytest.mark.parametrize("shard", [{"port": 2}, Database(port=2)], ids=["input", "object"])
 def test_update_keeps_the_fields_of_another_release(shard: Any, port: Any) -> None:
