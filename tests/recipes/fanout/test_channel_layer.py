@@ -17,7 +17,7 @@ from recipes.integrations.django.channels import ChannelLayer
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.recipes.fanout.sites import Group, Named, Peer, Site
 from tests.support.clock import NEVER
-from tests.support.interceptor import Request, Requests, intercept
+from tests.support.interceptor import Requests
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio
@@ -155,24 +155,33 @@ async def test_each_message_of_a_named_channel_goes_to_one_worker(site: Site, en
     assert sorted(value for values in await receiving for value in values) == list(range(30))
 
 
-async def test_a_named_channel_delivers_once_although_responses_are_lost(
+async def test_a_named_send_whose_response_is_lost_is_not_repeated_after_its_delivery(
     site: Site, endpoint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    seen = set()
+    sender, worker = site.peer(Named, endpoint), site.peer(Named, endpoint)
+    receiving = asyncio.create_task(worker.receive())
 
-    async def lose_first_response(request: Request) -> bytes:
-        response = await request.send()
-        if request.name == "Txn" and request.message not in seen:
-            seen.add(request.message)
-            raise OutcomeUnknownError(Code.UNAVAILABLE, "the connection broke")
-        return response
+    async def lose_response() -> None:
+        await eventually(receiving.done)
+        raise OutcomeUnknownError(Code.UNAVAILABLE, "the connection broke")
 
-    intercept(monkeypatch, None, lose_first_response)
-    receiving = asyncio.create_task(site.peer(Named, endpoint).receive(3))
-    sender = site.peer(Named, endpoint)
-    for number in range(3):
-        await sender.send(number)
-    assert await receiving == [0, 1, 2]
+    Requests(sender.client, monkeypatch).after("Txn", lose_response)
+    await sender.send("first")
+    await sender.send("second")
+    assert await receiving + await worker.receive() == ["first", "second"]
+
+
+async def test_a_worker_whose_response_is_lost_gets_the_message_that_it_took(
+    site: Site, endpoint: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def lose_response() -> None:
+        raise OutcomeUnknownError(Code.UNAVAILABLE, "the connection broke")
+
+    worker = site.peer(Named, endpoint)
+    await worker.send("first")
+    await worker.send("second")
+    Requests(worker.client, monkeypatch).after("Txn", lose_response)
+    assert await worker.receive() == ["first"]
 
 
 @pytest.mark.parametrize("is_same_process", [True, False])
