@@ -171,14 +171,15 @@ def test_port_stays_open_while_draining_and_a_second_signal_ends_the_wait(start:
 
 
 @with_processes
-@pytest.mark.parametrize(("processes", "number"), [(1, signal.SIGINT), (2, signal.SIGINT), (2, signal.SIGTERM)])
+@pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_process_pool_finishes_its_request_and_each_process_ends_as_a_main_program(
     start: Start, processes: int, number: int
 ) -> None:
     server = start(processes, "pool", DELAY="0")
     pids = server.wait_until_up()
     pooled = server.begin("/pooled")
-    (os.killpg if number == signal.SIGINT else os.kill)(server.parent.pid, number)  # A terminal signals the group.
+    os.killpg(server.parent.pid, number)  # as a terminal and systemd do
     until(server.is_port_closed, server.log)
     (server.directory / "released").touch()
     assert pooled.getresponse().read() == b"finished"
@@ -200,6 +201,13 @@ def test_process_that_a_request_forks_can_be_terminated_immediately(start: Start
     for _ in range(5):
         assert int(server.request("/terminate").getresponse().read()) == -signal.SIGTERM
     assert server.status() == "up"
+
+
+@with_processes
+def test_pool_and_manager_survive_sigterm_but_the_pool_can_terminate_its_busy_worker(start: Start) -> None:
+    server = start(1, "pool", DELAY="0")
+    server.wait_until_up()
+    assert int(server.request("/terminate-pool").getresponse().read()) == -signal.SIGTERM
 
 
 @with_processes

@@ -81,6 +81,21 @@ class Terminate(RequestHandler):
         self.write(str(child.exitcode))
 
 
+class TerminatePool(RequestHandler):
+    def get(self) -> None:
+        others = set(FORK.active_children())
+        with FORK.Manager() as manager, FORK.Pool(1) as pool:
+            pid = pool.apply(os.getpid)
+            children = {child.pid: child for child in set(FORK.active_children()) - others}
+            for each in children:
+                os.kill(each, signal.SIGTERM)
+            assert manager.list([1]).pop() == 1
+            assert pool.apply(os.getpid) == pid
+            pool.apply_async(compute)
+            until(Path("began").exists)
+        self.write(str(children[pid].exitcode))
+
+
 def record(event: str) -> None:
     with Path(f"exit-{os.getpid()}").open("a") as file:
         print(event, file=file)
@@ -95,7 +110,8 @@ def make_app_with_pool() -> Application:
     FORK.Process(target=time.sleep, args=(600,), daemon=True).start()
     threading.Thread(target=outlast_main_thread).start()
     atexit.register(record, "own hook")
-    return Application([("/pooled", Pooled), ("/terminate", Terminate)], pool=ProcessPoolExecutor(1, FORK))
+    routes = [("/pooled", Pooled), ("/terminate", Terminate), ("/terminate-pool", TerminatePool)]
+    return Application(routes, pool=ProcessPoolExecutor(1, FORK))
 
 
 async def run_bare() -> None:
