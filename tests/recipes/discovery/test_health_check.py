@@ -289,3 +289,16 @@ async def test_check_has_the_settings_of_the_applications_client_but_not_its_que
     finally:
         AsyncHTTPClient().close()
         AsyncHTTPClient.configure(None)
+
+
+async def test_check_accepts_headers_as_large_as_the_applications_client_does() -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.1 204 No Content\r\nPolicy: " + b"a" * 80_000 + b"\r\n\r\n")
+
+    AsyncHTTPClient().close()
+    with closing(AsyncHTTPClient(max_header_size=100_000)):
+        async with await asyncio.start_server(respond, "127.0.0.1") as server:
+            check: Any = health_check.check_of("/", f"127.0.0.1:{server.sockets[0].getsockname()[1]}", 30, "web")
+            assert await check()
