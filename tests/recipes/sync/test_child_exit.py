@@ -113,7 +113,29 @@ def test_child_with_a_process_pool_as_a_resource_exits(run: Run) -> None:
         pool.submit(int).result()
         threading.Thread(target=report_during_exit).start()
     """
-    assert run(body) == ["locked", "registered"]
+    assert run(body) == ["locked", "registered" if sys.version_info >= (3, 13) else "unregistered"]
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 13), reason="Python itself waits for threads before the finalizers")
+def test_resource_can_stop_a_thread_which_keeps_its_locks_until_it_ends(run: Run) -> None:
+    body = """
+        stopping = threading.Event()
+
+        @svc.resource
+        def stop_thread():
+            yield
+            stopping.set()
+
+        def work():
+            with svc.lock("account") as held:
+                stopping.wait()
+                report_during_exit()
+                print("lost" if held.lost.is_set() else "held")
+
+        register()
+        threading.Thread(target=work).start()
+    """
+    assert run(body) == ["locked", "unregistered", "held"]
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 13), reason="Python itself waits for threads before the finalizers")
