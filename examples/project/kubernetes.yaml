@@ -12,7 +12,7 @@ data:
   KVCTL_CERT: /certificate/client.crt
   KVCTL_KEY: /certificate/client.key
 ---
-# Wait for this job before you apply the Deployments. It fails if the plan needs a decision.
+# Wait for this job before you apply the Deployments. It fails if a plan warns or needs a decision.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -36,8 +36,13 @@ spec:
       containers:
         - name: plan
           image: registry.example.com/shop:1
-          command: [kvctl, plan, "shop.web:svc"]
+          command: [kvctl, plan, --strict, "shop.web:svc"]
           envFrom: [{configMapRef: {name: shop}}, {secretRef: {name: shop-database}}]
+          volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
+        - name: plan-pricing
+          image: registry.example.com/shop:1
+          command: [kvctl, plan, --strict, "pricing:svc"]
+          envFrom: [{configMapRef: {name: shop}}]
           volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
       volumes: [{name: certificate, secret: {secretName: shop-kvserver}}]
 ---

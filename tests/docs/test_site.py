@@ -142,9 +142,12 @@ def test_docs_site_search_ranks_a_method_of_service_first(browser: Browser, site
         ("subscribe to config changes", "tutorials/hot-configuration.html"),
         ("leased keys", "tutorials/discover-services.html"),
         ("take a lock", "tutorials/locks.html"),
+        ("use existing etcd", "how-to/migrate-to-or-from-etcd.html#use-an-existing-etcd"),
+        ("start when cluster is down", "explanation/failures.html#start-a-service-when-the-cluster-is-down"),
+        ("break a lock", "how-to/on-call.html#break-a-lock"),
     ],
 )
-def test_docs_site_search_ranks_the_tutorial_first(browser: Browser, site: str, query: str, page: str) -> None:
+def test_docs_site_search_ranks_the_expected_page_first(browser: Browser, site: str, query: str, page: str) -> None:
     hits = search(browser, site, query)
     assert hits[0].startswith(page), hits[:5]
 

@@ -39,7 +39,7 @@ def test_plan_has_no_warning_or_advice_for_either_service(tmp_path: Path, kv_nod
     run("alembic", "upgrade", "head")
     run("recipes.ctl", *SERVICES["prices"]["command"][1:])
     for target in ("shop.web:svc", "pricing:svc"):
-        plan = json.loads(run("recipes.ctl", "plan", target, "-w", "json"))
+        plan = json.loads(run("recipes.ctl", "plan", "--strict", target, "-w", "json"))
         assert (plan["warnings"], plan["advice"]) == ([], [])
         assert {one["subject"] for one in plan["unchecked"]} <= {"the previous release", "service 'pricing'"}
 
@@ -49,5 +49,6 @@ def test_kubernetes_manifest_runs_the_plan_and_the_commands_of_the_compose_file(
     pods = [resource["spec"]["template"]["spec"] for resource in resources if resource["kind"] != "ConfigMap"]
     containers = [each for pod in pods for each in pod.get("initContainers", []) + pod["containers"]]
     commands = {each["name"]: each["command"] for each in containers}
-    assert commands.pop("plan") == ["kvctl", "plan", "shop.web:svc"]
+    assert commands.pop("plan") == ["kvctl", "plan", "--strict", "shop.web:svc"]
+    assert commands.pop("plan-pricing") == ["kvctl", "plan", "--strict", "pricing:svc"]
     assert commands == {name: SERVICES[name]["command"] for name in ("migrate", "prices", "web", "worker", "pricing")}
