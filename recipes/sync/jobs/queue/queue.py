@@ -148,16 +148,18 @@ class Queue(BlockingProxy):
     ) -> Handoff:
         """Return an operation that enqueues an item as part of a txn or of ``job.ack(then=...)``.
 
-        Nothing is enqueued until that txn commits. The item's place in the order and its delay count from now.
+        Use it to enqueue atomically with other writes, as in ``kv.txn(then=[Put("orders/7", "paid"), operation])``.
+        Nothing is enqueued until that transaction commits. However, the item's position in the queue and the start of
+        its ``delay`` are fixed when you call this method.
 
         Args:
             value: The payload. See :meth:`put`, also for the other arguments.
-            id: The operation does nothing if the queue contains this id, or if an operation with it was applied in the
-                last ten minutes.
+            id: An idempotency key. The operation enqueues nothing if the queue has an item with this id, or if a
+                prepared operation with this id was committed in the last ten minutes.
 
         Raises:
-            QueueFullError: the queue has reached ``max_items``. The txn does not check again, so operations that are
-                prepared concurrently can exceed the limit.
+            QueueFullError: the queue has reached ``max_items``. The limit is checked now and not at the commit, so
+                several operations that are prepared before any of them commits can exceed it.
         """
         return run(
             self._inner.prepare_put(
