@@ -155,6 +155,9 @@ class LeasedKey:
             revision = await self.confirm()
             if revision and not self.deleted and self._own is not None:
                 self._watch(revision)
+        except ClientError as error:
+            # Retry as after a rejected watch. The next watch finds the compaction again, which repeats this read.
+            self._own_key_event(error)
         finally:
             self._checking = None
 

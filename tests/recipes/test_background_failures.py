@@ -9,11 +9,14 @@ import logging
 import pytest
 
 import recipes
+from kvserver.errors import Code
 from recipes._base.lifecycle import ClosedError, start_detached
+from recipes._core import _rejected_watch, leased_key
 from recipes.client.event_loops.background_cleanup import BackgroundTasks
 from recipes.client.transport.channel import Channel
 from recipes.config.reloader import Reloader
 from recipes.discovery.registration import Registration
+from recipes.errors import ClientError
 from recipes.pubsub.consumer_group.shard import Shard
 from tests.support.waiting import eventually
 
@@ -114,3 +117,42 @@ async def test_failure_is_logged_while_the_recipe_is_open(node, namespace, caplo
     async with recipes.Client(node.endpoint, namespace=namespace) as kv, create(kv):
         await eventually(lambda: logged_errors(caplog))
     assert logged_errors(caplog) == ["KeyError"]
+
+
+async def test_lock_holder_retries_a_denied_read_after_a_compaction(node, namespace, caplog, monkeypatch):
+    async def confirm(self):
+        if denials:
+            raise denials.pop()
+        return await original(self)
+
+    denials = [ClientError(Code.PERMISSION_DENIED, "permission denied")]
+    original = leased_key.LeasedKey.confirm
+    monkeypatch.setattr(leased_key, "FOLLOW_AFTER_SECONDS", 3600)
+    monkeypatch.setattr(_rejected_watch, "RETRY_SECONDS", 0.01)
+    async with recipes.Client(node.endpoint, namespace=namespace) as kv:
+        lock = recipes.Lock(kv, "lock", ttl=600, on_lost="event")
+        held = await lock.acquire()
+        monkeypatch.setattr(leased_key.LeasedKey, "confirm", confirm)
+        await kv.delete(held.key)
+        await kv.put("other", "")
+        await kv.compact((await kv.range("other")).revision)
+        held._contender._watch(held.fencing_token)  # The watch starts only now, when the deletion has been compacted.
+        await eventually(held.lost.is_set)
+        await lock.release()
+    assert not denials
+    assert "unexpected error" not in caplog.text
+
+
+async def test_consumer_group_reports_a_closed_client_once_and_not_as_a_denial(node, namespace, caplog):
+    async with (
+        recipes.Client(node.endpoint, namespace=namespace) as kv,
+        recipes.Topic(kv, "topic").consume("group", shards=1) as group,
+    ):
+        await eventually(lambda: group._working)
+        (shard,) = group._working
+        first, _ = shard.settings.letters.revived_in(shard._span)
+        await eventually(lambda: any(one.spec.key.endswith(first) for one in kv._core.watches._subscriptions))
+        await kv.close()
+    assert caplog.text.count("this member stopped") == 1
+    assert "let its role" not in caplog.text
+    assert "unexpected error" not in caplog.text
