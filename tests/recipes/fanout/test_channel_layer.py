@@ -148,6 +148,20 @@ async def test_a_full_named_channel_rejects_sends_until_it_is_read(
     assert await peer.receive(2) == [2, 4]
 
 
+async def test_a_denied_receive_is_raised_and_not_logged(
+    site: Site, node: EmbeddedNode, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def deny(*_: object, **__: object) -> None:
+        raise ClientError(Code.PERMISSION_DENIED, "permission denied")
+
+    peer = site.peer(Named, node.endpoint)
+    await peer.send(1)
+    monkeypatch.setattr(named, "commit_once", deny)
+    with pytest.raises(ClientError, match="permission denied"):
+        await peer.receive()
+    assert "unexpected error" not in caplog.text
+
+
 async def test_each_message_of_a_named_channel_goes_to_one_worker(site: Site, endpoint: str) -> None:
     first, second = site.peer(Named, endpoint), site.peer(Named, endpoint)
     receiving = asyncio.gather(first.receive(10), first.receive(10), second.receive(10))
