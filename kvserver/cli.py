@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 
 from kvserver import limits
 from kvserver.config import IGNORED, Config, Flag, UsageError
-from kvserver.config.flag_parsing import LOG_STREAMS
+from kvserver.config.flag_parsing import LOG_STREAMS, SECTIONS
 from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
 from kvserver.system._log_pipe import stream_handler
 from kvserver.system.processes import on_stop_signals, run_on_fastest_loop
@@ -41,6 +41,17 @@ log = logging.getLogger(__name__)
 
 EXIT_FAILURE = 1
 EXIT_USAGE = 2
+
+_INTRODUCTION = """Runs an etcd-compatible server, alone or as a member of a cluster.
+
+$ kvserver --data-dir ./data                          # one server, on localhost:2379
+$ kvserver --data-dir ./data --backup-dir ./backups   # the same, with scheduled backups
+
+For a cluster, create a secret token once and copy it to each machine. Then start each member:
+
+$ (umask 077; kvserver token create > join.token)
+$ kvserver --data-dir ./data --join 10.0.0.1,10.0.0.2,10.0.0.3 --token-file join.token
+"""
 
 _USAGE = """Usage:
 
@@ -222,8 +233,7 @@ def _listed(flags: Sequence[str]) -> str:
 
 def help_text() -> str:
     """Return the output of ``--help``, generated from the flags."""
-    lines = [_USAGE]
-    section = ""
+    sections = {title: [f"{title}:"] for title in SECTIONS}
     refused: dict[str, list[str]] = {}
     for spec in fields(Config):
         flag: Flag[object] | None = spec.metadata.get("flag")
@@ -232,9 +242,6 @@ def help_text() -> str:
         if flag.refusal:
             refused.setdefault(flag.refusal, []).append(f"--{spec.name.replace('_', '-')}")
             continue
-        if flag.section != section:
-            section = flag.section
-            lines.append(f"\n{section}:")
         default: object = spec.default
         if flag.shown_default is not None:
             shown = flag.shown_default
@@ -242,10 +249,11 @@ def help_text() -> str:
             shown = ",".join(default)
         else:
             shown = str(default).lower() if isinstance(default, bool) else str(default)
-        lines.append(f"  --{spec.name.replace('_', '-')} '{shown}'\n    {flag.help}")
+        sections[flag.section].append(f"  --{spec.name.replace('_', '-')} '{shown}'\n    {flag.help}")
         if flag.idle:
-            lines.append(f"    No effect in this version: {flag.idle}.")
-    lines.append("\nNot supported yet (rejected at startup):")
+            sections[flag.section].append(f"    No effect in this version: {flag.idle}.")
+    most_used, *others = ("\n".join(section) + "\n" for section in sections.values())
+    lines = [_INTRODUCTION, most_used, _USAGE, *others, "Not supported yet (rejected at startup):"]
     for reason, names in refused.items():
         lines.append(f"{_listed(names)}\n    {reason[0].upper()}{reason[1:]}.")
     lines.append("\nFlags of etcd that are accepted but ignored:")

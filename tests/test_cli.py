@@ -81,6 +81,11 @@ def test_kvserver_version_and_help_exit_with_code_0(capsys: pytest.CaptureFixtur
     assert capsys.readouterr().out == help_text()
 
 
+def test_first_screen_of_kvserver_help_describes_data_directory_join_and_backups() -> None:
+    first_screen = "\n".join(help_text().splitlines()[:24])
+    assert {"data-dir", "join", "token-file", "backup-dir"} <= set(re.findall(r"(?m)^  --(\S+)", first_screen))
+
+
 def test_kvserver_help_lists_every_flag() -> None:
     text = help_text()
     for name, (field, flag) in FLAGS.items():

@@ -297,7 +297,7 @@ def recipe_commands() -> tuple[Command, ...]:
         ),
         Command(
             "services [service]",
-            "Lists services, or a service's instances",
+            "Lists services and their instances, and drains an instance",
             "recipes.ctl.admin.services:run",
             shared=(_NAMESPACE, Flag("format", "native", "record format: native, grpc-naming or skydns")),
             children=(
@@ -334,7 +334,7 @@ def recipe_commands() -> tuple[Command, ...]:
         ),
         Command(
             "locks [prefix]",
-            "Lists lock holders and waiters",
+            "Lists lock holders and waiters, and releases a stuck lock",
             "recipes.ctl.admin.locks:locks",
             shared=(_NAMESPACE,),
             children=(
@@ -358,7 +358,7 @@ def recipe_commands() -> tuple[Command, ...]:
         ),
         Command(
             "topics [topic]",
-            "Lists topics, or the progress of a topic's consumer groups",
+            "Lists topics and consumer groups; publishes, consumes, retries and replays messages",
             "recipes.ctl.admin.topics:run",
             flags=(Flag("tracebacks", False, "also print the latest failure in each shard that awaits a retry"),),
             shared=(_NAMESPACE,),
@@ -418,7 +418,7 @@ def recipe_commands() -> tuple[Command, ...]:
         ),
         Command(
             "queue [queue]",
-            "Lists work queues, or a queue's dead letters",
+            "Lists and pauses work queues; adds, runs, retries and cancels their jobs",
             "recipes.ctl.admin.queue:run",
             shared=(_NAMESPACE,),
             children=(
@@ -470,7 +470,7 @@ def recipe_commands() -> tuple[Command, ...]:
         ),
         Command(
             "once [name]",
-            "Lists run-once tasks and their state",
+            "Runs a program once across all machines, and lists run-once tasks",
             "recipes.ctl.admin.once:run",
             shared=(_NAMESPACE,),
             children=(once_run(),),
@@ -478,7 +478,7 @@ def recipe_commands() -> tuple[Command, ...]:
         ),
         Command(
             "cron [job]",
-            "Lists cron jobs and stored schedules, or a job's recent runs",
+            "Lists cron jobs and their runs, triggers a job now, and runs a crontab",
             "recipes.ctl.admin.cron:run",
             shared=(_NAMESPACE,),
             children=(
