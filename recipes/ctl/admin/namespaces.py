@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from kvserver.system.textfile import readable
 from recipes._base._quantities import many
+from recipes._base.arguments import plain_name
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_text
@@ -22,6 +23,7 @@ from recipes.inventory.access import if_permitted
 from recipes.inventory.growth import read_growth
 from recipes.inventory.key_classifier import RecipeKind
 from recipes.inventory.scanning import sample_roles
+from recipes.jobs.queue.keys import queue_base
 
 logger = get_logger(__name__)
 
@@ -52,18 +54,34 @@ def listed(
         is_top_level = invocation.command.parent is invocation.command.root
         if not found and name in LIST_WORDS and is_top_level:
             await _check_is_name(invocation, client, kind, name)
-        if invocation.printer().name != "json":
-            try:
-                async with asyncio.timeout(invocation.timeout):
+        try:
+            async with asyncio.timeout(invocation.timeout):
+                if not found and name is not None:
+                    await _warn_of_missing_arguments(invocation, client, kind, name)
+                if invocation.printer().name != "json":
                     for what, advice in await read_growth(client, kind, name):
                         invocation.eprint(readable(f"Warning: {what}. {advice}"))
                     for hint in [] if found else await _hints(client, kind, name):
                         invocation.eprint(readable(hint))
-            except (RecipeError, TimeoutError) as error:  # the list itself is still correct
-                logger.debug("failed to read the hints for a list: %r", error)
+        except (RecipeError, TimeoutError) as error:  # the list itself is still correct
+            logger.debug("failed to read the hints for a list: %r", error)
         return found
 
     return connected(invocation, read_or_search)
+
+
+def warn_of_unknown_queue(invocation: Invocation, name: str) -> None:
+    """Warn if a queue has no keys, and suggest similar names and other namespaces.
+
+    This is not an error, because an empty queue has no keys before its first deploy or while its workers are stopped.
+    """
+
+    async def first_key(client: Client) -> list[str]:
+        base = queue_base(plain_name("queue", name))
+        return [item.key for item in await client.range(base, prefix=True, limit=1, keys_only=True)]
+
+    if not listed(invocation, RecipeKind.QUEUE, first_key, name):
+        invocation.eprint(readable(f"warning: queue {name} has no items and no consumers; check its name"))
 
 
 def suggestions(name: str, similar: Sequence[str]) -> list[str]:
@@ -73,10 +91,25 @@ def suggestions(name: str, similar: Sequence[str]) -> list[str]:
 
 async def _check_is_name(invocation: Invocation, client: Client, kind: RecipeKind, name: str) -> None:
     """Reject ``kvctl queue list`` unless a queue has that name: its empty table would read as "there are no queues"."""
-    roles = await if_permitted(sample_roles(client, kind), set())
-    if not any(role.name == name for role in roles):
+    if not await if_permitted(_exists(client, kind, name), False):
         path = invocation.command.path
         raise CommandError(EXIT_ERROR, f'unknown command "{name}" for "{path}": run "{path}" for the list')
+
+
+async def _warn_of_missing_arguments(invocation: Invocation, client: Client, kind: RecipeKind, name: str) -> None:
+    """Warn if a subcommand without arguments, such as ``topics publish``, was read as a name that nothing has.
+
+    A script that lists its queue named "jobs" is correct, and gets no warning.
+    """
+    if invocation.stderr.isatty():  # a terminal has been shown the subcommand's usage already
+        return
+    subcommand = next((child for child in invocation.command.children if child.name == name), None)
+    if subcommand is not None and not await _exists(client, kind, name):
+        invocation.eprint(f'warning: "{name}" without arguments is treated as a name. Usage: {subcommand.use_line}')
+
+
+async def _exists(client: Client, kind: RecipeKind, name: str) -> bool:
+    return any(role.name == name for role in await sample_roles(client, kind))
 
 
 async def _hints(client: Client, kind: RecipeKind, name: str | None) -> list[str]:

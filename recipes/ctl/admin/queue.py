@@ -15,7 +15,7 @@ from recipes._base._quantities import length, many, size
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.ctl.admin.deletion import run_delete
-from recipes.ctl.admin.namespaces import listed
+from recipes.ctl.admin.namespaces import listed, warn_of_unknown_queue
 from recipes.ctl.core.application import connected, one_name, print_json, show
 from recipes.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes.ctl.core.invocation import Invocation
@@ -76,15 +76,17 @@ def retry(invocation: Invocation) -> None:
         _retry_waiting(invocation, name, ids)
         return
     count = connected(invocation, lambda client: Queue(client, name).retry(*ids))
+    if not count:
+        warn_of_unknown_queue(invocation, name)
     if count < len(set(ids)):
         raise CommandError(EXIT_ERROR, f"{count} of {len(set(ids))} requeued: the rest are not dead letters of {name}")
-    if not count:  # only for its hints: the name or the namespace may be wrong
-        listed(invocation, RecipeKind.QUEUE, lambda client: _dead(client, name), name)
     invocation.line(f"{name}: {count} put back")
 
 
 def _retry_waiting(invocation: Invocation, name: str, ids: list[str]) -> None:
     count = connected(invocation, lambda client: run_retries_now(QueueStore(client, name), ids))
+    if not count:
+        warn_of_unknown_queue(invocation, name)
     if count < len(set(ids)):
         raise CommandError(
             EXIT_ERROR, f"{count} of {len(set(ids))} made due: the rest are not waiting retries of {name}"
@@ -101,6 +103,8 @@ def delete(invocation: Invocation) -> None:
         raise bad_args(f"expected one queue name: {invocation.command.use_line}")
     name = invocation.words[0]
     count = connected(invocation, lambda client: discard_dead(QueueStore(client, name)))
+    if not count:
+        warn_of_unknown_queue(invocation, name)
     if invocation.printer().name == "json":
         print_json(invocation, {"queue": name, "discarded": count})
     else:

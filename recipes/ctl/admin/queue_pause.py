@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from kvserver.system.textfile import readable
-from recipes._base.arguments import plain_name
 from recipes.client.client import Client
-from recipes.ctl.admin.namespaces import listed
+from recipes.ctl.admin.namespaces import warn_of_unknown_queue
 from recipes.ctl.core.application import connected, print_json
 from recipes.ctl.core.exit_codes import bad_args
 from recipes.ctl.core.invocation import Invocation
-from recipes.inventory.key_classifier import RecipeKind
-from recipes.jobs.queue.keys import queue_base
 from recipes.jobs.queue.pause import old_consumers, pause_queue, resume_queue
 from recipes.jobs.queue.store import QueueStore
 
@@ -27,10 +24,8 @@ def pause(invocation: Invocation) -> None:
         if old := await old_consumers(store):
             invocation.eprint(readable(f"warning: outdated consumers ignore the pause; stop or upgrade {old}"))
 
-    is_known = _is_known(invocation, name)
+    warn_of_unknown_queue(invocation, name)
     connected(invocation, write)
-    if not is_known:  # not an error: a queue may be paused before its first deploy
-        invocation.eprint(readable(f"warning: queue {name} has no items and no consumers; check its name"))
 
 
 def resume(invocation: Invocation) -> None:
@@ -38,7 +33,7 @@ def resume(invocation: Invocation) -> None:
     name = _queue_name(invocation)
     was_paused = connected(invocation, lambda client: resume_queue(QueueStore(client, name)))
     if not was_paused:
-        _is_known(invocation, name)
+        warn_of_unknown_queue(invocation, name)
     _report(invocation, name, "resumed" if was_paused else "was not paused", is_paused=False, has_changed=was_paused)
 
 
@@ -53,13 +48,3 @@ def _queue_name(invocation: Invocation) -> str:
     if len(invocation.words) != 1:
         raise bad_args(f"queue {invocation.command.name} takes one queue name")
     return invocation.words[0]
-
-
-def _is_known(invocation: Invocation, name: str) -> bool:
-    """Return whether a queue has keys. If it has none, suggest similar names and other namespaces."""
-
-    async def first_key(client: Client) -> list[str]:
-        base = queue_base(plain_name("queue", name))
-        return [item.key for item in await client.range(base, prefix=True, limit=1, keys_only=True)]
-
-    return bool(listed(invocation, RecipeKind.QUEUE, first_key, name))

@@ -12,6 +12,7 @@ import pytest
 
 from kvserver.system.processes import child_options, terminate
 from recipes.ctl.cli import main
+from recipes.ctl.tree import build
 from recipes.sync import Client, Election, Queue, Registry
 from recipes.testing import EmbeddedNode
 from tests.support.processes import refusing_port
@@ -45,9 +46,43 @@ def test_kvctl_queue_suggests_a_similar_name_for_an_unknown_queue() -> None:
         Queue(kv, "fulfilment-service.ship").put("order 7")
         for command in (["ship"], ["retry", "ship"], ["fulfillment-service.ship"]):
             hint = f"found nothing named {command[-1]}: did you mean fulfilment-service.ship?\n"
-            assert kvctl(node.endpoint, "queue", *command)[1] == hint
+            assert kvctl(node.endpoint, "queue", *command)[1].startswith(hint)
         for command in (["mail"], ["fulfilment-service.ship"], ["retry", "fulfilment-service.ship"]):
             assert not kvctl(node.endpoint, "queue", *command)[1]
+
+
+@pytest.mark.parametrize(
+    ("command", "output"),
+    [
+        (["retry"], "0 put back"),
+        (["retry", "--waiting"], "0 retries are due now"),
+        (["delete", "--dead"], "0 dead letters discarded"),
+        (["resume"], "was not paused"),
+    ],
+)
+def test_kvctl_queue_commands_warn_only_about_an_unknown_queue(shop: str, command: list[str], output: str) -> None:
+    warning = "warning: queue post has no items and no consumers; check its name\n"
+    assert kvctl(shop, "queue", *command, "post", "--namespace=shop/") == (f"post: {output}\n", warning)
+    assert kvctl(shop, "queue", *command, "mail", "--namespace=shop/") == (f"mail: {output}\n", "")
+
+
+@pytest.mark.parametrize("format", ["simple", "json"])
+@pytest.mark.parametrize("group", ["topics", "queue", "cron", "once", "services", "work"])
+def test_kvctl_subcommand_without_arguments_warns_in_a_pipe(shop: str, group: str, format: str) -> None:
+    empty_list, _ = kvctl(shop, group, "unknown", "-w", format)
+    parent, _ = build().find([group])
+    subcommands = [child for child in parent.children if child.bare_is_name]
+    assert subcommands
+    for subcommand in subcommands:
+        output, errors = kvctl(shop, group, subcommand.name, "-w", format)
+        assert output == empty_list
+        assert subcommand.use_line in errors
+
+
+def test_kvctl_does_not_warn_about_a_queue_that_is_named_like_a_subcommand() -> None:
+    with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv:
+        Queue(kv, "jobs").put("order 7")
+        assert not kvctl(node.endpoint, "queue", "jobs")[1]
 
 
 def test_kvctl_elections_suggests_the_full_name_of_a_services_election() -> None:
