@@ -82,6 +82,8 @@ subtrees:
           - file: how-to/migrate-from-celery
       - file: how-to/test-your-code
         title: Test your code
+      - file: how-to/short-answers
+        title: Short answers
       - file: etcd-client
       - file: kvctl
         title: kvctl and other languages
