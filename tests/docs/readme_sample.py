@@ -6,9 +6,9 @@ import re
 import shlex
 import subprocess
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from tests.docs.pages import CODE, ROOT
 from tests.support.embedded import end_servers, server_pid
@@ -26,15 +26,15 @@ class RunningSample(NamedTuple):
 
 @contextmanager
 def running_sample(directory: Path, environment: Mapping[str, str], seconds: int = 60) -> Iterator[RunningSample]:
-    """Follow the README in an empty directory, with the ``python`` and ``kvctl`` on the environment's ``PATH``.
+    """Follow the README in an empty directory, with the ``kvctl`` on the environment's ``PATH``.
 
-    Each step may take ``seconds``. The program and its embedded server are killed at the end of the block.
+    Each step may take ``seconds``. The background commands and the embedded server are killed when the block ends.
     """
     blocks = CODE.findall((ROOT / "README.md").read_text())
     [sample] = [code for kind, code in blocks if kind == "python"]
     (directory / "greeter.py").write_text(sample)
-    [session] = [code.replace("8001", str(free_port())) for _, code in blocks if "python greeter.py" in code]
-    (export, _), (serve, leading), *others = re.findall(r"(?m)^(.*?)(?: &)? +# (.*)", session)
+    [session] = [code.replace("8001", str(free_port())) for _, code in blocks if "kvctl serve" in code]
+    (export, _), (serve, leading), (register, discovered), *others = re.findall(r"(?m)^(.*?)(?: &)? +# (.*)", session)
     endpoint = export.removeprefix("export KVCTL_ENDPOINTS=")
     data_dir = (directory / endpoint.removeprefix("embedded:")).resolve()
     environment = {**environment, "KVCTL_ENDPOINTS": endpoint, "KVCTL_COMMAND_TIMEOUT": f"{seconds}s"}
@@ -46,16 +46,22 @@ def running_sample(directory: Path, environment: Mapping[str, str], seconds: int
     def expect(line: str) -> None:
         until(lambda: line in output(), lambda: f"the program printed {output()}, but not {line!r}", seconds)
 
-    with printed.open("w") as file:
-        program = subprocess.Popen(shlex.split(serve), stdout=file, cwd=directory, env=environment)
-    try:
+    with ExitStack() as cleanup:
+
+        def start(command: str, stdout: IO[str] | None = None) -> int:
+            process = subprocess.Popen(shlex.split(command), stdout=stdout, cwd=directory, env=environment)
+            cleanup.callback(process.wait)
+            cleanup.callback(process.kill)
+            return process.pid
+
+        cleanup.callback(end_servers, data_dir)
+        with printed.open("w") as file:
+            program_pid = start(serve, file)
         expect(leading)
+        start(register)
+        expect(discovered)
         for command, comment in others:
             subprocess.run(shlex.split(command), cwd=directory, env=environment, check=True, timeout=seconds)
             if "publish" in command:
                 expect(comment)
-        yield RunningSample(program.pid, server_pid(data_dir), output())
-    finally:
-        program.kill()
-        program.wait()
-        end_servers(data_dir)
+        yield RunningSample(program_pid, server_pid(data_dir), output())
