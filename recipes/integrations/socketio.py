@@ -72,13 +72,17 @@ class _Host:
             if not is_transient(error):  # The writer has logged either kind.
                 raise
 
-    async def subscribe(self) -> None:
-        """Start to read, and wait until no later event can be missed."""
+    def start_reader(self) -> Reader:
+        """Start the reader unless it is running, and return it."""
         if self._reader is None:
             self._reader = Reader(self._client, self._channel, self._received.put, timeout=self._timeout)
+        return self._reader
+
+    async def subscribe(self) -> None:
+        """Start to read, and wait until no later event can be missed."""
         # The reader logs the error and catches up later. A browser whose connection was refused would not try again.
         with suppress(ClientError):
-            await self._reader.wait_for()
+            await self.start_reader().wait_for()
 
     def unsubscribe(self) -> None:
         """Stop reading."""
@@ -112,9 +116,10 @@ def _decode(payload: bytes) -> bytes:
 
 
 class _StoreManager:
-    """The constructor and the identity that both managers share."""
+    """The constructor, the identity and the start that both managers share."""
 
     name = "kvserver"
+    write_only: bool
 
     def __init__(
         self,
@@ -142,6 +147,12 @@ class _StoreManager:
     def host_id(self, value: str) -> None:
         self._host.get().id = value
 
+    def initialize(self) -> None:
+        """Start to listen. Even a server without clients receives the acknowledgements of its events."""
+        super().initialize()  # type: ignore[misc]
+        if not self.write_only:
+            background_loop().call_soon_threadsafe(self._host.get().start_reader)
+
 
 class Manager(_StoreManager, PubSubManager):  # type: ignore[misc]
     """A client manager for ``socketio.Server`` and Flask-SocketIO, on threads or gevent.
@@ -168,6 +179,8 @@ class Manager(_StoreManager, PubSubManager):  # type: ignore[misc]
         self._check_async_mode()  # The server does not repeat a failed initialize().
         if not self.write_only:
             run(self._host.get().subscribe())
+        if eio_sid not in self.server.environ:  # The client left during the wait.
+            return None
         sid: str | None = super().pre_connect(eio_sid, namespace)
         return sid
 
@@ -197,6 +210,8 @@ class AsyncManager(_StoreManager, AsyncPubSubManager):  # type: ignore[misc]
         """Admit a client once this process receives the other servers' events."""
         if not self.write_only:
             await run_on_loop(self._host.get().subscribe(), background_loop())
+        if eio_sid not in self.server.environ:  # The client left during the wait.
+            return None
         sid: str | None = await super().pre_connect(eio_sid, namespace)
         return sid
 

@@ -15,7 +15,7 @@ import socketio
 from recipes.integrations.socketio import Manager
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.recipes.fanout.sites import Room, Site
-from tests.support.waiting import SECONDS_MAX
+from tests.support.waiting import SECONDS_MAX, eventually
 
 pytestmark = pytest.mark.asyncio
 
@@ -96,3 +96,26 @@ async def test_eventlet_is_rejected(node: EmbeddedNode) -> None:
     for call in server.manager.initialize, partial(server.manager.pre_connect, "socket", "/"):
         with pytest.raises(RuntimeError, match="pass async_mode='threading'"):
             call()
+
+
+async def test_a_client_that_leaves_while_its_server_subscribes_is_not_admitted(site: Site, node: EmbeddedNode) -> None:
+    manager = site.peer(Room, node.endpoint).manager
+    server = socketio.AsyncServer(async_mode="asgi", client_manager=manager)
+    on = server.eio.handlers
+    await on["connect"]("socket", {})
+    await asyncio.gather(on["message"]("socket", "0"), on["disconnect"]("socket", server.reason.TRANSPORT_CLOSE))
+    assert not manager.rooms
+
+
+async def test_an_initialized_server_without_clients_receives_acknowledgements(site: Site, node: EmbeddedNode) -> None:
+    receiver = await site.receiver(Room, node.endpoint)
+    manager = site.peer(Room, node.endpoint).manager
+    server = socketio.AsyncServer(async_mode="asgi", client_manager=manager)
+    manager.initialize()
+    host = manager._host.get()
+    await eventually(lambda: host._reader and host._reader._offset)
+    answers: list[str] = []
+    await server.emit("news", "question", to="lobby", callback=answers.append)
+    assert await receiver.receive() == ["question"]
+    await receiver.manager.server.eio.handlers["message"]("socket", '31["answer"]')
+    await eventually(lambda: answers == ["answer"])
