@@ -295,3 +295,8 @@ async def test_a_large_message_raises_message_too_large(site: Site, node: Embedd
 async def test_a_bad_option_is_rejected_by_name(option: str, value: object) -> None:
     with pytest.raises(ValueError, match=option):
         ChannelLayer(**{option: value})
+
+
+async def test_a_list_of_endpoints_is_rejected_with_the_right_form(node: EmbeddedNode) -> None:
+    with pytest.raises(TypeError, match="separated by commas"):
+        ChannelLayer([node.endpoint])
