@@ -9,8 +9,8 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping, Sequence
 from importlib import import_module
-from importlib.machinery import ModuleSpec
-from types import ModuleType
+from importlib.machinery import ModuleSpec, PathFinder
+from types import CodeType, ModuleType
 
 MOVED: dict[str, str] = {
     "kvserver.api.contention": "kvserver.api.wait_queue",
@@ -122,7 +122,10 @@ class ForwardingModule(ModuleType):
 
 
 class MovedModuleFinder:
-    """An import hook that finds and loads the old paths of a table.
+    """An import hook for the old paths of one top-level package.
+
+    A path that is not in the table follows its package, with or without its leading underscore. So one entry for
+    ``recipes.ctl`` also covers ``recipes.ctl.cli`` and ``recipes.ctl.admin._plan``.
 
     Args:
         moved: Old path to current module.
@@ -130,21 +133,75 @@ class MovedModuleFinder:
 
     def __init__(self, moved: Mapping[str, str]) -> None:
         self._moved = moved
+        self._prefixes = tuple({f"{name.partition('.')[0]}." for name in moved})
 
     def install(self) -> None:
         """Add the hook behind the standard ones, so it is consulted only for modules that have no file."""
         sys.meta_path.append(self)
+        sys.meta_path.insert(0, _LeftoverFolderFinder(self))
+
+    def current_name(self, name: str) -> str | None:
+        """Return where a module is if it has moved, without checking that it exists."""
+        if not name.startswith(self._prefixes):
+            return None
+        if name in self._moved:
+            return self._moved[name]
+        parent, _, last = name.rpartition(".")
+        if isinstance(package := sys.modules.get(parent), ForwardingModule):
+            if not hasattr(package.__target__, "__path__"):
+                return None
+            parent = package.__target__.__name__
+        if "." in parent and not last.startswith("__"):
+            last = last.removeprefix("_")
+        current = f"{parent}.{last}"
+        return None if current == name else current
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
-        """Return a spec for an old path. Each counts as a package, since some had submodules."""
-        return ModuleSpec(name, self, is_package=True) if name in self._moved else None  # type: ignore[arg-type]
+        """Return a spec for an old path. Its origin is the current file, which ``python -m`` puts into ``sys.argv``."""
+        current = self.current_name(name)
+        spec = None if current is None else _spec_of(current)
+        if spec is None:
+            return None
+        is_package = spec.submodule_search_locations is not None
+        return ModuleSpec(name, self, origin=spec.origin, loader_state=spec, is_package=is_package)  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         """Import the current module and return its forwarder."""
         module = ForwardingModule(spec.name)
-        module.__target__ = import_module(self._moved[spec.name])
+        module.__target__ = import_module(spec.loader_state.name)
         module.__path__ = []  # with the path of a target package, its submodules would be loaded a second time
         return module
 
     def exec_module(self, module: ModuleType) -> None:
         """Do nothing: a forwarder has no code of its own."""
+
+    def get_code(self, name: str) -> CodeType | None:
+        """Return the current module's code, for ``python -m`` with an old path."""
+        if (spec := self.find_spec(name, None)) is None:
+            return None
+        code: CodeType | None = spec.loader_state.loader.get_code(spec.loader_state.name)
+        return code
+
+
+class _LeftoverFolderFinder:
+    """Keeps the leftover folder of a moved package from hiding its alias.
+
+    When a checkout is updated, git keeps a folder that still contains ``__pycache__``. The standard finder would import
+    it as an empty namespace package, so this one runs first.
+    """
+
+    def __init__(self, aliases: MovedModuleFinder) -> None:
+        self._aliases = aliases
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if self._aliases.current_name(name) is None:
+            return None
+        spec = PathFinder.find_spec(name, path)
+        is_namespace_package = spec is not None and spec.origin is None
+        return self._aliases.find_spec(name, path) if is_namespace_package else None
+
+
+def _spec_of(name: str) -> ModuleSpec | None:
+    from importlib.util import find_spec  # Only programs that use an old path pay for this import.
+
+    return find_spec(name)
