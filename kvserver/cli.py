@@ -26,7 +26,7 @@ from kvserver import limits
 from kvserver.config import IGNORED, Config, Flag, UsageError
 from kvserver.config.flag_parsing import LOG_STREAMS, SECTIONS
 from kvserver.errors import TROUBLESHOOTING, MemberRemovedError, StartupError
-from kvserver.system._log_pipe import stream_handler
+from kvserver.system.log_pipe import stream_handler
 from kvserver.system.processes import on_stop_signals, run_on_fastest_loop
 from kvserver.system.runtime import freeze_heap, platform_notices
 from kvserver.system.sd_notify import notify_ready

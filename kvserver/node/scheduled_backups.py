@@ -31,7 +31,7 @@ from kvserver.bbolt.contents import Contents
 from kvserver.bbolt.pages import DatabaseError
 from kvserver.errors import ConfigError, KvError
 from kvserver.metrics import Value
-from kvserver.node._backup_volume import BackupVolume, NotRespondingError
+from kvserver.node.backup_volume import BackupVolume, NotRespondingError
 from kvserver.storage import OsFileSystem
 
 log = logging.getLogger("kvserver.backups")

@@ -29,10 +29,10 @@ from tornado.iostream import StreamClosedError
 from kvserver import limits
 from kvserver.metrics import Histogram
 from kvserver.node.core.transport import Done, NotSentError
-from kvserver.peer._link import Link
 from kvserver.peer.clone_detector import Incumbent
 from kvserver.peer.dial import UnreachableError, Upgraded, take_socket
 from kvserver.peer.identity import DUPLICATE, GONE, MESSAGES_PATH, URGENT_PATH, RefusedError
+from kvserver.peer.link import Link
 from kvserver.system.background_tasks import start_background_task
 from kvserver.system.runtime import Clock, Rng
 

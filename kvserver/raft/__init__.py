@@ -7,7 +7,6 @@ output depends only on its input, so every run is reproducible.
 
 from __future__ import annotations
 
-from kvserver.raft._invariant import InvariantError, RolledBackError
 from kvserver.raft.confchange import ConfChange, ConfChangeSingle, ConfChangeTransition, ConfChangeType
 from kvserver.raft.config import Config, Logger, Rng
 from kvserver.raft.errors import (
@@ -19,6 +18,7 @@ from kvserver.raft.errors import (
     TransferringError,
     UncommittedLimitError,
 )
+from kvserver.raft.invariant import InvariantError, RolledBackError
 from kvserver.raft.messages import (
     Acknowledged,
     ConfState,

@@ -35,7 +35,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import repeat
 
-from kvserver.raft._invariant import InvariantError, RolledBackError, check
 from kvserver.raft.confchange import ConfChange, apply_change, check_conf_state
 from kvserver.raft.config import Config
 from kvserver.raft.errors import (
@@ -46,6 +45,7 @@ from kvserver.raft.errors import (
     TransferringError,
     UncommittedLimitError,
 )
+from kvserver.raft.invariant import InvariantError, RolledBackError, check
 from kvserver.raft.log import ENTRY_OVERHEAD_BYTES, RaftLog
 from kvserver.raft.messages import (
     Acknowledged,

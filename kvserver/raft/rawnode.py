@@ -24,10 +24,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvserver.raft._invariant import check
 from kvserver.raft.confchange import ConfChange, ConfChangeSingle, ConfChangeType
 from kvserver.raft.config import Config
 from kvserver.raft.core import Raft
+from kvserver.raft.invariant import check
 from kvserver.raft.messages import (
     ConfState,
     Entry,

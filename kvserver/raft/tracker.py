@@ -15,7 +15,7 @@ from collections import deque
 from enum import IntEnum
 from typing import NamedTuple
 
-from kvserver.raft._invariant import check
+from kvserver.raft.invariant import check
 
 
 class ProgressState(IntEnum):

@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
-from kvserver.system._dialing import first_to_connect, wait_for_lookup
-from kvserver.system._lookups import look_up
+from kvserver.system.dialing import first_to_connect, wait_for_lookup
+from kvserver.system.lookups import look_up
 
 HOSTS_FILE = "/etc/hosts"
 

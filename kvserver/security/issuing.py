@@ -20,7 +20,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvserver import limits
 from kvserver.errors import StartupError
-from kvserver.system._atomic_file import AtomicFile
+from kvserver.system.atomic_file import AtomicFile
 from kvserver.system.bounded_input import read_file
 
 CLOCK_LEEWAY = timedelta(hours=15)

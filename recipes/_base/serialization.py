@@ -12,8 +12,8 @@ from enum import Enum
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, TypeAlias, TypeVar
 
-from recipes._base._mapped_objects import check_expired_fields
 from recipes._base.loggers import get_logger
+from recipes._base.mapped_objects import check_expired_fields
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter

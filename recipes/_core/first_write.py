@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 from recipes._base.loggers import get_logger
-from recipes._core.redelivery import is_store_full
+from recipes._core.handlers.redelivery import is_store_full
 from recipes.client.client import Client
 from recipes.client.txn import Put
 from recipes.errors import ClientError

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from recipes.client._read_verifier import ExpectedRead
+from recipes.client.read_verifier import ExpectedRead
 
 if TYPE_CHECKING:
     from kvserver.proto import kv_pb2

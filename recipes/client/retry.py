@@ -20,7 +20,7 @@ A loop that has to survive every error calls ``await retry.backoff(error)`` inst
 ``on=is_outage``. :class:`recipes.client.session.Attempts` is a :class:`Retry` bounded by a session's lifetime.
 
 After a timeout, a loop without a deadline also waits for its turn among the client's other retries
-(:mod:`recipes.client._pacer`).
+(:mod:`recipes.client.pacer`).
 
 The two predicates are defined beside the error tree, since applications use them too, and imported from here.
 
@@ -45,8 +45,8 @@ from typing import TypeVar
 
 from recipes._base.instruments import instruments
 from recipes._base.lifecycle import first_of
-from recipes.client._pacer import pacer_of
 from recipes.client.lease_clock import now
+from recipes.client.pacer import pacer_of
 from recipes.errors import ClientError, is_outage, is_transient
 
 __all__ = [

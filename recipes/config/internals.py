@@ -6,18 +6,18 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from recipes._core.observed_lease import ObservedLease
-from recipes._core.session_source import SharedSession
+from recipes._core.leases.observed_lease import ObservedLease
+from recipes._core.leases.session_source import SharedSession
 from recipes.client.client import Client
 from recipes.client.types import Json
-from recipes.config._documents.history import ConfigVersion
-from recipes.config._model.binding import Model
-from recipes.config._reports.status import ReaderStatus
-from recipes.config._tools import preview
+from recipes.config.documents.history import ConfigVersion
 from recipes.config.hot_config import HotConfig
+from recipes.config.model.binding import Model
 from recipes.config.reader import BOM, ConfigReader
 from recipes.config.reader_record import ReaderRecord
+from recipes.config.reporting.status import ReaderStatus
 from recipes.config.store import ConfigStore
+from recipes.config.tools import preview
 
 
 def parse_document(store: ConfigReader, document: str) -> Json:

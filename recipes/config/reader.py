@@ -25,7 +25,7 @@ from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.txn import Compare, Get, ModRevision
 from recipes.client.types import Json, KeyValue, TxnResult
-from recipes.config._documents.document import (
+from recipes.config.documents.document import (
     DocumentFormat,
     Path,
     Raw,
@@ -36,7 +36,7 @@ from recipes.config._documents.document import (
     repeated_fields,
     write_document,
 )
-from recipes.config._documents.history import (
+from recipes.config.documents.history import (
     Action,
     ConfigVersion,
     HistoryEnd,
@@ -44,14 +44,11 @@ from recipes.config._documents.history import (
     history_end,
     recorded_secrets,
 )
-from recipes.config._documents.rollout import StagedRelease, decode_staged
-from recipes.config._reports.reports import ConfigRefusal, read_last_good, read_refusal
-from recipes.config._reports.status import ReaderStatus, reader_statuses
-from recipes.config._reports.stored_schema import decode_schema
-from recipes.config._schema.field_type import FrozenSchema
-from recipes.config._schema.redaction import Redactor
-from recipes.config._schema.schema import Schema, SchemaReport, examine
-from recipes.config._schema.secret_fields import secret_paths
+from recipes.config.documents.rollout import StagedRelease, decode_staged
+from recipes.config.json_schema.field_type import FrozenSchema
+from recipes.config.json_schema.redaction import Redactor
+from recipes.config.json_schema.schema import Schema, SchemaReport, examine
+from recipes.config.json_schema.secret_fields import secret_paths
 from recipes.config.keys import (
     HISTORY,
     STAGED,
@@ -61,6 +58,9 @@ from recipes.config.keys import (
     refusals_prefix,
     schema_key,
 )
+from recipes.config.reporting.reports import ConfigRefusal, read_last_good, read_refusal
+from recipes.config.reporting.status import ReaderStatus, reader_statuses
+from recipes.config.reporting.stored_schema import decode_schema
 from recipes.errors import ClientError, CompactedError, ConfigInvalidError, WaitTimeoutError
 
 logger = get_logger(__name__)

@@ -24,19 +24,19 @@ import orjson
 from recipes._base.arguments import unique_owner
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
-from recipes._core.observed_lease import ObservedLease
-from recipes._core.record_writer import RecordWriter
-from recipes._core.session_source import SharedSession
+from recipes._core.leases.observed_lease import ObservedLease
+from recipes._core.leases.record_writer import RecordWriter
+from recipes._core.leases.session_source import SharedSession
 from recipes.client.cancellation import closing, past_deadline
 from recipes.client.event_loops.loop_shutdown import start_later
 from recipes.client.session import Session
 from recipes.client.txn import Delete, Get, Operation, Put, Txn, Version
 from recipes.client.types import TxnResult
-from recipes.config._reading.layer import Layer
-from recipes.config._reports.status import encode_record
-from recipes.config._reports.stored_schema import retire_models
 from recipes.config.hot_config import HotConfig
 from recipes.config.keys import models_prefix, readers_prefix, refusals_prefix
+from recipes.config.reading.layer import Layer
+from recipes.config.reporting.status import encode_record
+from recipes.config.reporting.stored_schema import retire_models
 from recipes.errors import ClientError
 
 logger = get_logger(__name__)

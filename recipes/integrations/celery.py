@@ -27,10 +27,10 @@ from recipes.client.event_loops.cross_thread import run_blocking
 from recipes.client.server_clock import clock_of
 from recipes.client.txn import Delete, ModRevision, Put
 from recipes.client.types import KeyValue
+from recipes.discovery.routing.extras import requires_extra
 from recipes.errors import ClientError, is_transient
 from recipes.jobs.cron.keys import BEAT_ENTRIES
 from recipes.jobs.cron.schedule import is_premature
-from recipes.routing.extras import requires_extra
 
 with requires_extra("celery"):
     from celery import beat, schedules

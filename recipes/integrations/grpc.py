@@ -29,12 +29,12 @@ from typing import Any, Self, cast
 
 from recipes._base.arguments import as_tuple
 from recipes.discovery.discovery import Discovery
-from recipes.routing import grpc_aio, grpc_blocking
-from recipes.routing.extras import requires_extra
-from recipes.routing.grpc_blocking_connection import BlockingConnection, close_all, report_states
-from recipes.routing.grpc_call import Destination, Method
-from recipes.routing.grpc_pool import STATE_POLL_SECONDS, C, Pool, State
-from recipes.routing.resolver import AnyClient, Listed, Resolver
+from recipes.discovery.routing import grpc_aio, grpc_blocking
+from recipes.discovery.routing.extras import requires_extra
+from recipes.discovery.routing.grpc_blocking_connection import BlockingConnection, close_all, report_states
+from recipes.discovery.routing.grpc_call import Destination, Method
+from recipes.discovery.routing.grpc_pool import STATE_POLL_SECONDS, C, Pool, State
+from recipes.discovery.routing.resolver import AnyClient, Listed, Resolver
 
 with requires_extra("grpc"):
     import grpc

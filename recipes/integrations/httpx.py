@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from recipes.routing.extras import requires_extra
-from recipes.routing.httpx_transports import AsyncioTransport, BlockingTransport
+from recipes.discovery.routing.extras import requires_extra
+from recipes.discovery.routing.httpx_transports import AsyncioTransport, BlockingTransport
 
 with requires_extra("httpx"):
     import httpx

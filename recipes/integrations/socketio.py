@@ -16,17 +16,17 @@ import zstandard
 
 from recipes._base.arguments import duration
 from recipes._base.loggers import get_logger
-from recipes._core.blocking_call import run
+from recipes._core.blocking.blocking_call import run
 from recipes.client.client import Client
 from recipes.client.event_loops.background import background_loop, is_process_exiting, post
 from recipes.client.event_loops.cross_thread import run_on_loop
 from recipes.client.key_ranges import to_bytes
+from recipes.discovery.routing.extras import requires_extra
 from recipes.errors import ClientError, is_transient
 from recipes.integrations._fanout.per_process import PerProcess
 from recipes.integrations._fanout.reader import Reader
 from recipes.integrations._fanout.writer import KEEP_BYTES, Writer
 from recipes.pubsub.topic import BATCH_MESSAGES_MAX, MESSAGE_BYTES_MAX
-from recipes.routing.extras import requires_extra
 from recipes.service.connection import Connection
 
 with requires_extra("socketio"):

@@ -15,10 +15,10 @@ import threading
 from collections.abc import Callable
 from typing import Literal, Protocol, TypeAlias
 
-from recipes._core.owner import caller, is_running
-from recipes.client.event_loops._rights import add_right, rights
+from recipes._core.blocking.owner import caller, is_running
 from recipes.client.event_loops.background import is_background_loop
 from recipes.client.event_loops.loop_bypass import running_loop
+from recipes.client.event_loops.rights import add_right, rights
 from recipes.client.key_ranges import to_text
 from recipes.client.lease_clock import SessionState
 from recipes.client.session import LostEvent, Session
@@ -88,7 +88,7 @@ class LossDetector:
         rights.discard(self._reference)
 
     def key_in_use(self) -> bytes | None:
-        """See :class:`recipes.client.event_loops._rights.Right`."""
+        """See :class:`recipes.client.event_loops.rights.Right`."""
         if is_background_loop(self._loop):
             is_in_use = self._caller is not threading.main_thread() and is_running(self._caller)
         else:  # The main thread runs the exit hooks, so a loop that is still running has another thread.

@@ -1,7 +1,7 @@
 """An in-memory cache of a key prefix, kept current by a watch, with change notifications.
 
-The cache lists the keys at one revision and watches from there (:mod:`recipes._core.prefix_mirror`). Reads never block,
-even while the cluster is unreachable; ``stale_seconds`` reports how stale they may be.
+The cache lists the keys at one revision and watches from there (:mod:`recipes._core.mirror.prefix_mirror`). Reads never
+block, even while the cluster is unreachable; ``stale_seconds`` reports how stale they may be.
 
 Changes are coalesced per key. A reader that keeps up sees every change; one that lags sees the difference between the
 last value it received and the current one. So a slow reader buffers at most one entry per key and still converges. Use
@@ -19,7 +19,7 @@ from weakref import ref
 from recipes._base.arguments import TimeLimit
 from recipes._base.callables import call_inline
 from recipes._base.lifecycle import Condition, Openable, Reader, any_thread, optionally_awaited
-from recipes._core.prefix_mirror import Change, Mirror
+from recipes._core.mirror.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.types import KeyValue

@@ -17,14 +17,14 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from kvserver.errors import Code
 from recipes._base.loggers import get_logger
-from recipes._core.redelivery import is_store_full
+from recipes._core.handlers.redelivery import is_store_full
 from recipes.client.client import Client
 from recipes.client.core import Core
 from recipes.client.event_loops.loop_bypass import to_loop
 from recipes.client.lease_clock import now
 from recipes.client.txn import Put, Txn, Version
 from recipes.errors import ClientError
-from recipes.pubsub.consumer_group._losses.expired_messages import fold
+from recipes.pubsub.consumer_group.losses.expired_messages import fold
 from recipes.pubsub.deduplication import note_revision
 from recipes.pubsub.handled_messages import HandledLimit
 from recipes.pubsub.keys import TopicKeys

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from kvserver.errors import Code
-from recipes._core.redelivery import fits
+from recipes._core.handlers.redelivery import fits
 from recipes.client.client import Client
 from recipes.client.txn import Get, ModRevision, Operation, Put
 from recipes.client.types import KeyValue

@@ -9,7 +9,7 @@ A bucket has these keys below ``topics.buckets/<topic>/``:
 - ``<lease hex>/live`` expires with the messages.
 
 A publisher that opens a bucket folds the expired ones into the floor:
-:mod:`recipes.pubsub.consumer_group._losses.expired_messages`.
+:mod:`recipes.pubsub.consumer_group.losses.expired_messages`.
 
 Topics that are declared by a prefix come and go. Unless one has a consumer group, its bookkeeping keys are attached to
 a second, longer lease, so that an abandoned topic leaves nothing behind.
@@ -27,7 +27,7 @@ from recipes.client.client import Client
 from recipes.client.shared_lease import SLOTS, SharedLease
 from recipes.client.txn import Put, Txn, Version
 from recipes.errors import OutcomeUnknownError, UnavailableError
-from recipes.pubsub.consumer_group._losses.expired_messages import fold
+from recipes.pubsub.consumer_group.losses.expired_messages import fold
 from recipes.pubsub.keys import BUCKETS, TopicKeys
 from recipes.pubsub.retention_state import read_state
 

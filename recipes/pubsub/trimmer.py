@@ -13,13 +13,13 @@ from functools import partial
 from itertools import groupby
 
 from recipes._base.loggers import get_logger
-from recipes._core.redelivery import fits
+from recipes._core.handlers.redelivery import fits
 from recipes.client.client import Client
 from recipes.client.txn import Delete, ModRevision, Put, Txn, Version
 from recipes.client.types import KeyValue
 from recipes.errors import NO_SPACE_TEXT, ClientError
-from recipes.pubsub.consumer_group._losses.expired_messages import fold
-from recipes.pubsub.consumer_group._losses.lost_messages import commit_and_charge, count_lost, unhandled_by_group
+from recipes.pubsub.consumer_group.losses.expired_messages import fold
+from recipes.pubsub.consumer_group.losses.lost_messages import commit_and_charge, count_lost, unhandled_by_group
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_state import RetentionState, read_state
 

@@ -25,7 +25,7 @@ from recipes.client.transport.embedded import RestartError
 from recipes.client.transport.environment import config_of
 from recipes.client.transport.settings import ChannelConfig, EmbeddedEndpoint
 from recipes.errors import UnavailableError
-from recipes.service._ignored_variables import report_ignored_namespace, report_ignored_variables
+from recipes.service.ignored_variables import report_ignored_namespace, report_ignored_variables
 
 if TYPE_CHECKING:
     from recipes.client.core import Core

@@ -25,8 +25,8 @@ from recipes._base.arguments import unique_owner
 from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
 from recipes._base.problem import Problem
-from recipes._core.record_writer import RecordWriter
-from recipes._core.session_source import PrivateSession
+from recipes._core.leases.record_writer import RecordWriter
+from recipes._core.leases.session_source import PrivateSession
 from recipes.client.cancellation import past_deadline
 from recipes.client.client import Client
 from recipes.client.event_loops.cross_thread import post_unless_closed

@@ -8,7 +8,7 @@ import math
 import sys
 from collections.abc import Sequence
 
-from recipes._base._kvctl_command import kvctl_command
+from recipes._base.kvctl_command import kvctl_command
 from recipes._base.loggers import get_logger
 from recipes.service.handlers.declaration_record import Declaration, Declarations
 from recipes.service.handlers.workload import Workload
@@ -19,7 +19,7 @@ from recipes.service.process.application_server import (
 )
 from recipes.service.shutdown import coordinator
 from recipes.service.tasks.task import Task
-from recipes.service.topics._subscription_record import with_siblings
+from recipes.service.topics.subscription_record import with_siblings
 
 logger = get_logger(__name__)
 

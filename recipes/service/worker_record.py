@@ -18,11 +18,11 @@ from collections.abc import Callable, Iterable, Sequence
 import orjson
 
 from kvserver import __version__
-from recipes._base._kvctl_command import kvctl_command
 from recipes._base.arguments import unique_owner
+from recipes._base.kvctl_command import kvctl_command
 from recipes._base.loggers import get_logger
-from recipes._core.record_writer import RecordWriter
-from recipes._core.session_source import SessionSource
+from recipes._core.leases.record_writer import RecordWriter
+from recipes._core.leases.session_source import SessionSource
 from recipes.client.client import Client
 from recipes.client.session import Session
 from recipes.client.txn import Delete, Operation, Put, Txn, Version

@@ -1,4 +1,4 @@
-"""The blocking counterpart of :mod:`recipes.service._hints`."""
+"""The blocking counterpart of :mod:`recipes.service.hints`."""
 
 from recipes.discovery.load_balancing import Strategy
 from recipes.discovery.outlier_ejection import Ejection

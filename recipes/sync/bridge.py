@@ -11,15 +11,15 @@ Rules:
 - A read of local state never waits for the loop. Every property, and every method that is marked
   :func:`~recipes._base.lifecycle.any_thread`, runs on the calling thread.
 - An interrupt undoes the call that it hits. So the outermost frame of every method that returns something held has the
-  ``try`` that gives it back (:mod:`recipes._core.blocking_call`).
-- A ``with`` block releases what it holds wherever it ends (:mod:`recipes._core.blocking_block`).
+  ``try`` that gives it back (:mod:`recipes._core.blocking.blocking_call`).
+- A ``with`` block releases what it holds wherever it ends (:mod:`recipes._core.blocking.blocking_block`).
 - A signal handler may call the recipes, whatever code it interrupts.
 - The loop never waits for user code (:mod:`recipes.sync._user_functions`). Models are validated and serialized on the
   calling thread (:mod:`recipes.sync.serializing`).
 """
 
-from recipes._core.blocking_block import Entry, entering, leave
-from recipes._core.blocking_call import Call, acquiring, call, finish, run, run_here
+from recipes._core.blocking.blocking_block import Entry, entering, leave
+from recipes._core.blocking.blocking_call import Call, acquiring, call, finish, run, run_here
 from recipes.sync._protocols import Stream, Within, WithinHere, advance
 from recipes.sync._proxy import BlockingProxy, Event, H, inner_client, wrap
 from recipes.sync._user_functions import (

@@ -58,7 +58,7 @@ PROXIED = frozenset(
         "recipes.primitives.rate_limiter.rate_limiter.RateLimiter",
         "recipes.primitives.stm.STM",
         "recipes.primitives.stm.Transaction",
-        "recipes.pubsub.consumer_group._delivery.delivery.Delivery",
+        "recipes.pubsub.consumer_group.delivery.delivery.Delivery",
         "recipes.pubsub.consumer_group.group_subscriber.GroupSubscriber",
         "recipes.pubsub.subscriber.Subscriber",
         "recipes.pubsub.topic.Topic",

@@ -298,7 +298,7 @@ class ClassWriter:
             )
         if key == "__aexit__":
             self.module.bridge.add("leave")
-            self.module.runtime.add(("recipes._core.with_statement", "watched"))
+            self.module.runtime.add(("recipes._core.blocking.with_statement", "watched"))
             swallows = "" if returns == "None" else "return "
             work = f"{swallows}leave(self._inner, {handed})"
             return f"    @watched\n    def __exit__({parameters}) -> {returns}:\n        {work}"

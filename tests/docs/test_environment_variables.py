@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 
 from recipes._base.environment import variables_of
+from recipes._tools.ctl.tree import build
 from recipes.client.transport.environment import config_of
-from recipes.ctl.tree import build
 from tests.docs.pages import ROOT
 
 VARIABLE = re.compile(r"\bKVCTL_[A-Z_]*[A-Z]\b")

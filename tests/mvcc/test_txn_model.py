@@ -13,11 +13,11 @@ import pytest
 from kvserver import errors, limits
 from kvserver.lease import Lessor
 from kvserver.mvcc import Store
-from kvserver.mvcc._txn_pruning import prune
 from kvserver.mvcc.ranges import run
 from kvserver.mvcc.records import decode
 from kvserver.mvcc.txn import Txn, check_txn
 from kvserver.mvcc.txn_execution import execute, execute_slices
+from kvserver.mvcc.txn_pruning import prune
 from kvserver.node.core.transport import whole
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.proto.kv_pb2 import KeyValue

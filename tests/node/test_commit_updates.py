@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvserver import limits
-from kvserver.node.core._commit_updates import CommitUpdates
+from kvserver.node.core.commit_updates import CommitUpdates
 from kvserver.raft import Message, MessageType
 from tests.node.cluster import running
 

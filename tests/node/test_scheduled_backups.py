@@ -18,7 +18,7 @@ from kvserver import limits
 from kvserver.bbolt.contents import Contents
 from kvserver.config import Config
 from kvserver.errors import ConfigError
-from kvserver.node import _backup_volume, scheduled_backups
+from kvserver.node import backup_volume, scheduled_backups
 from kvserver.node.scheduled_backups import Backups, check_directory
 from kvserver.server import Server
 from tests.bbolt.stores import file_of, store_of
@@ -235,7 +235,7 @@ async def test_hung_volume_fails_backups_until_it_responds_again(
     tmp_path: Path, hang: Hang, call: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = Clock()
-    clock.control(monkeypatch, _backup_volume)
+    clock.control(monkeypatch, backup_volume)
     hang.at(call)
     backups = Node().backups(tmp_path)
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvserver import errors, limits
 from kvserver.api import lease
-from kvserver.node.core._staleness import StalenessDetector
+from kvserver.node.core.staleness import StalenessDetector
 from kvserver.proto import rpc_pb2 as pb
 from kvserver.raft import Message, MessageType
 from kvserver.wire.server import StreamMethod

@@ -78,7 +78,7 @@ SECOND_RUN = {
 _LONG = [
     "recipes/client/test_cancellation_safe.py",
     "recipes/config/test_update.py",
-    "recipes/ctl",
+    "recipes/_tools/ctl",
     "recipes/jobs/test_queue_order.py",
     "recipes/locks/test_acquirable.py",
     "recipes/locks/test_countdown.py",

@@ -11,7 +11,8 @@ import pytest
 import recipes
 from kvserver.errors import Code
 from recipes._base.lifecycle import ClosedError, start_detached
-from recipes._core import _rejected_watch, leased_key
+from recipes._core import rejected_watch
+from recipes._core.leases import leased_key
 from recipes.client.event_loops.background_cleanup import BackgroundTasks
 from recipes.client.transport.channel import Channel
 from recipes.config.reloader import Reloader
@@ -128,7 +129,7 @@ async def test_lock_holder_retries_a_denied_read_after_a_compaction(node, namesp
     denials = [ClientError(Code.PERMISSION_DENIED, "permission denied")]
     original = leased_key.LeasedKey.confirm
     monkeypatch.setattr(leased_key, "FOLLOW_AFTER_SECONDS", 3600)
-    monkeypatch.setattr(_rejected_watch, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(rejected_watch, "RETRY_SECONDS", 0.01)
     async with recipes.Client(node.endpoint, namespace=namespace) as kv:
         lock = recipes.Lock(kv, "lock", ttl=600, on_lost="event")
         held = await lock.acquire()

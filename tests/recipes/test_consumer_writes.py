@@ -29,12 +29,12 @@ from recipes import (
     WorkJob,
     sync,
 )
-from recipes._core.redelivery import is_store_full
+from recipes._core.handlers.redelivery import is_store_full
 from recipes.jobs.queue.cancel import cancel_job
 from recipes.jobs.queue.status import read_status
 from recipes.pubsub.consumer_group import offsets
-from recipes.pubsub.consumer_group._backlog import backlog
-from recipes.pubsub.consumer_group._delivery import delivery
+from recipes.pubsub.consumer_group.delivery import delivery
+from recipes.pubsub.consumer_group.shard_state import backlog
 from tests.recipes.pubsub import groups
 from tests.released.checkout import V0_4, checkout, server
 from tests.support.processes import NodeProcess

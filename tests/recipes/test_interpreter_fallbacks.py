@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from recipes import sync
-from recipes._core import with_statement
+from recipes._core.blocking import with_statement
 from recipes.client.event_loops import uwsgi_master
 from tests.recipes.integrations.backends import Backend
 from tests.recipes.integrations.conftest import register

@@ -21,7 +21,7 @@ from recipes import (
     StoreReplacedError,
     Topic,
 )
-from recipes._core import prefix_mirror
+from recipes._core.mirror import prefix_mirror
 from recipes.client.transport import watch
 from recipes.client.transport.store_identity import VALUE_BYTES_MAX, StoreIdentity
 from recipes.testing import EmbeddedNode, FaultProxy, compact

@@ -14,7 +14,7 @@ import pytest
 from pydantic import BaseModel
 
 from recipes.primitives.partitioner.rebalancing import Assignment
-from recipes.service.topics import _subscription_record
+from recipes.service.topics import subscription_record
 from recipes.sync import Client, Service, Topic
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_commands import kvctl
@@ -135,7 +135,7 @@ def test_pause_names_only_the_members_that_ignore_it(release: str, ignores_pause
 def test_member_with_kinds_shares_a_group_with_0_8_0_and_warns_that_it_would_ignore_a_new_kind(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_subscription_record, "START_SECONDS", SECONDS_MAX)
+    monkeypatch.setattr(subscription_record, "START_SECONDS", SECONDS_MAX)
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
     with EmbeddedNode() as node, Client(node.endpoint, timeout=60) as kv, ExitStack() as stack:
         svc = Service("shop", endpoints=node.endpoint, ttl=600)

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, Queue, WatchEvent
-from recipes._core.prefetch_policy import ADAPTIVE_ITEMS_MAX
+from recipes._core.handlers.prefetch_policy import ADAPTIVE_ITEMS_MAX
 from tests.released.checkout import LATEST, ROOT, V0_2, V0_3, V0_4, checkout
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess

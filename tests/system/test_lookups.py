@@ -22,13 +22,13 @@ from kvserver.cluster.bootstrap.join_channel import NoResponseError, call
 from kvserver.peer import dial, fetch_view
 from kvserver.proto import rpc_pb2
 from kvserver.security import hostnames
-from kvserver.system import _lookups
-from kvserver.system._dialing import resolve
-from kvserver.system._lookups import LookupTimeoutError, look_up
+from kvserver.system import lookups
+from kvserver.system.dialing import resolve
+from kvserver.system.lookups import LookupTimeoutError, look_up
 from recipes import Client
+from recipes._tools.ctl.core import transport
+from recipes._tools.ctl.sidecar.resolver import HostResolver
 from recipes.client.transport.endpoints import parse_endpoints
-from recipes.ctl.core import transport
-from recipes.ctl.sidecar.resolver import HostResolver
 from recipes.discovery import own_address
 from recipes.discovery.network_check import NetworkCheck
 from recipes.errors import UnavailableError
@@ -70,7 +70,7 @@ class SlowDns:
 
     def finish(self) -> None:
         """End the running lookups, as if after five more seconds. Later ones are held again."""
-        running = list(_lookups._running.values())
+        running = list(lookups._running.values())
         for lookup in running:
             lookup._started_at -= 5
         self._released.set()
@@ -86,7 +86,7 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[SlowDns]:
     yield resolver
     resolver.is_slow = False
     resolver.finish()
-    _lookups._succeeded.clear()
+    lookups._succeeded.clear()
 
 
 async def time_out(name: str = "a.test") -> None:
@@ -128,7 +128,7 @@ async def test_slow_result_serves_attempts_until_the_next_lookup_ends(dns: SlowD
 
 @pytest.mark.asyncio
 async def test_recovered_resolver_overrules_a_slow_result(dns: SlowDns, monkeypatch) -> None:
-    monkeypatch.setattr(_lookups, "GRACE_SECONDS", NEVER)
+    monkeypatch.setattr(lookups, "GRACE_SECONDS", NEVER)
     await time_out()
     dns.finish()
     dns.is_slow = False
@@ -138,7 +138,7 @@ async def test_recovered_resolver_overrules_a_slow_result(dns: SlowDns, monkeypa
 
 @pytest.mark.asyncio
 async def test_fast_result_is_not_reused(dns: SlowDns, monkeypatch) -> None:
-    monkeypatch.setattr(_lookups, "SLOW_SECONDS", NEVER)
+    monkeypatch.setattr(lookups, "SLOW_SECONDS", NEVER)
     dns.is_slow = False
     await resolve("a.test")
     dns.is_slow = True
@@ -150,9 +150,9 @@ async def test_fast_result_is_not_reused(dns: SlowDns, monkeypatch) -> None:
 async def test_slow_result_expires(dns: SlowDns, monkeypatch) -> None:
     await time_out()
     dns.finish()
-    monkeypatch.setattr(_lookups, "RESULT_SECONDS_MAX", 0)
+    monkeypatch.setattr(lookups, "RESULT_SECONDS_MAX", 0)
     await time_out()
-    assert not _lookups._succeeded
+    assert not lookups._succeeded
 
 
 @pytest.mark.asyncio
@@ -325,7 +325,7 @@ PATCH = "from gevent import monkey; monkey.patch_all()"
 
 HANGING_LOOKUP = """
 import _socket, asyncio, contextlib, os, time
-from kvserver.system._dialing import resolve
+from kvserver.system.dialing import resolve
 
 parent, real = os.getpid(), _socket.getaddrinfo
 _socket.getaddrinfo = lambda *arguments: time.sleep(600) if os.getpid() == parent else real(*arguments)
@@ -342,7 +342,7 @@ assert os.waitpid(child, 0)[1] == 0
 
 OWN_RESOLVER = """
 import asyncio, gevent, os, socket, time
-from kvserver.system._dialing import resolve
+from kvserver.system.dialing import resolve
 
 gevent.config.resolver = "ares"
 patched = socket.getaddrinfo
@@ -375,5 +375,5 @@ def test_lookup_leaves_nothing_behind(program: str) -> None:
 
 def test_child_of_a_fork_without_hooks_starts_its_own_lookup(dns: SlowDns, monkeypatch) -> None:
     inherited = look_up("a.test")
-    monkeypatch.setattr(_lookups, "os", Mock(getpid=lambda: os.getpid() + 1))
+    monkeypatch.setattr(lookups, "os", Mock(getpid=lambda: os.getpid() + 1))
     assert look_up("a.test") is not inherited

@@ -15,7 +15,7 @@ from kvserver.config.join_flags import PEER_PORT, join_url
 from kvserver.config.options import DEFAULT_NAME, DEFAULT_PEER_URL
 from kvserver.errors import ConfigError
 from kvserver.security.cert_directory import LOCAL_HOSTS
-from kvserver.system._dialing import resolve
+from kvserver.system.dialing import resolve
 
 _WILDCARDS = ("0.0.0.0", "::")
 

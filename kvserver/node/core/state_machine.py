@@ -27,7 +27,6 @@ from kvserver.errors import DataDirError, KvError
 from kvserver.lease import LeaseRow, Lessor
 from kvserver.limits import APPLY_KEYS_AT_ONCE, RANGE_KEYS_PER_OPERATION, TXN_BYTES_COUNTED_MAX, TXN_OPERATIONS_FEW
 from kvserver.mvcc import SnapshotFormatError, Store, WatchableStore
-from kvserver.mvcc._txn_pruning import prune
 from kvserver.mvcc.ordered_keys import sorted_slices
 from kvserver.mvcc.range_stream import RangeCursor
 from kvserver.mvcc.ranges import run
@@ -42,6 +41,7 @@ from kvserver.mvcc.requests import (
 )
 from kvserver.mvcc.txn import Operation, Txn, is_long
 from kvserver.mvcc.txn_execution import execute, execute_slices, path_slices, touched_keys, touches_more
+from kvserver.mvcc.txn_pruning import prune
 from kvserver.node.core import log_records
 from kvserver.node.core.cluster_version import is_too_old, knows_format_4, knows_format_5, knows_users
 from kvserver.node.core.membership import Member, Membership

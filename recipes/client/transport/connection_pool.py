@@ -5,7 +5,7 @@ else the one whose failure is oldest. A failed endpoint is avoided with exponent
 open for its calls in flight, and is reused if its endpoint is chosen again, unless it stopped responding or its member
 has no leader. The endpoint may be a load balancer, which sends a new connection to a healthy member.
 
-Connection attempts are staggered (:mod:`kvserver.system._dialing`). The first endpoint is random, which spreads clients
+Connection attempts are staggered (:mod:`kvserver.system.dialing`). The first endpoint is random, which spreads clients
 across the members. A host name is one endpoint, however many addresses it has. Each new connection resolves it again,
 and tries those addresses last whose connections have failed.
 
@@ -24,8 +24,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 
 from kvserver.errors import Code
-from kvserver.system._dialing import first_to_connect
-from kvserver.system._lookups import LookupTimeoutError
+from kvserver.system.dialing import first_to_connect
+from kvserver.system.lookups import LookupTimeoutError
 from kvserver.system.tcp import FailedAddresses
 from kvserver.wire.client import GrpcConnection, GrpcError
 from kvserver.wire.client_connection import Completion

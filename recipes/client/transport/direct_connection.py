@@ -30,7 +30,7 @@ from recipes.client.event_loops.background import post
 from recipes.client.event_loops.concurrency import uses_gevent
 from recipes.client.event_loops.loop_bypass import WAIT_SECONDS
 from recipes.client.lease_clock import now
-from recipes.client.transport._interrupted_write import RECEIVE_BYTES, ResponseWait, WriteRecord
+from recipes.client.transport.interrupted_write import RECEIVE_BYTES, ResponseWait, WriteRecord
 
 logger = get_logger("recipes.client.direct")
 

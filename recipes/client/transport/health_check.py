@@ -10,7 +10,7 @@ time, so it adds no cost to them.
   server. Reads in flight are hedged. A write that its caller can resend is given up. Other writes keep waiting on the
   old connection, since they must not be sent twice.
 - Soon after a reconnect, the client stays with a server that is merely busy
-  (:mod:`recipes.client.transport._hold_down`). Its reads are still hedged, but once a copy has proved useless, only one
+  (:mod:`recipes.client.transport.hold_down`). Its reads are still hedged, but once a copy has proved useless, only one
   per check until a copy wins again.
 - Neither a write nor a watch can be hedged, and a partitioned server still answers pings. So the check sends a test
   read for them: if a write that can be resent is overdue, or if the server is suspected.
@@ -35,7 +35,7 @@ from kvserver.proto import rpc_pb2
 from kvserver.wire.client import GrpcConnection, GrpcError, UnaryFuture
 from recipes._base.error_classification import needs_failover
 from recipes._base.loggers import get_logger
-from recipes.client.transport._hold_down import HoldDown
+from recipes.client.transport.hold_down import HoldDown
 from recipes.errors import ClientError
 
 logger = get_logger("recipes.client.healthcheck")

@@ -17,7 +17,7 @@ from functools import partial
 
 from hpack import Decoder, Encoder, HPACKError
 
-from kvserver.system._dialing import connect_to_any, resolve
+from kvserver.system.dialing import connect_to_any, resolve
 from kvserver.wire import frames
 from recipes.client.lease_clock import now
 from recipes.client.transport.endpoints import Endpoint

@@ -8,8 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvserver.errors import Code
-from recipes._base._kvctl_command import kvctl_command
-from recipes._core.redelivery import is_too_large
+from recipes._base.kvctl_command import kvctl_command
+from recipes._core.handlers.redelivery import is_too_large
 from recipes.client.lease_clock import now
 from recipes.errors import ClientError, QueueFullError
 from recipes.integrations._outbox.rows import Envelope, Row

@@ -15,8 +15,8 @@ import asyncio
 import math
 from collections.abc import Callable
 
-from recipes._base._kvctl_command import kvctl_command
 from recipes._base.instruments import forget_outbox, report_outbox
+from recipes._base.kvctl_command import kvctl_command
 from recipes._base.loggers import get_logger
 from recipes._core.metadata import now_ms
 from recipes._core.problems import ProblemReporter

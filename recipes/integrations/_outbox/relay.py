@@ -11,8 +11,8 @@ from typing import Any
 
 from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
+from recipes._core.handlers.redelivery import is_store_full
 from recipes._core.problems import ProblemReporter
-from recipes._core.redelivery import is_store_full
 from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.event_loops.forking import register_after_fork
 from recipes.client.lease_clock import now

@@ -20,10 +20,10 @@ from kvserver.limits import REQUEST_BYTES_MAX
 from recipes._base.arguments import in_seconds
 from recipes._core.telemetry import Sending, destination_of
 from recipes.client.key_ranges import to_text
-from recipes.jobs.queue._txn_writes import check_job
 from recipes.jobs.queue.job import DELAY_SECONDS_MAX
-from recipes.pubsub._txn_writes import TopicLimits, check_message
+from recipes.jobs.queue.txn_writes import check_job
 from recipes.pubsub.arguments import Publishable, ordering_key, to_payload
+from recipes.pubsub.txn_writes import TopicLimits, check_message
 from recipes.service.base import BaseService
 from recipes.service.internals import declared_limits, encode_call, publisher_of
 from recipes.service.tasks.task import Task

@@ -10,7 +10,7 @@ from typing import NamedTuple, Protocol, TypeVar
 from recipes._base.callables import ABANDONED
 from recipes._base.lifecycle import start_detached
 from recipes._base.loggers import get_logger
-from recipes._core.threads import OnThread
+from recipes._core.blocking.threads import OnThread
 from recipes.client.event_loops.thread_pool import ThreadPool
 from recipes.errors import RecipeError
 from recipes.integrations._outbox.rows import Row, digest

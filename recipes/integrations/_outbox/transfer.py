@@ -17,20 +17,20 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
 from typing import Any
 
-from recipes._core.redelivery import is_store_full
+from recipes._core.handlers.redelivery import is_store_full
 from recipes.client.key_ranges import to_text
 from recipes.client.txn import Compare, ModRevision, Operation, Put, Txn
 from recipes.client.types import TxnResult
 from recipes.errors import ClientError, LeaseNotFoundError, QueueFullError, is_transient
-from recipes.integrations._outbox._due_times import DueTimes
+from recipes.integrations._outbox.due_times import DueTimes
 from recipes.integrations._outbox.held_rows import ForeignRowError, HeldRows
 from recipes.integrations._outbox.keys import OutboxKeys
 from recipes.integrations._outbox.rows import Envelope, Row
 from recipes.integrations._outbox.tables import Database, DatabaseError, IdRows, OutboxTable
-from recipes.jobs.queue._txn_writes import QueueWrites, warn_if_id_was_reused
 from recipes.jobs.queue.queue import Queue
-from recipes.pubsub._txn_writes import LimitedTopic, TopicLimits, TopicWrites
+from recipes.jobs.queue.txn_writes import QueueWrites, warn_if_id_was_reused
 from recipes.pubsub.topic import Topic
+from recipes.pubsub.txn_writes import LimitedTopic, TopicLimits, TopicWrites
 from recipes.service.base import BaseService
 from recipes.service.internals import publisher_of
 from recipes.service.topics.registry import CACHED_PUBLISHERS

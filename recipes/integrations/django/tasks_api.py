@@ -2,7 +2,7 @@
 
 from importlib.util import find_spec
 
-from recipes.routing.extras import requires_extra
+from recipes.discovery.routing.extras import requires_extra
 
 with requires_extra("django"):
     if find_spec("django.tasks"):

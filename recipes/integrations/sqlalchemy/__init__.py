@@ -1,6 +1,6 @@
 """A transactional outbox and inbox for SQLAlchemy, on PostgreSQL, MariaDB and SQLite."""
 
-from recipes.routing.extras import requires_extra
+from recipes.discovery.routing.extras import requires_extra
 
 with requires_extra("sqlalchemy"):
     from sqlalchemy import __version__ as _installed

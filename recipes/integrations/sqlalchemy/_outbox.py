@@ -12,8 +12,8 @@ from sqlalchemy import Connection, Engine, MetaData, event
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
-from recipes._base._mapped_objects import allowing_expired_fields
 from recipes._base.loggers import get_logger
+from recipes._base.mapped_objects import allowing_expired_fields
 from recipes.integrations._outbox.outbox import OutboxCore
 from recipes.integrations._outbox.rows import Row, job_id_of, job_row, message_row
 from recipes.integrations.sqlalchemy._engines import Binding, table_name

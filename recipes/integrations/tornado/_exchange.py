@@ -28,8 +28,8 @@ from tornado.tcpclient import TCPClient
 
 from recipes._base.instruments import tracer
 from recipes._core.telemetry import inject_context
-from recipes.routing.failures import Failure
-from recipes.routing.http_call import PROXY_CREDENTIALS_HEADER, Target
+from recipes.discovery.routing.failures import Failure
+from recipes.discovery.routing.http_call import PROXY_CREDENTIALS_HEADER, Target
 
 
 def copy_request(request: HTTPRequest) -> HTTPRequest:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeVar
 
-from recipes._core.attempt import Attempt, Handler
-from recipes._core.crash_isolation import Suspicion
-from recipes._core.handler_runner import Runner
+from recipes._core.handlers.attempt import Attempt, Handler
+from recipes._core.handlers.crash_isolation import Suspicion
+from recipes._core.handlers.handler_runner import Runner
 from recipes._core.stop_signal import AttemptStoppedError
 from recipes._core.telemetry import AttemptTrace
 from recipes.client.cancellation import closing

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from recipes._core.attempt import Handler
-from recipes._core.host import Host
+from recipes._core.handlers.attempt import Handler
+from recipes._core.handlers.host import Host
 from recipes.jobs.cron.cron import Cron
 from recipes.jobs.cron.held_run import HeldRun
 from recipes.jobs.cron.schedule import from_timestamp, time_text

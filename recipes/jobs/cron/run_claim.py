@@ -10,9 +10,9 @@ import secrets
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from recipes._core.redelivery import is_store_full
-from recipes._core.session_share import is_kept, lease_of
-from recipes._core.session_source import SessionSource
+from recipes._core.handlers.redelivery import is_store_full
+from recipes._core.leases.session_share import is_kept, lease_of
+from recipes._core.leases.session_source import SessionSource
 from recipes.client.cancellation import closing
 from recipes.client.session import Attempts, Session
 from recipes.client.txn import Compare, Delete, Get, ModRevision, Operation, Put, Value

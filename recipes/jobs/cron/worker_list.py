@@ -29,9 +29,9 @@ from collections.abc import Mapping
 from recipes._base.arguments import default_owner
 from recipes._base.lifecycle import Condition, first_of
 from recipes._base.loggers import get_logger
-from recipes._core.host import Host
-from recipes._core.redelivery import is_store_full
-from recipes._core.session_source import SessionSource
+from recipes._core.handlers.host import Host
+from recipes._core.handlers.redelivery import is_store_full
+from recipes._core.leases.session_source import SessionSource
 from recipes.client.client import Client
 from recipes.client.retry import Retry, is_transient
 from recipes.client.session import Attempts, Session

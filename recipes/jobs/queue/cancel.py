@@ -17,8 +17,8 @@ import secrets
 from enum import StrEnum
 from uuid import UUID
 
+from recipes._core.handlers.redelivery import is_store_full
 from recipes._core.handoff import receipt_lease
-from recipes._core.redelivery import is_store_full
 from recipes.client.idempotent_writes import commit_once
 from recipes.client.txn import Operation, Put
 from recipes.errors import ClientError, OutcomeUnknownError

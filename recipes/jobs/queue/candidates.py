@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import random
 
-from recipes._core.prefetch_policy import JOBS_MAX
+from recipes._core.handlers.prefetch_policy import JOBS_MAX
 from recipes.client.lease_clock import now
 from recipes.jobs.queue.scan import FREE_ITEMS, QueueScan
 from recipes.jobs.queue.store import ItemPosition

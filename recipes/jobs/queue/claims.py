@@ -11,7 +11,7 @@ and the worker's next one counts the attempt. A new record is marked as running,
 wrote for the headers is marked by raising its version. Any other prefetched item is counted just before it starts.
 
 If a txn that prefetches nothing finds a record, a second txn counts the attempt before the job is delivered. A worker
-counts that of a crashed job only when :mod:`recipes._core.crash_isolation` has admitted it.
+counts that of a crashed job only when :mod:`recipes._core.handlers.crash_isolation` has admitted it.
 
 A txn whose response was lost is not retried: a retry would claim other items, and the original may still arrive. The
 consumer writes ``voided/<lease>``, which fences all txns based on its earlier scans, and then reads back its claims.
@@ -31,9 +31,9 @@ from typing import TypeVar
 from kvserver.errors import TooManyOperationsError
 from kvserver.proto.rpc_pb2 import Compare, TxnRequest
 from recipes._base.loggers import get_logger
-from recipes._core.prefetch_policy import JOBS_MAX
-from recipes._core.redelivery import is_store_full, is_too_large
-from recipes._core.session_share import fenced_by
+from recipes._core.handlers.prefetch_policy import JOBS_MAX
+from recipes._core.handlers.redelivery import is_store_full, is_too_large
+from recipes._core.leases.session_share import fenced_by
 from recipes.client.idempotent_writes import fence
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import is_transient

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from recipes._core.attempt import Handler
-from recipes._core.host import Host
+from recipes._core.handlers.attempt import Handler
+from recipes._core.handlers.host import Host
 from recipes.jobs.queue.job import Job
 from recipes.jobs.queue.queue import Queue
 from recipes.jobs.queue.worker_loop import RunOptions

@@ -31,14 +31,21 @@ from kvserver.proto.rpc_pb2 import TxnRequest
 from recipes._base.arguments import duration
 from recipes._base.lifecycle import any_thread
 from recipes._base.loggers import get_logger
-from recipes._core._return_signal import Returnable
-from recipes._core.crash_isolation import Suspicion
+from recipes._core.handlers.crash_isolation import Suspicion
+from recipes._core.handlers.redelivery import (
+    SHORT_ERROR_CHARS,
+    describe_error,
+    fits,
+    is_store_full,
+    is_too_large,
+    retry_seconds,
+)
+from recipes._core.handlers.return_signal import Returnable
+from recipes._core.handlers.tracebacks import format_traceback, without_frames
+from recipes._core.leases.session_share import is_kept
 from recipes._core.metadata import headers_in, time_in, to_datetime
-from recipes._core.redelivery import SHORT_ERROR_CHARS, describe_error, fits, is_store_full, is_too_large, retry_seconds
-from recipes._core.session_share import is_kept
 from recipes._core.stop_signal import AttemptStoppedError
 from recipes._core.telemetry import AttemptTrace
-from recipes._core.tracebacks import format_traceback, without_frames
 from recipes.client.cancellation import closing, opening
 from recipes.client.idempotent_writes import shielded
 from recipes.client.key_ranges import to_bytes

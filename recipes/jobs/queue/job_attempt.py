@@ -8,9 +8,9 @@ from functools import partial
 from itertools import groupby
 from typing import Any
 
-from recipes._base._kvctl_command import kvctl_command
-from recipes._core.attempt import Attempt, Handler
-from recipes._core.handler_runner import Runner
+from recipes._base.kvctl_command import kvctl_command
+from recipes._core.handlers.attempt import Attempt, Handler
+from recipes._core.handlers.handler_runner import Runner
 from recipes._core.stop_signal import StopReason
 from recipes.client.lease_clock import now
 from recipes.client.session import Session

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable
 from contextvars import Context
 
-from recipes._core.dispatcher import Lane
+from recipes._core.handlers.dispatcher import Lane
 from recipes.client.client import Client
 from recipes.client.event_loops.background import lease_loop
 from recipes.client.event_loops.cross_thread import post_unless_closed

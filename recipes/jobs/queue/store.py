@@ -35,7 +35,7 @@ from typing import NamedTuple
 
 from recipes._base.arguments import plain_name
 from recipes._base.loggers import get_logger
-from recipes._core.expiry import Expiry
+from recipes._core.leases.expiry import Expiry
 from recipes._core.metadata import now_ms
 from recipes.client.client import Client
 from recipes.client.server_clock import servers_now

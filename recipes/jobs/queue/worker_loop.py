@@ -1,7 +1,7 @@
 """The worker loop behind ``Queue.run``, ``Work.run``, ``@svc.task`` and ``kvctl queue work``.
 
-It does the I/O for one lane of the dispatcher (:mod:`recipes._core.dispatcher`). One task sends all requests, one
-*round* at a time. A round acknowledges finished jobs and, in the same txn, claims what the lane has room for. So a
+It does the I/O for one lane of the dispatcher (:mod:`recipes._core.handlers.dispatcher`). One task sends all requests,
+one *round* at a time. A round acknowledges finished jobs and, in the same txn, claims what the lane has room for. So a
 worker needs fewer requests per job under load.
 """
 
@@ -15,11 +15,11 @@ from typing import Any, NamedTuple
 
 from kvserver.errors import Code
 from recipes._base.loggers import get_logger
-from recipes._core._long_calls import overdue_problem
-from recipes._core.attempt import Handler
-from recipes._core.dispatcher import Dispatcher, Lane
-from recipes._core.handler_runner import Runner
-from recipes._core.prefetch_policy import PrefetchPolicy
+from recipes._core.handlers.attempt import Handler
+from recipes._core.handlers.dispatcher import Dispatcher, Lane
+from recipes._core.handlers.handler_runner import Runner
+from recipes._core.handlers.long_calls import overdue_problem
+from recipes._core.handlers.prefetch_policy import PrefetchPolicy
 from recipes.client.cancellation import closing, opening
 from recipes.client.idempotent_writes import Shield, shielded
 from recipes.client.lease_clock import now

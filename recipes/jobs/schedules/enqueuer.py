@@ -25,7 +25,7 @@ from kvserver.errors import Code
 from kvserver.proto.conventions import prefix_end
 from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
-from recipes._core.redelivery import is_too_large
+from recipes._core.handlers.redelivery import is_too_large
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry
 from recipes.client.server_clock import clock_of

@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable
 
 from recipes._base.lifecycle import concurrently, first_of
 from recipes._base.loggers import for_recipe, get_logger
-from recipes._core.leased_key import LeasedKey
-from recipes._core.session_share import lease_of
+from recipes._core.leases.leased_key import LeasedKey
+from recipes._core.leases.session_share import lease_of
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.key_ranges import to_bytes

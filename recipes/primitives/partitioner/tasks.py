@@ -3,8 +3,9 @@
 A task is cancelled when its partition is lost, when the drain period after a revocation expires, and on shutdown.
 Blocking programs work on threads, which cannot be cancelled, so ``revoked`` is also set in each of these cases.
 
-This does not use :mod:`recipes._core.handler_runner`, because a partition is not a job: nothing is settled or retried,
-each task has its own drain period, which starts at its revocation, and one task's exception ends the whole run.
+This does not use :mod:`recipes._core.handlers.handler_runner`, because a partition is not a job: nothing is settled or
+retried, each task has its own drain period, which starts at its revocation, and one task's exception ends the whole
+run.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from dataclasses import replace
 from recipes._base.loggers import get_logger
 from recipes._base.serialization import to_value
 from recipes._core.first_write import create_key
-from recipes._core.redelivery import SHORT_ERROR_CHARS, is_store_full, is_too_large
+from recipes._core.handlers.redelivery import SHORT_ERROR_CHARS, is_store_full, is_too_large
 from recipes.client.client import Client
 from recipes.client.idempotent_writes import shielded
 from recipes.client.retry import Retry, is_outage
@@ -27,10 +27,10 @@ from recipes.client.txn import Delete, Get, ModRevision, Put
 from recipes.client.types import KeyValue, TxnResult
 from recipes.errors import ClientError, CompactedError
 from recipes.primitives.partitioner.partitioner import Partition
-from recipes.pubsub.consumer_group._backlog.backlog import Backlog, PendingLetter
-from recipes.pubsub.consumer_group._losses.lost_messages import count_handled_late
 from recipes.pubsub.consumer_group.dead_letters import LETTER_BYTES_MAX, REASON_CHARACTERS_MAX, DeadLetters
+from recipes.pubsub.consumer_group.losses.lost_messages import count_handled_late
 from recipes.pubsub.consumer_group.offsets import LongCall, ShardProgress
+from recipes.pubsub.consumer_group.shard_state.backlog import Backlog, PendingLetter
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.subscriber import Message
 

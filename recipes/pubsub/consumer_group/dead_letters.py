@@ -18,15 +18,15 @@ from datetime import timedelta
 from typing import TypeVar
 
 from recipes._base.arguments import whole_number
-from recipes._core.expiry import Expiry
+from recipes._core.handlers.redelivery import is_too_large
+from recipes._core.leases.expiry import Expiry
 from recipes._core.live_scan import live_scan
-from recipes._core.redelivery import is_too_large
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.txn import Compare, Delete, ModRevision, Put
 from recipes.client.types import KeyValue, TxnResult
 from recipes.errors import ClientError
-from recipes.pubsub.consumer_group._backlog.backlog import PendingLetter
+from recipes.pubsub.consumer_group.shard_state.backlog import PendingLetter
 from recipes.pubsub.keys import Span, TopicKeys
 from recipes.pubsub.subscriber import Message, publication_order
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from recipes._core.host import Host
+from recipes._core.handlers.host import Host
 from recipes.primitives.partitioner.partitioner import Partition
 from recipes.pubsub.consumer_group.group_subscriber import Delivery, GroupSubscriber
 

@@ -13,13 +13,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from recipes._core.redelivery import is_too_large
+from recipes._core.handlers.redelivery import is_too_large
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
 from recipes.client.txn import Compare
 from recipes.errors import ClientError
-from recipes.pubsub.consumer_group._losses.loss_report import count_expired
 from recipes.pubsub.consumer_group.layout import Layout, shard_finder
+from recipes.pubsub.consumer_group.losses.loss_report import count_expired
 from recipes.pubsub.consumer_group.offsets import LEFT_MAX, ShardProgress
 from recipes.pubsub.keys import Span, TopicKeys
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from datetime import timedelta
 
-from recipes._core.host import Host
+from recipes._core.handlers.host import Host
 from recipes.client.client import Client
-from recipes.pubsub.consumer_group._delivery.ready_shards import NextAttempt
-from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
 from recipes.pubsub.consumer_group.dead_letters import DeadLetter
+from recipes.pubsub.consumer_group.delivery.ready_shards import NextAttempt
 from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber
 from recipes.pubsub.consumer_group.shard import Shard
 from recipes.pubsub.consumer_group.shard_count import DeclaredShardCount
+from recipes.pubsub.consumer_group.subscription_options import SubscriptionOptions
 from recipes.pubsub.keys import TopicKeys
 
 

@@ -18,7 +18,7 @@ import math
 from contextlib import suppress
 
 from recipes._base.loggers import get_logger
-from recipes._core.prefix_mirror import Mirror
+from recipes._core.mirror.prefix_mirror import Mirror
 from recipes._core.problems import ProblemReporter
 from recipes.client.client import Client
 from recipes.client.lease_clock import now

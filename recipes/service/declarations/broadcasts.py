@@ -14,9 +14,9 @@ from recipes.pubsub.subscriber import Resync
 from recipes.service.declarations.handler_invocation import Invoker
 from recipes.service.handlers.handler_signature import F, HandlerSignature
 from recipes.service.runtime import Runtime
-from recipes.service.topics._subscription_record import BroadcastSubscription
 from recipes.service.topics.broadcast import Broadcast
 from recipes.service.topics.subscription import MessageParser
+from recipes.service.topics.subscription_record import BroadcastSubscription
 
 logger = for_recipe(get_logger("recipes.service.broadcast"), "pubsub")
 

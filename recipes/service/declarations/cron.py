@@ -6,7 +6,7 @@ from datetime import timedelta, tzinfo
 from functools import partial
 from typing import Any, Literal
 
-from recipes._core.attempt import Handler
+from recipes._core.handlers.attempt import Handler
 from recipes.jobs.cron.cron import Cron, Fire, run_on_host
 from recipes.service.declarations.handler_invocation import Invoker
 from recipes.service.handlers.declaration_record import Declaration

@@ -14,9 +14,8 @@ from recipes._base.callables import deferred_kind, function_name
 from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.errors import AcquireTimeoutError, is_outage
-from recipes.service.declarations._lock_cancellation import run_shielded
+from recipes.service.declarations.lock_cancellation import run_shielded
 from recipes.service.declarations.service_lock import LockSpec
-from recipes.service.handlers._dual_view import ContextAdapter, settle
 from recipes.service.handlers.deferred_code import (
     check_has_run,
     hides_coroutine,
@@ -24,6 +23,7 @@ from recipes.service.handlers.deferred_code import (
     is_pending,
     runs_hidden_code,
 )
+from recipes.service.handlers.dual_view import ContextAdapter, settle
 from recipes.service.handlers.handler_signature import C, F, HandlerSignature, P, R
 from recipes.service.handlers.lock_name import LockNameTemplate
 from recipes.service.handlers.nested_locks import LOCKED

@@ -13,27 +13,27 @@ from typing import TYPE_CHECKING, Any, NoReturn, cast
 from kvserver.errors import Code
 from recipes._base.arguments import whole_number
 from recipes._base.loggers import for_recipe, get_logger
-from recipes._core.blocking_block import entering, leave
-from recipes._core.blocking_call import start_task
-from recipes._core.owner import current_caller, is_running
+from recipes._core.blocking.blocking_block import entering, leave
+from recipes._core.blocking.blocking_call import start_task
+from recipes._core.blocking.owner import current_caller, is_running
+from recipes._core.blocking.with_statement import watched
 from recipes._core.stop_signal import unless_stopped
-from recipes._core.with_statement import watched
 from recipes.client.event_loops.background import background_loop
 from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.errors import ClientError, SessionLostError
-from recipes.locks._blocked_loop import record_future
-from recipes.locks._self_wait import declared_as
 from recipes.locks.acquirable import Acquirable
+from recipes.locks.blocked_loop import record_future
 from recipes.locks.declared_semaphore import DeclaredSemaphore
 from recipes.locks.fencing import Held
 from recipes.locks.lock import Lock
-from recipes.service._lock_grant import advise_for_template
-from recipes.service.declarations._lock_cancellation import warn_of_release
-from recipes.service.handlers._dual_view import DualView
+from recipes.locks.self_wait import declared_as
+from recipes.service.declarations.lock_cancellation import warn_of_release
 from recipes.service.handlers.deferred_code import AnyFuture
+from recipes.service.handlers.dual_view import DualView
 from recipes.service.handlers.lock_name import fill_template, has_memory_address, warn_if_unfilled
 from recipes.service.handlers.nested_locks import LockedCall
+from recipes.service.lock_grant import advise_for_template
 from recipes.service.recipe_use import RecipeUse
 from recipes.service.runtime import Runtime
 

@@ -9,25 +9,25 @@ from functools import cache, partial
 
 from recipes._base.arguments import in_seconds, whole_number
 from recipes._base.loggers import for_recipe, get_logger
-from recipes._core.attempt import Handler
+from recipes._core.handlers.attempt import Handler
 from recipes.jobs.queue.retry_filter import RetryFilter
-from recipes.pubsub.consumer_group._delivery.batch import Batch
-from recipes.pubsub.consumer_group._delivery.ready_shards import NextAttempt, in_batches, one_by_one
-from recipes.pubsub.consumer_group._subscription_options import SubscriptionOptions
+from recipes.pubsub.consumer_group.delivery.batch import Batch
+from recipes.pubsub.consumer_group.delivery.ready_shards import NextAttempt, in_batches, one_by_one
 from recipes.pubsub.consumer_group.service_subscriber import ServiceSubscriber
+from recipes.pubsub.consumer_group.subscription_options import SubscriptionOptions
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.topic import SHARDS
 from recipes.service.declarations.handler_invocation import Invoker, dead_letter_hook
 from recipes.service.handlers.handler_signature import F, HandlerSignature, UnresolvedAnnotationError
 from recipes.service.handlers.workload import pool_name
 from recipes.service.runtime import Runtime
-from recipes.service.topics._deferred_kinds import DeferredKinds
-from recipes.service.topics._group_kinds import EVERY_KIND, GroupKinds, Kinds
-from recipes.service.topics._kinds import KindHandler, KindRouter
-from recipes.service.topics._subscription_record import Subscription
-from recipes.service.topics._unmatched_messages import UnmatchedMessages
+from recipes.service.topics.deferred_kinds import DeferredKinds
+from recipes.service.topics.group_kinds import EVERY_KIND, GroupKinds, Kinds
+from recipes.service.topics.kinds import KindHandler, KindRouter
 from recipes.service.topics.registry import TopicRegistry
 from recipes.service.topics.subscription import MessageParser, settle_invalid_batch, settle_without_retry
+from recipes.service.topics.subscription_record import Subscription
+from recipes.service.topics.unmatched_messages import UnmatchedMessages
 
 logger = for_recipe(get_logger("recipes.service.topics.subscription"), "pubsub")
 

@@ -2,7 +2,7 @@
 
 The object lives on the service's event loop, so the proxies of :mod:`recipes.sync`, which use the background loop, do
 not fit. A parameter that is annotated with one of their types gets a :class:`BlockingView`, which behaves as they do.
-For an async type, see :mod:`recipes.service.handlers._dual_view`.
+For an async type, see :mod:`recipes.service.handlers.dual_view`.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from functools import partial
 from types import TracebackType
 from typing import Any, TypeAlias
 
-from recipes._core.blocking_block import entering, leave
-from recipes._core.blocking_call import wait_for_event
-from recipes._core.with_statement import watched
+from recipes._core.blocking.blocking_block import entering, leave
+from recipes._core.blocking.blocking_call import wait_for_event
+from recipes._core.blocking.with_statement import watched
 from recipes.client.event_loops.cross_thread import run_blocking
 from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.client.session import Session

@@ -7,7 +7,7 @@ A context variable lists the locks that enclosing calls hold. If a call needs on
   sharing the lock would let both run concurrently;
 - across a bridge between async and blocking code, such as ``asyncio.to_thread``, it raises, since a bridge waits.
 
-:mod:`recipes.locks._self_wait` warns of the waits that remain, including those that involve a bare recipe.
+:mod:`recipes.locks.self_wait` warns of the waits that remain, including those that involve a bare recipe.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
 
-from recipes._core.owner import current_caller
-from recipes._core.pooled_caller import PooledCaller
+from recipes._core.blocking.owner import current_caller
+from recipes._core.blocking.pooled_caller import PooledCaller
 from recipes._core.stop_signal import current_stop
 from recipes.client.event_loops.loop_bypass import on_calling_thread
-from recipes.locks._self_wait import enclose_in_holds
 from recipes.locks.fencing import Held
+from recipes.locks.self_wait import enclose_in_holds
 
 T = TypeVar("T")
 

@@ -6,7 +6,7 @@ import time
 from typing import Any
 
 from recipes._base.loggers import for_recipe, get_logger
-from recipes._core.dispatcher import Lane
+from recipes._core.handlers.dispatcher import Lane
 from recipes.client.lease_clock import now
 
 logger = for_recipe(get_logger(__name__), "jobs")

@@ -21,7 +21,7 @@ from uuid import UUID
 
 from recipes._base.arguments import id_text
 from recipes._base.callables import mark_coroutine_function
-from recipes._core.attempt import Handler
+from recipes._core.handlers.attempt import Handler
 from recipes._core.handoff import Handoff
 from recipes.client.event_loops.loop_bypass import to_loop
 from recipes.jobs.queue.cancel import CancelResult, cancel_job
@@ -36,12 +36,12 @@ from recipes.jobs.queue.retry_filter import RetryFilter
 from recipes.jobs.queue.status import JobState, JobStatus, TaskStats, read_stats, read_status
 from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.schedules.store import ScheduleStore
-from recipes.service._unawaited import reported_if_dropped
 from recipes.service.handlers.handler_signature import C, HandlerSignature, InvalidPayloadError, Invoke, P, R
 from recipes.service.tasks.deferral import Deferral
 from recipes.service.tasks.task_arguments import Arguments, SignatureMismatchError, TaskArguments
 from recipes.service.tasks.task_schedules import TaskSchedules
 from recipes.service.tasks.unserved_tasks import WorkerCheck
+from recipes.service.unawaited import reported_if_dropped
 
 F = TypeVar("F")
 Enqueued = TypeVar("Enqueued")

@@ -17,8 +17,8 @@ from inspect import Parameter
 from types import GenericAlias
 from typing import TYPE_CHECKING, Annotated, Any, NewType, NoReturn, NotRequired, TypeAlias
 
-from recipes._base._mapped_objects import check_expired_fields
 from recipes._base.loggers import for_recipe, get_logger
+from recipes._base.mapped_objects import check_expired_fields
 from recipes._base.serialization import round_trip, validation_summary
 from recipes.service.handlers.handler_signature import (
     HandlerSignature,

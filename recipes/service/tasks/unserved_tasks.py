@@ -11,7 +11,7 @@ import math
 from collections.abc import Collection
 from typing import NamedTuple
 
-from recipes._base._kvctl_command import kvctl_command
+from recipes._base.kvctl_command import kvctl_command
 from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes._base import lifecycle as source
-from recipes._core.with_statement import watched
+from recipes._core.blocking.with_statement import watched
 from recipes.sync.bridge import BlockingProxy, Call, call, entering, finish, leave
 
 if TYPE_CHECKING:

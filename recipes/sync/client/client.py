@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast, overload
 
 from recipes._base.serialization import to_value
-from recipes._core.with_statement import watched
+from recipes._core.blocking.with_statement import watched
 from recipes.client import client as source
 from recipes.client.client import OMITTED_ENDPOINTS, PAGE_KEYS
 from recipes.sync.bridge import BlockingProxy, Stream, call, entering, finish, leave, run, run_here, wrap

@@ -11,9 +11,9 @@ if TYPE_CHECKING:
     from datetime import timedelta
 
     from recipes.client.types import Json
-    from recipes.config._documents.history import ConfigVersion
-    from recipes.config._reports.reports import ConfigRefusal
-    from recipes.config._schema.schema import SchemaReport
+    from recipes.config.documents.history import ConfigVersion
+    from recipes.config.json_schema.schema import SchemaReport
+    from recipes.config.reporting.reports import ConfigRefusal
 
 
 class ConfigReader(BlockingProxy):

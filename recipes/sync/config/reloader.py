@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Generic, cast
 
 from recipes.config import reloader as source
-from recipes.config._model.binding import Model
+from recipes.config.model.binding import Model
 from recipes.sync._base.lifecycle import Openable
 from recipes.sync.bridge import Call, finish
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from recipes._base.serialization import to_value
-from recipes._core.with_statement import watched
+from recipes._core.blocking.with_statement import watched
 from recipes.locks import election as source
 from recipes.sync.bridge import (
     BlockingProxy,

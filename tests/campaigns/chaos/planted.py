@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from unittest import mock
 
 from recipes import Txn, Version
-from recipes._core import owner
+from recipes._core.blocking import owner
 from recipes.jobs.cron.active_runs import ActiveRuns
 from recipes.jobs.cron.worker_list import WorkerList
 from recipes.jobs.queue.producer import Enqueue

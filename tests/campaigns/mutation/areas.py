@@ -44,7 +44,7 @@ AREAS = {
     "groups": Area(
         (
             *_in("recipes/pubsub/consumer_group", "_backlog/* committer offsets shard"),
-            *_in("recipes/pubsub/consumer_group/_delivery", "delivery batch batch_pacing series"),
+            *_in("recipes/pubsub/consumer_group/delivery", "delivery batch batch_pacing series"),
         ),
         ("tests/recipes/pubsub/",),
     ),

@@ -22,12 +22,12 @@ from kvserver.mvcc.compaction import CompactionJob
 from kvserver.mvcc.records import key_of
 from kvserver.node.authorization import Authorizer
 from kvserver.node.core import log_records, proposals
-from kvserver.node.core._staleness import StalenessDetector
 from kvserver.node.core.engine import Engine
 from kvserver.node.core.lease_checkpoints import LeaseCheckpoints
 from kvserver.node.core.persistence import LogWrite
 from kvserver.node.core.proposals import PendingProposals
 from kvserver.node.core.read_index import LinearizableReads
+from kvserver.node.core.staleness import StalenessDetector
 from kvserver.node.core.state_machine import StateMachine
 from kvserver.node.start import assembly
 from kvserver.peer.clone_detector import Incumbent, Verdict

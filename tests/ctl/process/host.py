@@ -8,9 +8,9 @@ import signal
 import sys
 from typing import BinaryIO
 
-from recipes.ctl.core.commands import Command
-from recipes.ctl.core.invocation import Invocation, system_streams
-from recipes.ctl.process.supervisor import Supervisor
+from recipes._tools.ctl.core.commands import Command
+from recipes._tools.ctl.core.invocation import Invocation, system_streams
+from recipes._tools.ctl.process.supervisor import Supervisor
 
 HOST = (sys.executable, "-m", "tests.ctl.process.host")
 

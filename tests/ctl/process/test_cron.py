@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from recipes import Client
-from recipes.inventory.cron_jobs import CronRun, runs
+from recipes._tools.inventory.cron_jobs import CronRun, runs
 from tests.ctl.process.launching import PATIENCE, STEP_SECONDS, complaint, end_of, kvctl, kvctl_here, launched, line_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
@@ -24,7 +24,7 @@ RUN = ("cron", "run", "--catch-up=2h", "--ttl=200")
 AHEAD = """
 import time
 from recipes.client import servertime
-from recipes.ctl.cli import main
+from recipes._tools.ctl.cli import main
 servertime.SAMPLE_TIMEOUT_SECONDS = 60  # for a busy machine
 time.time = lambda real=time.time: real() + 90
 main()

@@ -10,9 +10,9 @@ from unittest.mock import Mock
 import pytest
 
 from kvserver.system.file_lock import try_lock_temporary
-from recipes.ctl.sidecar.template import installing
-from recipes.ctl.sidecar.template.installing import InstallError, install
-from recipes.ctl.sidecar.template.targets import TargetFile
+from recipes._tools.ctl.sidecar.template import installing
+from recipes._tools.ctl.sidecar.template.installing import InstallError, install
+from recipes._tools.ctl.sidecar.template.targets import TargetFile
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from recipes.ctl.sidecar import resolver
+from recipes._tools.ctl.sidecar import resolver
 from tests.ctl.sidecar.conftest import Hosts
 from tests.ctl.sidecar.daemons import SECONDS
 

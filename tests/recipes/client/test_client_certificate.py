@@ -11,7 +11,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from recipes.client.transport._client_certificate import read_certificate
+from recipes.client.transport.client_certificate import read_certificate
 from recipes.client.transport.tls import ReloadingContext
 
 

@@ -13,8 +13,8 @@ from kvserver.proto import rpc_pb2
 from kvserver.wire.client import GrpcError, UnaryFuture
 from recipes._base.error_classification import NO_LEADER_TEXT
 from recipes.client.transport import health_check
-from recipes.client.transport._hold_down import HoldDown
 from recipes.client.transport.health_check import OneEndpointCheck, ServerHealthCheck
+from recipes.client.transport.hold_down import HoldDown
 from recipes.errors import UnavailableError
 from tests.recipes.client.scripted import after, fixed_random, script
 from tests.support.virtual_time import elapsed, in_virtual_time, now, settle

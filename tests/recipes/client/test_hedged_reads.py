@@ -15,8 +15,8 @@ from hpack import Encoder
 from kvserver.wire.client import GrpcConnection, GrpcError, UnaryFuture
 from kvserver.wire.limits import WireLimits
 from recipes.client.transport import health_check
-from recipes.client.transport._hold_down import HoldDown
 from recipes.client.transport.health_check import ServerHealthCheck
+from recipes.client.transport.hold_down import HoldDown
 from tests.support.waiting import eventually
 from tests.wire.raw import DATA, HEADERS, PING, frame, message, settings
 

@@ -19,10 +19,10 @@ from kvserver.proto import rpc_pb2
 from kvserver.wire.client import GrpcConnection, GrpcError
 from kvserver.wire.server import GrpcServer
 from recipes import Client, Tls
-from recipes.client.transport import _silence, channel
+from recipes._tools.ctl.core import transport as ctl_transport
+from recipes.client.transport import channel, silence
 from recipes.client.transport.http_date import read_date
 from recipes.client.transport.settings import ChannelConfig
-from recipes.ctl.core import transport as ctl_transport
 from recipes.errors import UnavailableError
 from recipes.testing.proxy import close_server
 from tests.recipes.client.members import FakeMember
@@ -115,7 +115,7 @@ async def test_changed_record_is_followed_by_the_next_connection(member: FakeMem
 
 
 async def test_stall_of_a_server_with_two_addresses_causes_no_failover(monkeypatch, records: list[str]) -> None:
-    monkeypatch.setattr(_silence, "LAST_CHANCE_SECONDS", NEVER)
+    monkeypatch.setattr(silence, "LAST_CHANCE_SECONDS", NEVER)
     monkeypatch.setattr(channel, "SILENCE_SECONDS", NEVER)
     accepted: list[asyncio.StreamWriter] = []
 

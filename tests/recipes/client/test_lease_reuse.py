@@ -10,7 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from recipes import Client, LeaseNotFoundError, Lock, SessionLostError
-from recipes._core import leased_key
+from recipes._core.leases import leased_key
 from recipes.client import lease_reuse
 from recipes.client.event_loops import background
 from recipes.client.event_loops.background import lease_loop

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, Lock
-from recipes._core import leased_key
+from recipes._core.leases import leased_key
 from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess
 

@@ -8,9 +8,9 @@ import pytest
 
 from kvserver.proto.rpc_pb2 import RangeRequest
 from recipes import Client, UnavailableError
-from recipes.client import _read_verifier
-from recipes.client._read_verifier import TXN_READS_MAX, ExpectedRead
+from recipes.client import read_verifier
 from recipes.client.internals import raw_records
+from recipes.client.read_verifier import TXN_READS_MAX, ExpectedRead
 from tests.recipes.client.scripted import offline_client, script
 from tests.recipes.discovery.interception import round_trips
 from tests.support.clock import NEVER
@@ -44,7 +44,7 @@ async def test_check_that_exceeds_a_txn_is_not_confirmed(kv: Client, monkeypatch
     await kv.put("large", "x" * 100)
     read = ExpectedRead(RangeRequest(key=kv.namespace + b"large"), 1, raw_records(await kv.range("large")))
     assert await kv._core.verifier.verify(lambda: [read], 0)
-    monkeypatch.setattr(_read_verifier, "TXN_BYTES_MAX", 100)
+    monkeypatch.setattr(read_verifier, "TXN_BYTES_MAX", 100)
     assert not await kv._core.verifier.verify(lambda: [read], 0)
 
 

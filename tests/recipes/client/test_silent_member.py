@@ -12,7 +12,7 @@ import pytest_asyncio
 
 from kvserver.wire import frames
 from recipes import Cache, Client, LeaseNotFoundError, Lock, Queue, Session, Topic
-from recipes._core import prefix_mirror
+from recipes._core.mirror import prefix_mirror
 from recipes.client.lease_clock import now
 from recipes.client.retry import AttemptTimeout
 from recipes.client.transport import channel, connection_pool, health_check

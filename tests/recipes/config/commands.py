@@ -9,7 +9,7 @@ import pytest
 from pydantic import BaseModel
 
 from recipes import Client, HotConfig
-from recipes.ctl.cli import main
+from recipes._tools.ctl.cli import main
 from tests.recipes.ctl.test_admin import SECONDS, Kvctl
 
 

@@ -12,8 +12,8 @@ import pytest
 from kvserver.proto import rpc_pb2
 from kvserver.proto.conventions import prefix_end
 from recipes import Client, UnavailableError
-from recipes._core.file_cache import State
-from recipes._core.prefix_mirror import Mirror
+from recipes._core.mirror.file_cache import State
+from recipes._core.mirror.prefix_mirror import Mirror
 from recipes.client.lease_clock import now
 from recipes.client.pagination import list_range
 from recipes.client.transport.channel import Channel
@@ -65,8 +65,8 @@ class Network:
         # On a slow machine, this would add a read of its own.
         monkeypatch.setattr("recipes.client.transport.watch.LEARN_SECONDS", 3600)
         # On a slow machine, these would make a start give up on a healthy server.
-        monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", SECONDS_MAX)
-        monkeypatch.setattr("recipes.config._reading.watched_key.CACHED_START_SECONDS", SECONDS_MAX)
+        monkeypatch.setattr("recipes._core.mirror.prefix_mirror.CACHED_START_SECONDS", SECONDS_MAX)
+        monkeypatch.setattr("recipes.config.reading.watched_key.CACHED_START_SECONDS", SECONDS_MAX)
 
     async def _before_request(self, path: bytes, message: bytes) -> None:
         if path.endswith(b"/Range"):

@@ -9,10 +9,7 @@ import pytest
 from pydantic import AliasPath, BaseModel, Field, create_model
 
 from recipes import ConfigInvalidError
-from recipes.config._model.binding import Binding
-from recipes.config._reading.loader import Loader
-from recipes.config._reports.stored_schema import merged_schema
-from recipes.config._schema.bases import (
+from recipes.config.json_schema.bases import (
     Base,
     bases_in,
     check_inherited_lists,
@@ -23,7 +20,10 @@ from recipes.config._schema.bases import (
     schema_with_bases,
     sources,
 )
-from recipes.config._schema.schema import problems
+from recipes.config.json_schema.schema import problems
+from recipes.config.model.binding import Binding
+from recipes.config.reading.loader import Loader
+from recipes.config.reporting.stored_schema import merged_schema
 
 COMMON = Base("common", "json")
 
@@ -91,7 +91,7 @@ def test_document_that_exhausts_the_stack_is_rejected(monkeypatch: pytest.Monkey
     def merge(layers: object, schema: object) -> None:
         raise RecursionError
 
-    monkeypatch.setattr("recipes.config._model.binding.merge", merge)
+    monkeypatch.setattr("recipes.config.model.binding.merge", merge)
     assert isinstance(load({}, {"name": "a"}).error, ConfigInvalidError)
 
 

@@ -10,12 +10,12 @@ import pytest
 from pydantic import AliasChoices, BaseModel, Field, SecretStr
 
 from recipes import Client, ConfigInvalidError, ConfigStore, Flag, HotConfig, Service, sync
-from recipes.config._model.binding import Binding
-from recipes.config._reading.loader import Loader
-from recipes.config._schema.bases import checked_bases
+from recipes._tools.inventory.permissions import permissions
+from recipes._tools.inventory.service_grants import grants_for
 from recipes.config.internals import readers_of
-from recipes.inventory.permissions import permissions
-from recipes.inventory.service_grants import grants_for
+from recipes.config.json_schema.bases import checked_bases
+from recipes.config.model.binding import Binding
+from recipes.config.reading.loader import Loader
 from recipes.testing import FaultProxy
 from recipes.testing.plugin import kv_env, kv_service
 from tests.recipes.config.test_status import Declare, _short_delays, declare, kinds
@@ -217,7 +217,7 @@ async def test_start_in_an_outage_takes_the_bases_from_the_cache(
     await kv.put("c", {"level": "DEBUG"})
     async with config_of(kv, cache=tmp_path / "cache"):
         pass
-    monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", 0.05)
+    monkeypatch.setattr("recipes._core.mirror.prefix_mirror.CACHED_START_SECONDS", 0.05)
     async with FaultProxy(endpoint) as proxy, Client(proxy.endpoint, namespace=namespace) as cut_off:
         proxy.cut()
         async with config_of(cut_off, cache=tmp_path / "cache") as config:

@@ -12,10 +12,10 @@ import pytest
 from pydantic import BaseModel, Field, create_model
 
 from recipes import Client, ConfigInvalidError, HotConfig, sync
-from recipes.config._documents.document import read_document, write_document
-from recipes.config._editing.model_editor import ModelEditor
-from recipes.config._model.binding import Binding
-from recipes.config._schema.schema import problems
+from recipes.config.documents.document import read_document, write_document
+from recipes.config.json_schema.schema import problems
+from recipes.config.model.binding import Binding
+from recipes.config.writing.model_editor import ModelEditor
 from tests.support.waiting import eventually
 
 SECONDS = 30

@@ -16,7 +16,7 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client
-from recipes.config._reading.callbacks import Callbacks, field_of
+from recipes.config.reading.callbacks import Callbacks, field_of
 from recipes.testing import EmbeddedNode
 from tests.recipes.config.event_loop import Clock, no_task_left
 from tests.recipes.config.network import problems_of

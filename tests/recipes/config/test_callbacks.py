@@ -40,7 +40,7 @@ async def test_failed_callback_is_a_problem_until_the_same_callback_succeeds(kv:
 async def test_hanging_callback_is_a_problem_until_it_returns(
     kv: Client, declare: Declare, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes.config._reading.callbacks.HUNG_SECONDS", 0.01)
+    monkeypatch.setattr("recipes.config.reading.callbacks.HUNG_SECONDS", 0.01)
     svc, settings = declare("shop", Settings())
     release = asyncio.Event()
     settings.on_change(lambda old, new: release.wait())

@@ -10,9 +10,9 @@ import pydantic
 import pytest
 
 from recipes import Client, ConfigInvalidError, Flag, HotConfig
-from recipes.config._documents.document import DocumentFormat
-from recipes.config._editing.model_editor import ModelEditor
-from recipes.config._model.binding import Binding, raw_of
+from recipes.config.documents.document import DocumentFormat
+from recipes.config.model.binding import Binding, raw_of
+from recipes.config.writing.model_editor import ModelEditor
 
 TENTH = Flag(enabled=True, percent=10)
 

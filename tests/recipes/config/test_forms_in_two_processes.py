@@ -15,10 +15,10 @@ import pytest
 from pydantic import BaseModel, create_model
 from pydantic_settings import BaseSettings
 
-from recipes.config._documents.model_tree import parts_of, with_parts
-from recipes.config._editing.model_editor import ModelEditor
-from recipes.config._model.binding import Binding, raw_of
-from recipes.config._schema.bases import Base
+from recipes.config.documents.model_tree import parts_of, with_parts
+from recipes.config.json_schema.bases import Base
+from recipes.config.model.binding import Binding, raw_of
+from recipes.config.writing.model_editor import ModelEditor
 from tests.recipes.config.settings_forms import DERIVED, Local, LocalForms
 
 pytestmark = pytest.mark.slow

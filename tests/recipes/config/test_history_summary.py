@@ -8,7 +8,7 @@ import pytest
 
 from recipes import Client, ConfigStore
 from recipes.client.transport.channel import Channel
-from recipes.config._documents.history import Action, ConfigVersion, encode_entry
+from recipes.config.documents.history import Action, ConfigVersion, encode_entry
 from tests.recipes.config.commands import config, store_schemas
 from tests.recipes.config.test_status import Settings
 from tests.recipes.ctl.test_admin import Kvctl

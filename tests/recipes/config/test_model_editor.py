@@ -14,10 +14,10 @@ from pydantic import AfterValidator, BaseModel, Field, SecretStr, computed_field
 from pydantic_settings import BaseSettings
 
 from recipes import Client, ConfigInvalidError, ConfigStore, HotConfig
-from recipes.config._editing.model_editor import ModelEditor
-from recipes.config._model.binding import Binding
-from recipes.config._reading.loader import Loader
-from recipes.config._schema.bases import Base
+from recipes.config.json_schema.bases import Base
+from recipes.config.model.binding import Binding
+from recipes.config.reading.loader import Loader
+from recipes.config.writing.model_editor import ModelEditor
 
 SECONDS = 60
 

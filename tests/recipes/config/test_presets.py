@@ -23,10 +23,10 @@ from pydantic import (
 )
 
 from recipes import Flag
-from recipes.config._documents.document import DocumentFormat, Path, walk, write_document
-from recipes.config._editing.schema_editor import SchemaEditor
-from recipes.config._model.binding import Binding, raw_of, to_plain
-from recipes.config._schema.redaction import Redactor
+from recipes.config.documents.document import DocumentFormat, Path, walk, write_document
+from recipes.config.json_schema.redaction import Redactor
+from recipes.config.model.binding import Binding, raw_of, to_plain
+from recipes.config.writing.schema_editor import SchemaEditor
 
 NUMBERS = st.integers(1, 3)
 

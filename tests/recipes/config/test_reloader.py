@@ -72,7 +72,7 @@ async def test_change_during_the_first_reload_is_applied_after_it(kv: Client, ne
 async def test_slow_callback_gets_coalesced_changes_with_the_value_that_it_had(
     kv: Client, network: Network, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes.config._reading.callbacks.CHANGES_MAX", 2)
+    monkeypatch.setattr("recipes.config.reading.callbacks.CHANGES_MAX", 2)
     calls = []
     release = asyncio.Event()
     await kv.put("c", {"size": 1})
@@ -171,7 +171,7 @@ async def test_invalid_option_is_rejected(network: Network, option: dict[str, ob
 async def test_start_waits_for_a_slow_cluster_unless_it_may_use_the_default(
     kv: Client, network: Network, monkeypatch: pytest.MonkeyPatch, options: dict[str, object], waits: bool
 ) -> None:
-    monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", 0)
+    monkeypatch.setattr("recipes._core.mirror.prefix_mirror.CACHED_START_SECONDS", 0)
     await kv.put("c", {"size": 2})
     reads = [network.hold_read("c") for _ in range(3)]
     opening = asyncio.ensure_future(pool_config(network, **options).open())

@@ -9,7 +9,7 @@ import pydantic
 import pytest
 
 from recipes import Client, ConfigStore, HotConfig
-from recipes._core import prefix_mirror
+from recipes._core.mirror import prefix_mirror
 from recipes.client.transport.channel import Channel
 from recipes.config import store as store_module
 from tests.recipes.conftest import Connect
@@ -69,7 +69,7 @@ async def test_start_does_not_miss_a_promotion_between_its_reordered_reads(
 
     monkeypatch.setattr(prefix_mirror, "list_range", reordered)
     monkeypatch.setattr(prefix_mirror.Mirror, "on_events", lambda mirror, events: None)  # the watch is slow
-    monkeypatch.setattr("recipes.config._reading.watched_key.CACHED_START_SECONDS", 60)
+    monkeypatch.setattr("recipes.config.reading.watched_key.CACHED_START_SECONDS", 60)
     async with HotConfig(kv, "c", model=Settings, labels={"zone": "a"}) as config:
         assert config.current.pool_size == 2
 

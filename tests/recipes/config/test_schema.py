@@ -12,8 +12,8 @@ import pydantic
 import pytest
 
 from recipes.client.types import Json
-from recipes.config._model.fields import check_field
-from recipes.config._schema.schema import problems, unknown_fields
+from recipes.config.json_schema.schema import problems, unknown_fields
+from recipes.config.model.fields import check_field
 
 
 class Color(enum.Enum):

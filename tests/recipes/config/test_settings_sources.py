@@ -11,10 +11,10 @@ from pydantic import Field, SecretStr, StrictInt, create_model
 from pydantic_settings import BaseSettings
 
 from recipes import Client, HotConfig
-from recipes.config._model.binding import Binding, raw_of
-from recipes.config._model.settings_sources import strings_skip_sources
-from recipes.config._reading.loader import LoadedConfig, Loader
-from recipes.config._schema.bases import Base
+from recipes.config.json_schema.bases import Base
+from recipes.config.model.binding import Binding, raw_of
+from recipes.config.model.settings_sources import strings_skip_sources
+from recipes.config.reading.loader import LoadedConfig, Loader
 
 SECONDS = 60
 

@@ -12,7 +12,7 @@ import pydantic
 import pytest
 
 from recipes import Client, ClientError, ConfigInvalidError, ConfigStore, Discovery, HotConfig, Service
-from recipes._core import prefix_mirror
+from recipes._core.mirror import prefix_mirror
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.recipes.conftest import Connect
 from tests.support.waiting import eventually

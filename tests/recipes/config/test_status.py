@@ -15,11 +15,11 @@ import pytest
 from pydantic import BaseModel, Field
 
 from recipes import Cache, Client, ConfigInvalidError, ConfigStore, Service
+from recipes._tools.inventory.permissions import permissions
 from recipes.config import reader_record
-from recipes.config._reports.status import Progress, encode_record
 from recipes.config.internals import readers_of
 from recipes.config.keys import readers_prefix
-from recipes.inventory.permissions import permissions
+from recipes.config.reporting.status import Progress, encode_record
 from tests.recipes.ctl.test_admin import SECONDS, Kvctl, kvctl
 from tests.recipes.leases import revoke_unannounced
 from tests.support.processes import NodeProcess
@@ -45,8 +45,8 @@ class Strict(Settings):
 @pytest.fixture(autouse=True)
 def _short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reader_record, "DELAY_SECONDS_MIN", 0.01)
-    monkeypatch.setattr("recipes._core._rejected_watch.RETRY_SECONDS", 0.05)
-    monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", SECONDS)
+    monkeypatch.setattr("recipes._core.rejected_watch.RETRY_SECONDS", 0.05)
+    monkeypatch.setattr("recipes._core.mirror.prefix_mirror.CACHED_START_SECONDS", SECONDS)
 
 
 @pytest.fixture
@@ -197,7 +197,7 @@ async def test_schema_follows_the_release_that_remains(kv: Client, declare: Decl
 
 @pytest.mark.processes
 async def test_start_on_the_default_is_a_problem_until_the_cluster_responds(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", 0.1)
+    monkeypatch.setattr("recipes._core.mirror.prefix_mirror.CACHED_START_SECONDS", 0.1)
     with NodeProcess() as node:
         node.stop()
         svc = Service("shop", endpoints=node.endpoint)

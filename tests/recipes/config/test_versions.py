@@ -11,12 +11,12 @@ from pydantic import BaseModel, Field, SecretStr
 from pydantic_settings import BaseSettings
 
 from recipes import Client, ConfigInvalidError, ConfigStore, HotConfig
-from recipes.config._documents.document import read_document
-from recipes.config._editing.model_editor import ModelEditor
-from recipes.config._model.binding import Binding
-from recipes.config._reports import reports
-from recipes.config._reports.stored_schema import store_schema
-from recipes.config._schema.schema import field_paths
+from recipes.config.documents.document import read_document
+from recipes.config.json_schema.schema import field_paths
+from recipes.config.model.binding import Binding
+from recipes.config.reporting import reports
+from recipes.config.reporting.stored_schema import store_schema
+from recipes.config.writing.model_editor import ModelEditor
 from tests.support.waiting import eventually
 
 SECONDS = 60

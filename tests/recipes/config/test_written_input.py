@@ -14,9 +14,9 @@ from pydantic import AfterValidator, BaseModel, Field, SecretStr, model_validato
 from pydantic_settings import BaseSettings
 
 from recipes import Client, ConfigInvalidError, Flag, HotConfig
-from recipes.config._editing.model_editor import ModelEditor
-from recipes.config._model.binding import Binding, raw_of
-from recipes.config._schema.bases import Base
+from recipes.config.json_schema.bases import Base
+from recipes.config.model.binding import Binding, raw_of
+from recipes.config.writing.model_editor import ModelEditor
 from tests.support.interceptor import Requests
 
 Expanded = Annotated[str, AfterValidator(os.path.expandvars)]

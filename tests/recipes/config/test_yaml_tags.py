@@ -8,12 +8,12 @@ import pytest
 from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, SecretBytes, create_model
 
 from recipes import ConfigInvalidError
-from recipes.config._documents.document import read_document, write_document
-from recipes.config._model.binding import Binding
-from recipes.config._reading.loader import Loader
-from recipes.config._schema.bases import Base
-from recipes.config._schema.redaction import Redactor
-from recipes.config._schema.schema import problems
+from recipes.config.documents.document import read_document, write_document
+from recipes.config.json_schema.bases import Base
+from recipes.config.json_schema.redaction import Redactor
+from recipes.config.json_schema.schema import problems
+from recipes.config.model.binding import Binding
+from recipes.config.reading.loader import Loader
 
 
 class Probe(BaseModel):

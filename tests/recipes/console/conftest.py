@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from recipes.console import on_demand_catalog
-from recipes.console.options import Options
-from recipes.console.server import Console
-from recipes.inventory._alerts import cluster_alerts, monitor
-from recipes.inventory._alerts.connection import Connection
-from recipes.operations import instance_status
+from recipes._tools.console import on_demand_catalog
+from recipes._tools.console.options import Options
+from recipes._tools.console.server import Console
+from recipes._tools.inventory.alerts import cluster_alerts, monitor
+from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.operations import instance_status
 from tests.recipes.console.form_client import FormClient
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client
-from recipes.console.options import Options
-from recipes.console.pages import ROUTES
-from recipes.console.server import Console
-from recipes.inventory._alerts.connection import Connection
+from recipes._tools.console.options import Options
+from recipes._tools.console.pages import ROUTES
+from recipes._tools.console.server import Console
+from recipes._tools.inventory.alerts.connection import Connection
 from tests.recipes.console.form_client import Form, FormClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]

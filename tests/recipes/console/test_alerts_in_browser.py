@@ -15,19 +15,19 @@ from pydantic import BaseModel
 
 from kvserver.proto.healing_pb2 import ReportResponse
 from recipes import Queue, Registry, Service, Topic
-from recipes.console.options import Options
-from recipes.console.server import Console
-from recipes.inventory import backlog, group_state, queue_state, space
-from recipes.inventory._alerts import cluster_alerts
-from recipes.inventory._alerts.connection import Connection
-from recipes.inventory._alerts.member_metrics import BackupState, MemberMetrics
-from recipes.inventory._alerts.monitor import MemberAlarm, Monitor
-from recipes.inventory.problems import read_problems
-from recipes.inventory.space import SpaceReport
+from recipes._tools.console.options import Options
+from recipes._tools.console.server import Console
+from recipes._tools.inventory import backlog, group_state, queue_state, space
+from recipes._tools.inventory.alerts import cluster_alerts
+from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.member_metrics import BackupState, MemberMetrics
+from recipes._tools.inventory.alerts.monitor import MemberAlarm, Monitor
+from recipes._tools.inventory.problems import read_problems
+from recipes._tools.inventory.space import SpaceReport
 from recipes.jobs.cron.active_runs import FAILED
 from recipes.jobs.cron.missed_runs import MISSED
 from recipes.jobs.work.keys import results_prefix
-from recipes.pubsub.consumer_group._admin.steering import pause_group
+from recipes.pubsub.consumer_group.admin.steering import pause_group
 from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode
 from tests.recipes.console.test_browser import _shared_browser, browser  # noqa: F401

@@ -9,11 +9,11 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, Put
+from recipes._tools.console.options import Options
+from recipes._tools.console.server import Console
+from recipes._tools.inventory.alerts.connection import Connection
 from recipes.client.maintenance import DIGEST_BYTES
-from recipes.console.options import Options
-from recipes.console.server import Console
 from recipes.errors import CompactedError
-from recipes.inventory._alerts.connection import Connection
 from tests.recipes.console.form_client import FormClient
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess, free_port

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client
-from recipes.console.options import Options
-from recipes.console.pages import deleted
-from recipes.console.server import Console
-from recipes.inventory._alerts.connection import Connection
+from recipes._tools.console.options import Options
+from recipes._tools.console.pages import deleted
+from recipes._tools.console.server import Console
+from recipes._tools.inventory.alerts.connection import Connection
 from tests.recipes.conftest import not_through_proxy
 from tests.recipes.console.form_client import FormClient
 from tests.recipes.console.test_keys import HOSTILE

@@ -10,12 +10,12 @@ from contextlib import asynccontextmanager
 import pytest
 
 from recipes import Client, ClientError, Topic
-from recipes.console.options import Options
-from recipes.console.server import Console
-from recipes.inventory import backlog, growth, space
-from recipes.inventory._alerts.connection import Connection
-from recipes.inventory.consumer_lag import Lag
-from recipes.inventory.space import NEVER_COMPACTED, SpaceReport, overdue_revision
+from recipes._tools.console.options import Options
+from recipes._tools.console.server import Console
+from recipes._tools.inventory import backlog, growth, space
+from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.consumer_lag import Lag
+from recipes._tools.inventory.space import NEVER_COMPACTED, SpaceReport, overdue_revision
 from tests.recipes.console.form_client import FormClient
 from tests.recipes.inventory.test_backlogs import fill
 from tests.recipes.inventory.test_commands import kvctl
@@ -34,8 +34,8 @@ QUOTA = 4 << 20
 def _low_thresholds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backlog, "RETAINED_KEYS_MIN", MANY)
     monkeypatch.setattr(space, "HISTORY_REVISIONS_MIN", MANY)
-    monkeypatch.setattr("recipes.inventory._alerts.monitor.METRICS_SECONDS", 0.2)
-    monkeypatch.setattr("recipes.inventory._alerts.monitor.INTERVAL_SECONDS", 0.2)
+    monkeypatch.setattr("recipes._tools.inventory.alerts.monitor.METRICS_SECONDS", 0.2)
+    monkeypatch.setattr("recipes._tools.inventory.alerts.monitor.INTERVAL_SECONDS", 0.2)
 
 
 async def overview(ann: FormClient, text: str, *, has: bool = True, path: str = "/") -> str:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client, Queue, Topic
-from recipes.console.options import Options
-from recipes.console.server import Console
-from recipes.inventory._alerts.connection import Connection
+from recipes._tools.console.options import Options
+from recipes._tools.console.server import Console
+from recipes._tools.inventory.alerts.connection import Connection
 from tests.recipes.console.form_client import Form, FormClient
 from tests.recipes.leases import revoke_all
 

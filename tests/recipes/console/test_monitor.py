@@ -7,12 +7,12 @@ import socket
 import pytest
 from tornado.httpserver import HTTPServer
 
+from recipes._tools.console import server
+from recipes._tools.console.options import Options
+from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.monitor import Monitor
 from recipes.client.cluster import Cluster
-from recipes.console import server
-from recipes.console.options import Options
 from recipes.errors import DeadlineExceededError
-from recipes.inventory._alerts.connection import Connection
-from recipes.inventory._alerts.monitor import Monitor
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 

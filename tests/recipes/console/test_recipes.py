@@ -36,9 +36,9 @@ from recipes import (
     Topic,
     Work,
 )
-from recipes.config._reports import reports
-from recipes.console.server import Console
-from recipes.inventory.services import instances
+from recipes._tools.console.server import Console
+from recipes._tools.inventory.services import instances
+from recipes.config.reporting import reports
 from recipes.jobs.cron.run_report import RunReport
 from tests.recipes.console.form_client import FormClient
 from tests.support.waiting import eventually
@@ -119,7 +119,9 @@ async def test_claimed_job_is_shown_in_progress_with_its_age(
     async with work.worker("ada", ttl=600) as ada:
         job = await ada.next(timeout=SECONDS)
         await console._visitors.anonymous.monitor.refresh()
-        monkeypatch.setattr("recipes.console.revision_ages.time", SimpleNamespace(time=lambda: time.time() + 7200))
+        monkeypatch.setattr(
+            "recipes._tools.console.revision_ages.time", SimpleNamespace(time=lambda: time.time() + 7200)
+        )
         page = await look("/queues", queue="thumbnails")
         assert "0 queued, 1 delayed, 1 running" in page
         assert re.search(f"{job.id} (more than )?2 h ago", page)
@@ -296,7 +298,7 @@ async def test_topics_page_shows_the_dead_letters_of_a_consumer_group(kv: Client
 async def test_console_lists_per_worker_queues_under_their_worker_pool_and_not_on_the_queues_page(
     kv: Client, look: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes.inventory.queues.PAGE_KEYS", 2)
+    monkeypatch.setattr("recipes._tools.inventory.queues.PAGE_KEYS", 2)
     work = Work(kv, "thumbnails")
     await Queue(kv, "mail@eu").put("not an inbox")
     for worker in ("ada", "ada", "ada", "ada-2"):
@@ -435,7 +437,7 @@ class Flags:
 async def test_config_page_toggles_a_feature_flag_and_sets_its_percentage(
     kv: Client, ann: FormClient, look: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes.console.pages.configurations.REFUSAL_SECONDS", 0.001)
+    monkeypatch.setattr("recipes._tools.console.pages.configurations.REFUSAL_SECONDS", 0.001)
     await kv.put("app", '{"more": {"<b>": {}}}')
     async with HotConfig(kv, "app", model=Flags) as config:
         await eventually(config.store.schema)
@@ -478,7 +480,7 @@ async def test_config_pages_say_what_only_a_validator_can_decide(kv: Client, ann
 async def test_config_page_warns_that_a_flag_is_in_the_layout_that_no_process_reads(
     kv: Client, ann: FormClient, look: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes.console.pages.configurations.REFUSAL_SECONDS", 0.001)
+    monkeypatch.setattr("recipes._tools.console.pages.configurations.REFUSAL_SECONDS", 0.001)
     await kv.put("app", '{"size": 2}')
     async with HotConfig(kv, "app", model=Flags, default=Flags(), tree=True) as config:
         await eventually(config.store.schema)

@@ -10,11 +10,11 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, Lock, Queue, Registry
-from recipes.console.on_demand_catalog import OnDemandCatalog
-from recipes.console.options import Options
-from recipes.console.server import Console
-from recipes.inventory._alerts.connection import Connection
-from recipes.inventory.key_classifier import RecipeKind
+from recipes._tools.console.on_demand_catalog import OnDemandCatalog
+from recipes._tools.console.options import Options
+from recipes._tools.console.server import Console
+from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.key_classifier import RecipeKind
 from tests.recipes.console.form_client import FormClient
 from tests.support.etcd import GenuineEtcd, newest
 from tests.support.processes import NodeProcess, ServerProcess

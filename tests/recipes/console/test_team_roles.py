@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from recipes.console.options import Options
-from recipes.console.server import Console
-from recipes.inventory._alerts.connection import Connection
+from recipes._tools.console.options import Options
+from recipes._tools.console.server import Console
+from recipes._tools.inventory.alerts.connection import Connection
 from recipes.sync import Client, ConfigStore, Cron, Lock, Once, Queue, Registry, Topic, Work
 from tests.recipes.console.form_client import Form, FormClient
 from tests.recipes.inventory.guarded_cluster import GuardedCluster, cluster  # noqa: F401

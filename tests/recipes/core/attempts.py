@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from recipes._core.attempt import Attempt, Handler
-from recipes._core.dispatcher import Dispatcher
-from recipes._core.handler_runner import Runner
+from recipes._core.handlers.attempt import Attempt, Handler
+from recipes._core.handlers.dispatcher import Dispatcher
+from recipes._core.handlers.handler_runner import Runner
 from recipes._core.telemetry import AttemptTrace
 
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from recipes._core.crash_isolation import Isolation, Suspicion
-from recipes._core.dispatcher import UNLIMITED, Dispatcher, Lane
-from recipes._core.prefetch_policy import PrefetchPolicy
+from recipes._core.handlers.crash_isolation import Isolation, Suspicion
+from recipes._core.handlers.dispatcher import UNLIMITED, Dispatcher, Lane
+from recipes._core.handlers.prefetch_policy import PrefetchPolicy
 
 NONE, REDELIVERED, SUSPECT = Suspicion
 

@@ -12,8 +12,9 @@ import pytest_asyncio
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, Session
-from recipes._core import _rejected_watch, leased_key
-from recipes._core.leased_key import LeasedKey
+from recipes._core import rejected_watch
+from recipes._core.leases import leased_key
+from recipes._core.leases.leased_key import LeasedKey
 from recipes.client.tracked_lease_id import PendingPuts, TrackedLeaseId
 from recipes.client.txn import Put
 from recipes.errors import CompactedError, UnavailableError
@@ -222,7 +223,7 @@ async def test_backoff_grows_with_each_rejection_until_the_watch_has_started(
         start()
 
     monkeypatch.setattr(leased_key, "start_later", start_now)
-    monkeypatch.setattr(_rejected_watch, "random", SimpleNamespace(random=lambda: 0.5))
+    monkeypatch.setattr(rejected_watch, "random", SimpleNamespace(random=lambda: 0.5))
     for _ in range(2):
         await watching(watched.client)
         for _ in range(4):

@@ -14,10 +14,10 @@ import pytest
 from kvserver.proto.kv_pb2 import KeyValue
 from kvserver.proto.rpc_pb2 import LeaseGrantRequest, RangeRequest, RangeResponse
 from recipes import Client
-from recipes._core import _mirror_proof, prefix_mirror
-from recipes._core._mirror_proof import MirrorProof
-from recipes._core.file_cache import State
-from recipes._core.prefix_mirror import Mirror
+from recipes._core.mirror import mirror_proof, prefix_mirror
+from recipes._core.mirror.file_cache import State
+from recipes._core.mirror.mirror_proof import MirrorProof
+from recipes._core.mirror.prefix_mirror import Mirror
 from recipes.client.internals import raw_records
 from recipes.client.pagination import PAGE_KEYS
 from recipes.client.transport.store_identity import StoreIdentity
@@ -34,7 +34,7 @@ REVISIONS = 24
 @pytest.fixture(autouse=True)
 def _quick_checks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let these few keys count as a large mirror."""
-    monkeypatch.setattr(_mirror_proof, "SMALL_KEYS_MAX", 8)
+    monkeypatch.setattr(mirror_proof, "SMALL_KEYS_MAX", 8)
 
 
 class Write(NamedTuple):
@@ -92,7 +92,7 @@ def follow(state: State, proof: MirrorProof, states: list[State], after: int, th
 
 @pytest.mark.parametrize("deletions_max", [1, REVISIONS])
 def test_proof_never_confirms_a_wrong_mirror(monkeypatch: pytest.MonkeyPatch, deletions_max: int) -> None:
-    monkeypatch.setattr(_mirror_proof, "DELETIONS_MAX", deletions_max)
+    monkeypatch.setattr(mirror_proof, "DELETIONS_MAX", deletions_max)
     outcomes: Counter[bool] = Counter()
     for seed in range(600):
         rng = Random(seed)

@@ -15,10 +15,11 @@ import pytest_asyncio
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2
 from recipes import Client, ClientError, Session
-from recipes._core import _rejected_watch, prefix_mirror
-from recipes._core.file_cache import Snapshot
-from recipes._core.prefix_mirror import Change, Mirror
-from recipes.client._read_verifier import COMPARED_KEYS_PER_SECOND
+from recipes._core import rejected_watch
+from recipes._core.mirror import prefix_mirror
+from recipes._core.mirror.file_cache import Snapshot
+from recipes._core.mirror.prefix_mirror import Change, Mirror
+from recipes.client.read_verifier import COMPARED_KEYS_PER_SECOND
 from recipes.client.transport.keepalive import KeepaliveHub
 from recipes.client.transport.watch import WatchHub
 from recipes.client.txn import Delete, Put
@@ -119,7 +120,7 @@ class Scene:
 async def scene(kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scene]:
     for name in ("RECHECK_SECONDS_MAX", "RELIST_SECONDS_MAX", "CACHED_START_SECONDS"):
         monkeypatch.setattr(prefix_mirror, name, NEVER)
-    monkeypatch.setattr(_rejected_watch, "RETRY_SECONDS", NEVER)
+    monkeypatch.setattr(rejected_watch, "RETRY_SECONDS", NEVER)
     client = await connect()
     scene = Scene(kv, client, Requests(client, monkeypatch))
     monkeypatch.setattr(prefix_mirror, "start_later", scene.timers.call_later)
@@ -548,7 +549,7 @@ async def test_denied_view_has_one_problem_and_does_not_retry_immediately(
 
 
 async def test_denied_view_resumes_when_the_permission_returns(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_rejected_watch, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(rejected_watch, "RETRY_SECONDS", 0)
     started = []
     await scene.start(on_watching=lambda: started.append(problems(scene.client)), **VIEW)
     scene.requests.fail("Range", denied())
@@ -566,7 +567,7 @@ async def test_errors_that_hit_a_whole_fleet_are_followed_by_a_random_delay(
 ) -> None:
     mirror = await scene.start(**VIEW)
     delays: list[float] = []
-    for module in (prefix_mirror, _rejected_watch):
+    for module in (prefix_mirror, rejected_watch):
         monkeypatch.setattr(module, "random", SimpleNamespace(random=lambda: 0.25))
     monkeypatch.setattr(mirror, "relist", delays.append)
     fail_watches(scene.client, error)
@@ -579,7 +580,7 @@ async def test_backoff_grows_unless_a_permission_is_missing(
 ) -> None:
     mirror = await scene.start(**VIEW)
     delays: list[float] = []
-    monkeypatch.setattr(_rejected_watch, "random", SimpleNamespace(random=lambda: 0.5))
+    monkeypatch.setattr(rejected_watch, "random", SimpleNamespace(random=lambda: 0.5))
     monkeypatch.setattr(mirror, "relist", delays.append)
     for _ in factors:
         mirror.on_failed(error)

@@ -8,7 +8,7 @@ from queue import SimpleQueue
 
 import pytest
 
-from recipes._core.owner import blocking_caller, is_running
+from recipes._core.blocking.owner import blocking_caller, is_running
 from tests.support.waiting import SECONDS_MAX, until
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from recipes._core.prefetch_policy import ADAPTIVE_ITEMS_MAX, GROWTH, JOBS_MAX, SHORT_BACKLOG, PrefetchPolicy
+from recipes._core.handlers.prefetch_policy import ADAPTIVE_ITEMS_MAX, GROWTH, JOBS_MAX, SHORT_BACKLOG, PrefetchPolicy
 
 BACKLOG = 10_000
 

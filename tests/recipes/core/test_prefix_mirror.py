@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from recipes import Client
-from recipes._core import prefix_mirror
-from recipes._core.file_cache import State
-from recipes._core.prefix_mirror import Mirror
+from recipes._core.mirror import prefix_mirror
+from recipes._core.mirror.file_cache import State
+from recipes._core.mirror.prefix_mirror import Mirror
 
 pytestmark = pytest.mark.asyncio
 

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from recipes import Cache, Client, Registry, Session
-from recipes._core import prefix_mirror
-from recipes.client import _read_verifier
+from recipes._core.mirror import prefix_mirror
+from recipes.client import read_verifier
 from recipes.client.transport.channel import Channel
 from recipes.testing import drop_connection
 from tests.recipes.conftest import Connect
@@ -32,8 +32,8 @@ async def test_reconnect_takes_two_small_reads_and_replaces_no_watch(
         await watching(client)
         await round_trips(kv)
 
-    monkeypatch.setattr(_read_verifier, "asyncio", SimpleNamespace(Lock=asyncio.Lock, sleep=until_resumed))
-    monkeypatch.setattr(_read_verifier.ReadVerifier, "reserve_comparison", lambda *_: NEVER)
+    monkeypatch.setattr(read_verifier, "asyncio", SimpleNamespace(Lock=asyncio.Lock, sleep=until_resumed))
+    monkeypatch.setattr(read_verifier.ReadVerifier, "reserve_comparison", lambda *_: NEVER)
     sizes = []
     unary = Channel.unary
 
@@ -66,8 +66,8 @@ async def test_reconnect_takes_two_small_reads_and_replaces_no_watch(
 
 
 def test_full_comparisons_of_a_client_follow_each_other_at_a_bounded_rate(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_read_verifier, "now", lambda: 1000.0)
-    monkeypatch.setattr(_read_verifier, "random", SimpleNamespace(random=lambda: 0.5))
+    monkeypatch.setattr(read_verifier, "now", lambda: 1000.0)
+    monkeypatch.setattr(read_verifier, "random", SimpleNamespace(random=lambda: 0.5))
     verifier = Client("127.0.0.1:1")._core.verifier
     delays = [verifier.reserve_comparison(keys) for keys in (100, 1000, 10**6)]
     assert delays == [10, 20 + 100, 220 + 300]

@@ -6,9 +6,9 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, ClientError
-from recipes._core.session_share import SessionShare
-from recipes._core.session_source import JOIN_REQUESTS, SharedSession
-from recipes.client._pacer import PROMPT_ALLOWANCE, Pacer
+from recipes._core.leases.session_share import SessionShare
+from recipes._core.leases.session_source import JOIN_REQUESTS, SharedSession
+from recipes.client.pacer import PROMPT_ALLOWANCE, Pacer
 from recipes.testing import FaultProxy
 from tests.support.interceptor import Requests
 from tests.support.waiting import eventually

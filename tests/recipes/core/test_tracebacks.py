@@ -5,7 +5,7 @@ from collections.abc import Callable
 import pytest
 
 from recipes._base.callables import call_inline
-from recipes._core.tracebacks import TRACEBACK_CHARS_MAX, format_traceback
+from recipes._core.handlers.tracebacks import TRACEBACK_CHARS_MAX, format_traceback
 
 
 def traceback_of(function: Callable[[], object]) -> str:

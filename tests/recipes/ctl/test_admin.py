@@ -33,10 +33,10 @@ from recipes import (
     Work,
 )
 from recipes._base.arguments import default_owner
-from recipes.ctl.cli import main
+from recipes._tools.ctl.cli import main
+from recipes._tools.operations import instance_status
 from recipes.jobs.queue.keys import DEAD, DELAYED
 from recipes.jobs.queue.queue import DEAD_ITEMS_MAX
-from recipes.operations import instance_status
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from tests.support.processes import refusing_port
 from tests.support.waiting import eventually

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 import recipes
-from recipes._base._kvctl_command import kvctl_command
-from recipes.ctl.tree import build
+from recipes._base.kvctl_command import kvctl_command
+from recipes._tools.ctl.tree import build
 from tests.recipes.ctl.test_advised_commands import SCENARIOS
 
 pytestmark = pytest.mark.slow

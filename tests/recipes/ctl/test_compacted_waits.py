@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client, Registry, Status, Topic
+from recipes._tools.operations import instance_status
 from recipes.client.txn import Put
-from recipes.operations import instance_status
-from recipes.pubsub.consumer_group._admin.steering import SkipOutcome, pause_group, skip_message
+from recipes.pubsub.consumer_group.admin.steering import SkipOutcome, pause_group, skip_message
 from recipes.pubsub.keys import TopicKeys
 from tests.support.waiting import eventually
 
@@ -33,7 +33,7 @@ def compact_after_requests(client: Client, other: Client, monkeypatch: pytest.Mo
 
 
 async def test_skip_and_pause_survive_a_compaction(kv, connect, monkeypatch):
-    monkeypatch.setattr("recipes.pubsub.consumer_group._admin.steering.SKIP_SECONDS", 0.5)
+    monkeypatch.setattr("recipes.pubsub.consumer_group.admin.steering.SKIP_SECONDS", 0.5)
     operator = await connect()
     topic = Topic(kv, "orders")
     await topic.publish("a")

@@ -13,11 +13,11 @@ from typing import Any
 import pytest
 
 from recipes import Client, Cron, Fire, Job, Service
-from recipes.inventory.cron_jobs import runs
+from recipes._tools.inventory.cron_jobs import runs
+from recipes._tools.operations.cron_trigger import NotTriggeredError, trigger
 from recipes.jobs.cron.schedule import time_text
 from recipes.jobs.schedules.record import Definition, Record
 from recipes.jobs.schedules.store import ScheduleStore
-from recipes.operations.cron_trigger import NotTriggeredError, trigger
 from tests.recipes.ctl.test_admin import Kvctl, kvctl
 from tests.recipes.inventory.test_metrics import exporting
 from tests.recipes.leases import revoke_all

@@ -12,16 +12,17 @@ import pytest
 from pydantic import BaseModel
 
 from recipes import Client, ConfigStore, Message, Queue, Service, Topic
-from recipes._core import _long_calls, function_monitor
-from recipes.ctl.cli import main
+from recipes._core import function_monitor
+from recipes._core.handlers import long_calls as _long_calls
+from recipes._tools.ctl.cli import main
+from recipes._tools.inventory import group_state, queue_state
+from recipes._tools.inventory.alerts import cluster_alerts, monitor
+from recipes._tools.inventory.live_catalog import LiveCatalog
+from recipes._tools.inventory.problems import read_problems
 from recipes.errors import UnavailableError
-from recipes.inventory import group_state, queue_state
-from recipes.inventory._alerts import cluster_alerts, monitor
-from recipes.inventory.live_catalog import LiveCatalog
-from recipes.inventory.problems import read_problems
-from recipes.pubsub.consumer_group._backlog import backlog
-from recipes.pubsub.consumer_group._losses import loss_report
 from recipes.pubsub.consumer_group.layout import read_layout
+from recipes.pubsub.consumer_group.losses import loss_report
+from recipes.pubsub.consumer_group.shard_state import backlog
 from recipes.testing import EmbeddedNode
 from tests.recipes.inventory.test_commands import kvctl
 from tests.recipes.pubsub.groups import KEYS, causes
@@ -48,7 +49,7 @@ def clock(monkeypatch):
     """Checks the running calls often, against a clock that only the test moves."""
     clock = SimpleNamespace(now=1.0)
     monkeypatch.setattr(_long_calls, "now", lambda: clock.now)
-    monkeypatch.setattr("recipes._core.attempt.now", lambda: clock.now)
+    monkeypatch.setattr("recipes._core.handlers.attempt.now", lambda: clock.now)
     monkeypatch.setattr(_long_calls, "CHECKS", function_monitor.HUNG_SECONDS / 0.02)
     return clock
 
@@ -101,7 +102,7 @@ async def test_failing_task_is_listed_under_its_service_with_the_released_types(
 
 
 async def test_queue_with_a_waiting_retry_is_not_ok_on_a_terminal(kv, endpoint, namespace, monkeypatch):
-    monkeypatch.setattr("recipes.inventory.queues.WATCH_SECONDS", SECONDS_MAX)
+    monkeypatch.setattr("recipes._tools.inventory.queues.WATCH_SECONDS", SECONDS_MAX)
     queue = Queue(kv, "hooks")
     await queue.put_many(["fails", "succeeds"])
     async with queue.consumer(ttl=600) as jobs:
@@ -374,7 +375,7 @@ async def test_deleted_settings_are_a_note_while_a_process_reads_them(svc, kv, e
 
 @pytest.mark.parametrize("is_tree", [False, True], ids=["document", "tree"])
 async def test_console_follows_the_deletion_and_the_return_of_settings(kv, endpoint, namespace, is_tree, monkeypatch):
-    monkeypatch.setattr("recipes.inventory.live_catalog.REREAD_SECONDS", 0)
+    monkeypatch.setattr("recipes._tools.inventory.live_catalog.REREAD_SECONDS", 0)
     await ConfigStore(kv, "limits", tree=is_tree).publish({"pool": 3})
     await kv.put("limits@readers/processes/digest/web1", "{}")
     key = "limits/pool" if is_tree else "limits"

@@ -15,14 +15,14 @@ from kvserver.errors import Code
 from recipes import Client, ClientError, Discovery, Registry, Service, Status, UnavailableError
 from recipes._base.error_classification import LOGIN_FAILED_TEXT
 from recipes._base.lifecycle import first_of
+from recipes._tools.ctl.core.invocation import Invocation
+from recipes._tools.ctl.process.supervisor import Supervisor
+from recipes._tools.ctl.sidecar.register import _Registrar
+from recipes._tools.ctl.tree import build
+from recipes._tools.operations.instance_status import set_status
 from recipes.client.cluster import Cluster, Member
-from recipes.ctl.core.invocation import Invocation
-from recipes.ctl.process.supervisor import Supervisor
-from recipes.ctl.sidecar.register import _Registrar
-from recipes.ctl.tree import build
 from recipes.discovery import network_check, own_address
 from recipes.discovery.keys import requested_status_key
-from recipes.operations.instance_status import set_status
 from recipes.testing import EmbeddedNode
 from tests.support.waiting import eventually
 

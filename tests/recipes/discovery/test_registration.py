@@ -11,7 +11,7 @@ import textwrap
 import pytest
 
 from recipes import Client, ClientError, Discovery, NoInstanceError, RegistrationState, Registry, Status
-from recipes._core import prefix_mirror
+from recipes._core.mirror import prefix_mirror
 from recipes.testing import EmbeddedNode, FaultProxy
 from tests.recipes.conftest import Connect
 from tests.recipes.leases import revoke_unannounced

@@ -13,7 +13,7 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, Registry, Session, SessionState
-from recipes._core import prefix_mirror
+from recipes._core.mirror import prefix_mirror
 from recipes.discovery import removal_grace
 from recipes.errors import NoInstanceError
 from recipes.testing import FaultProxy, compact

@@ -9,7 +9,7 @@ import pytest
 
 from kvserver.proto import kv_pb2
 from recipes import Instance, Status
-from recipes._core.prefix_mirror import Change
+from recipes._core.mirror.prefix_mirror import Change
 from recipes.discovery import removal_grace
 from recipes.discovery.removal_grace import RemovalGrace
 from tests.support.clock import Clock

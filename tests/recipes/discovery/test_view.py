@@ -23,8 +23,8 @@ from recipes import (
     Registry,
     Session,
 )
-from recipes._core import prefix_mirror
-from recipes._core.prefix_mirror import Mirror
+from recipes._core.mirror import prefix_mirror
+from recipes._core.mirror.prefix_mirror import Mirror
 from recipes.client.txn import Delete, Put
 from recipes.discovery import internals, removal_grace
 from recipes.errors import CompactedError, UnavailableError
@@ -267,7 +267,7 @@ async def test_wait_for_waits_until_an_instance_is_up(kv: Client) -> None:
 async def test_wait_for_raises_while_access_is_denied_and_works_afterwards(
     kv: Client, client: Client, requests: Requests, view: Discovery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes._core._rejected_watch.RETRY_SECONDS", 0)
+    monkeypatch.setattr("recipes._core.rejected_watch.RETRY_SECONDS", 0)
     granted = asyncio.Event()
     requests.before("Range", granted.wait)
     fail_watches(client, denied())

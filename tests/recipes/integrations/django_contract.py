@@ -25,12 +25,12 @@ from django.core.management import CommandError, call_command
 from django.db import connection, connections, transaction
 from django.test import override_settings
 
-from recipes.ctl.cli import main
+from recipes._tools.ctl.cli import main
+from recipes._tools.inventory import growth
+from recipes._tools.inventory.key_classifier import role_of
 from recipes.integrations.django import backend as backend_module
 from recipes.integrations.django import tasks_api, transactions
 from recipes.integrations.django.tasks_api import InvalidTask, TaskResultDoesNotExist, backends, base, signals
-from recipes.inventory import growth
-from recipes.inventory.key_classifier import role_of
 from recipes.service.tasks import deferral
 from recipes.sync import Client, Queue
 from tests.support.waiting import SECONDS_MAX, until

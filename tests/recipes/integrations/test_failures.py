@@ -20,8 +20,8 @@ import pytest
 import trustme
 
 from recipes import Ejection, Instance, RoundRobin, sync
-from recipes.routing.failures import Failure, Retried, Sent
-from recipes.routing.http_call import connect_failure
+from recipes.discovery.routing.failures import Failure, Retried, Sent
+from recipes.discovery.routing.http_call import connect_failure
 from tests.docs.pages import REFERENCE
 from tests.recipes.integrations.backends import LIBRARIES, Backend, Caller, calling
 from tests.recipes.integrations.conftest import register

@@ -18,10 +18,10 @@ from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.wrappers_pb2 import StringValue
 
 from recipes import Ejection, sync
+from recipes.discovery.routing.failures import Failure
+from recipes.discovery.routing.grpc_blocking import BlockingCall
+from recipes.discovery.routing.grpc_failures import Progress
 from recipes.integrations.grpc import AsyncChannel, Channel
-from recipes.routing.failures import Failure
-from recipes.routing.grpc_blocking import BlockingCall
-from recipes.routing.grpc_failures import Progress
 from recipes.testing import EmbeddedNode
 from tests.recipes.integrations.conftest import register
 from tests.recipes.integrations.grpc_server import IGNORE_POLLING_THREAD, Server
@@ -51,7 +51,7 @@ def server() -> Iterator[Start]:
 @pytest.fixture(autouse=True)
 def _patient_connects(monkeypatch: pytest.MonkeyPatch) -> None:
     """On an overloaded machine, a healthy instance must not be skipped."""
-    monkeypatch.setattr("recipes.routing.grpc_call.CONNECT_SECONDS_MAX", 60)
+    monkeypatch.setattr("recipes.discovery.routing.grpc_call.CONNECT_SECONDS_MAX", 60)
 
 
 @pytest.fixture(params=["blocking", "aio"])
@@ -239,7 +239,7 @@ def test_grpc_futures_and_streams_fail_over_after_a_failed_connect(cluster: sync
 def test_grpc_call_fails_over_before_connectivity_reports_a_stopped_instance(
     cluster: sync.Client, server: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes.routing.grpc_blocking_connection.STATE_DELAY_SECONDS_MAX", 60)
+    monkeypatch.setattr("recipes.discovery.routing.grpc_blocking_connection.STATE_DELAY_SECONDS_MAX", 60)
     register(cluster, f"127.0.0.1:{refusing_port()}", server().address)
     with Channel(cluster, "payments") as channel:
         # As if the first instance's state were still READY.
@@ -288,7 +288,7 @@ async def test_grpc_wait_for_ready_waits_for_an_instance_to_register(cluster: sy
 def test_grpc_call_fails_over_from_a_hanging_connect(
     unary: Unary, cluster: sync.Client, server: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes.routing.grpc_call.CONNECT_SECONDS_MAX", 0.05)
+    monkeypatch.setattr("recipes.discovery.routing.grpc_call.CONNECT_SECONDS_MAX", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         register(cluster, f"127.0.0.1:{silent.getsockname()[1]}", server().address)
         assert unary("Reserve", b"1") == b"1"
@@ -328,7 +328,7 @@ class Outcomes:
 
 @pytest.fixture
 def outcomes(cluster: sync.Client, server: Start, monkeypatch: pytest.MonkeyPatch) -> Iterator[Outcomes]:
-    monkeypatch.setattr("recipes.routing.grpc_call.SLOW_CONNECT_SECONDS", 3600)
+    monkeypatch.setattr("recipes.discovery.routing.grpc_call.SLOW_CONNECT_SECONDS", 3600)
     register(cluster, server().address)
     with sync.Registry(cluster).discover("payments", ejection=Ejection()) as view:
         yield Outcomes(view, monkeypatch)

@@ -18,15 +18,15 @@ from aiohttp.test_utils import RawTestServer
 
 from recipes import NoInstanceError, Service, sync
 from recipes._core import problems
-from recipes.discovery import _missed_calls
-from recipes.discovery._missed_calls import LASTING_SECONDS, QUIET_SECONDS
+from recipes.discovery import missed_calls
+from recipes.discovery.missed_calls import LASTING_SECONDS, QUIET_SECONDS
+from recipes.discovery.routing import resolver
 from recipes.errors import ClientError
 from recipes.integrations.aiohttp import Middleware
 from recipes.integrations.grpc import AsyncChannel, Channel
 from recipes.integrations.httpx import AsyncTransport
 from recipes.integrations.requests import Adapter
 from recipes.integrations.tornado import ServiceHTTPClient
-from recipes.routing import resolver
 from tests.recipes.discovery.both_apis import both_apis, entered
 from tests.support.clock import Clock
 from tests.support.waiting import eventually
@@ -40,7 +40,7 @@ METHOD = "/t.Stock/Get"
 @pytest.fixture
 def clock(monkeypatch):
     clock = Clock()
-    clock.control(monkeypatch, _missed_calls, problems)
+    clock.control(monkeypatch, missed_calls, problems)
     monkeypatch.setattr("recipes.service.runtime.now", problems.now)
     return clock
 
@@ -216,7 +216,9 @@ async def test_async_grpc(svc, clock):
 
 async def test_calls_count_although_a_rejected_view_is_replaced_between_them(svc, clock, monkeypatch):
     monkeypatch.setattr(resolver, "REOPEN_SECONDS", -1)
-    monkeypatch.setattr("recipes._core.prefix_mirror.list_range", Mock(side_effect=ClientError(7, "permission denied")))
+    monkeypatch.setattr(
+        "recipes._core.mirror.prefix_mirror.list_range", Mock(side_effect=ClientError(7, "permission denied"))
+    )
     with requests.Session() as session:
         session.mount("http://", Adapter(svc.client, services=["payments"]))
         await expect_problem(svc, clock, lambda: asyncio.to_thread(session.get, URL))

@@ -14,11 +14,11 @@ import httpx2
 import pytest
 
 from recipes import Client, ClientError, Ejection, Instance, NoInstanceError, Registry, Service, sync
+from recipes.discovery.routing.failures import Failure
+from recipes.discovery.routing.resolver import REOPEN_SECONDS, UNKNOWN_HOSTS_MAX, Resolver
+from recipes.discovery.routing.retry_policy import Attempts, RetryBudget
 from recipes.integrations.httpx import Transport
 from recipes.integrations.requests import Adapter
-from recipes.routing.failures import Failure
-from recipes.routing.resolver import REOPEN_SECONDS, UNKNOWN_HOSTS_MAX, Resolver
-from recipes.routing.retry_policy import Attempts, RetryBudget
 from recipes.testing import EmbeddedNode
 from tests.recipes.integrations.backends import Backend
 from tests.recipes.integrations.conftest import register
@@ -118,7 +118,9 @@ async def test_service_resolver_reports_a_denied_instance_lookup_and_retries_it_
 ) -> None:
     resolver = Resolver(kv, ["payments"])
     with monkeypatch.context() as patch:
-        patch.setattr("recipes._core.prefix_mirror.list_range", Mock(side_effect=ClientError(7, "permission denied")))
+        patch.setattr(
+            "recipes._core.mirror.prefix_mirror.list_range", Mock(side_effect=ClientError(7, "permission denied"))
+        )
         unlisted, listed = await resolver.resolve("legacy"), await resolver.resolve("payments")
     assert unlisted is not None
     assert listed is not None
@@ -135,7 +137,7 @@ async def test_service_resolver_reports_a_denied_instance_lookup_and_retries_it_
 def test_http_calls_to_non_service_hosts_work_while_the_cluster_is_unreachable(
     backend: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", 0.01)
+    monkeypatch.setattr("recipes._core.mirror.prefix_mirror.CACHED_START_SECONDS", 0.01)
     legacy = backend().address.replace("127.0.0.1", "legacy")
     with sync.Service("orders", endpoints=f"127.0.0.1:{refusing_port()}") as svc:
         http = svc.httpx(services=["payments"], timeout=60)
@@ -216,7 +218,7 @@ def test_blocking_http_calls_do_not_use_the_background_loop(
     with httpx.Client(transport=Transport(cluster), timeout=60) as http:
         http.get("http://payments/")
         with monkeypatch.context() as patch:
-            patch.setattr("recipes._core.blocking_call.background_loop", None)
+            patch.setattr("recipes._core.blocking.blocking_call.background_loop", None)
             assert http.get("http://payments/").status_code == 200
 
 

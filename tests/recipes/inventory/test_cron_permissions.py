@@ -8,14 +8,14 @@ from dataclasses import replace
 import pytest
 
 from recipes import ClientError, Cron
-from recipes._core.host import Host
-from recipes.inventory.cron_jobs import read_cron_jobs
-from recipes.inventory.permissions import permissions
+from recipes._core.handlers.host import Host
+from recipes._tools.inventory.cron_jobs import read_cron_jobs
+from recipes._tools.inventory.permissions import permissions
+from recipes._tools.operations.cron_trigger import trigger
 from recipes.jobs.cron.worker_list import WorkerList
 from recipes.jobs.schedules.record import Definition
 from recipes.jobs.schedules.scheduler import Scheduler
 from recipes.jobs.schedules.store import ScheduleStore
-from recipes.operations.cron_trigger import trigger
 from recipes.service.keys import schedulers_prefix
 from tests.recipes.inventory.test_permissions import SECONDS_MAX, as_user, guarded
 from tests.support.waiting import eventually

@@ -13,12 +13,12 @@ from prometheus_client import CollectorRegistry, generate_latest
 from pydantic import BaseModel
 
 from recipes import Client, ConfigStore, Cron, HotConfig, Lock, Queue, Registry, RWLock, Semaphore, Topic, Work
-from recipes.inventory._alerts.recipe_alerts import recipe_alerts
-from recipes.inventory.key_classifier import RecipeKind
-from recipes.inventory.live_catalog import LiveCatalog
-from recipes.inventory.metrics import RecipeCollector
-from recipes.inventory.topics import read_groups
-from recipes.pubsub.consumer_group._admin.steering import pause_group
+from recipes._tools.inventory.alerts.recipe_alerts import recipe_alerts
+from recipes._tools.inventory.key_classifier import RecipeKind
+from recipes._tools.inventory.live_catalog import LiveCatalog
+from recipes._tools.inventory.metrics import RecipeCollector
+from recipes._tools.inventory.topics import read_groups
+from recipes.pubsub.consumer_group.admin.steering import pause_group
 from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode
 from tests.support.processes import NodeProcess

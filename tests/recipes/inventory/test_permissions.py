@@ -17,11 +17,11 @@ from pydantic import BaseModel
 from examples import consumergroup
 from kvserver.errors import Code
 from recipes import Cache, Client, ConfigStore, Cron, Fire, HotConfig, Limit, Queue, RateLimiter, Registry, Topic, Work
-from recipes._core.session_source import PrivateSession
+from recipes._core.leases.session_source import PrivateSession
+from recipes._tools.ctl.cli import main as kvctl
+from recipes._tools.inventory import permissions
 from recipes.client.auth import Permission
-from recipes.ctl.cli import main as kvctl
 from recipes.errors import ClientError
-from recipes.inventory import permissions
 from recipes.service.supervisor import Supervisor
 from recipes.service.worker_record import WorkerRecord
 from tests.support.processes import NodeProcess

@@ -10,11 +10,11 @@ import time
 import pytest
 
 from recipes import Client, Queue, QueueStats, Service
+from recipes._tools.inventory import queue_retries, queue_state, queues
+from recipes._tools.inventory.alerts.queue_causes import retrying
+from recipes._tools.inventory.alerts.recipe_alerts import recipe_alerts
+from recipes._tools.inventory.queue_activity import read_states, states_in
 from recipes.client.txn import Put
-from recipes.inventory import queue_retries, queue_state, queues
-from recipes.inventory._alerts.queue_causes import retrying
-from recipes.inventory._alerts.recipe_alerts import recipe_alerts
-from recipes.inventory.queue_activity import read_states, states_in
 from tests.recipes.ctl.test_admin import Kvctl, kvctl  # noqa: F401
 from tests.recipes.inventory.test_metrics import HOUR, Exported, exported, exporting  # noqa: F401
 from tests.support.waiting import SECONDS_MAX, eventually

@@ -1,11 +1,11 @@
-"""``recipes.inventory`` only reads, so that a viewer's role is enough. Writes belong in ``recipes.operations``."""
+"""``recipes.inventory`` only reads, so that a viewer's role is enough. Writes belong in ``recipes._tools.operations``."""
 
 import ast
 from pathlib import Path
 
 import pytest
 
-import recipes.inventory
+import recipes._tools.inventory
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
 
@@ -29,7 +29,9 @@ def writes_in(source: str) -> list[str]:
 
 
 def test_inventory_contains_no_write():
-    sources = {path.name: path.read_text("utf-8") for path in Path(recipes.inventory.__file__).parent.rglob("*.py")}
+    sources = {
+        path.name: path.read_text("utf-8") for path in Path(recipes._tools.inventory.__file__).parent.rglob("*.py")
+    }
     assert "queues.py" in sources
     assert {name: found for name, source in sources.items() if (found := writes_in(source))} == {}
 

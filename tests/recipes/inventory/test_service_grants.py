@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, ConfigStore, Queue, Topic
+from recipes._tools.operations import instance_status
 from recipes.client.transport import channel, watch
 from recipes.errors import ClientError
-from recipes.operations import instance_status
 from tests.recipes.inventory import granted_services as app
 from tests.recipes.inventory.guarded_cluster import GuardedCluster, cluster  # noqa: F401
 from tests.recipes.inventory.test_commands import kvctl

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from recipes import Client, ClientError, Service, Topic
-from recipes.inventory.service_grants import grants_for
-from recipes.inventory.topics import lost_by_group
+from recipes._tools.inventory.service_grants import grants_for
+from recipes._tools.inventory.topics import lost_by_group
 from recipes.pubsub.consumer_group import shard
-from recipes.pubsub.consumer_group._losses.expired_messages import fold_expired
+from recipes.pubsub.consumer_group.losses.expired_messages import fold_expired
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.internals import recipe_uses
 from recipes.service.recipe_use import RecipeUse

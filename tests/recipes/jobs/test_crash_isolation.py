@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from recipes import Client, Cron, Job, Put, Queue, Topic, Work
-from recipes._core.crash_isolation import Suspicion, process_isolation
+from recipes._core.handlers.crash_isolation import Suspicion, process_isolation
 from recipes.jobs.queue.cancel import cancel_job
 from recipes.testing import expire_session
 from tests.recipes.leases import revoke_all

@@ -7,12 +7,12 @@ import asyncio
 import pytest
 
 from recipes import Client, Job, Queue
+from recipes._tools.operations.undelete.recipe_keys import is_routine
 from recipes.jobs.queue import candidates
 from recipes.jobs.queue.pause import Pause, old_consumers, pause_queue
 from recipes.jobs.queue.status import read_counts
 from recipes.jobs.queue.store import QueueStore
 from recipes.jobs.queue.watcher import QueueWatcher
-from recipes.operations.undelete.recipe_keys import is_routine
 from tests.recipes.conftest import Connect
 from tests.recipes.jobs.test_idle_consumers import running
 from tests.recipes.jobs.test_queue import in_line

@@ -13,7 +13,7 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, Job, OutcomeUnknownError, Queue, Session, Work
-from recipes._core.prefetch_policy import JOBS_MAX
+from recipes._core.handlers.prefetch_policy import JOBS_MAX
 from recipes.client.transport.channel import Channel
 from recipes.jobs.queue.claims import Claimer
 from recipes.jobs.queue.store import Tries

@@ -9,7 +9,7 @@ import pytest
 from kvserver.errors import Code
 from kvserver.proto import kv_pb2
 from recipes import Client, ClientError, Election, Leader
-from recipes._core.prefix_mirror import Change
+from recipes._core.mirror.prefix_mirror import Change
 from recipes.client.types import KeyValue
 from recipes.locks.election import _Observer
 from tests.recipes.locks.harness import Harness, result

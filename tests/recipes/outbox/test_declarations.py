@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from recipes.client import server_clock
-from recipes.integrations._outbox import _due_times, rows, tables, transfer
+from recipes.integrations._outbox import due_times, rows, tables, transfer
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import RetentionPolicy
 from recipes.sync.bridge import run
@@ -114,7 +114,7 @@ def test_due_time_does_not_depend_on_a_wrong_clock(open_shop, sqlite_url, monkey
     if clock == "database":
         set_database_clock(monkeypatch, error)
     else:
-        set_clock(monkeypatch, error, *([rows] if clock == "writer" else [server_clock, _due_times]))
+        set_clock(monkeypatch, error, *([rows] if clock == "writer" else [server_clock, due_times]))
     shop = open_shop(sqlite_url)
     task = shop.svc.task(name="mail")(lambda: None)
     now = datetime.now(UTC)

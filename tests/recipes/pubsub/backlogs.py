@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import cache
 
-from recipes._core.crash_isolation import Suspicion
-from recipes.pubsub.consumer_group._backlog.backlog import Backlog
-from recipes.pubsub.consumer_group._backlog.batch_room import BatchRoom
+from recipes._core.handlers.crash_isolation import Suspicion
 from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.consumer_group.shard_state.backlog import Backlog
+from recipes.pubsub.consumer_group.shard_state.batch_room import BatchRoom
 from recipes.pubsub.subscriber import Message
 
 MIB = 1024 * 1024

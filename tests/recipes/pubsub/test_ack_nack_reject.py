@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from recipes import Client, Queue, Topic, Work, sync
-from recipes.ctl.core.flags import FlagError, FlagSet
-from recipes.ctl.sidecar.worker_tree import queue_commands, topic_commands
+from recipes._tools.ctl.core.flags import FlagError, FlagSet
+from recipes._tools.ctl.sidecar.worker_tree import queue_commands, topic_commands
 
 SECONDS = 60
 KINDS = ("queue", "pool", "group")

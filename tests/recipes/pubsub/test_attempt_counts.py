@@ -3,8 +3,8 @@
 import random
 from collections import Counter
 
-from recipes.pubsub.consumer_group._backlog.attempt_counts import AttemptCounts
 from recipes.pubsub.consumer_group.offsets import Failure, ShardProgress
+from recipes.pubsub.consumer_group.shard_state.attempt_counts import AttemptCounts
 from tests.recipes.pubsub.backlogs import messages
 
 

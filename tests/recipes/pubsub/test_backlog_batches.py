@@ -8,8 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from recipes.pubsub.consumer_group._backlog.batch_room import BatchRoom
 from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.consumer_group.shard_state.batch_room import BatchRoom
 from tests.recipes.pubsub.backlogs import (
     MIB,
     OWNER,

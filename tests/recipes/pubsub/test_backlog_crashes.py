@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from recipes._core.crash_isolation import Suspicion
-from recipes.pubsub.consumer_group._backlog.backlog import Backlog, PendingLetter
-from recipes.pubsub.consumer_group._backlog.batch_room import BatchRoom
+from recipes._core.handlers.crash_isolation import Suspicion
 from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.consumer_group.shard_state.backlog import Backlog, PendingLetter
+from recipes.pubsub.consumer_group.shard_state.batch_room import BatchRoom
 from recipes.pubsub.subscriber import Message
 from tests.recipes.pubsub.backlogs import (
     OWNER,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from recipes.pubsub.consumer_group._delivery.batch_pacing import BatchPacing
+from recipes.pubsub.consumer_group.delivery.batch_pacing import BatchPacing
 
 
 def backoffs(pacing, failures, retry_delay=1):

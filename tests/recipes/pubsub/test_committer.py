@@ -15,10 +15,10 @@ from kvserver.errors import Code, RequestTooLargeError
 from recipes import Client, ClientError, Message, OutcomeUnknownError, SessionLostError, Topic
 from recipes.client.txn import Put
 from recipes.pubsub.consumer_group import committer as committer_module
-from recipes.pubsub.consumer_group._backlog.backlog import Backlog
 from recipes.pubsub.consumer_group.committer import Committer, convert_due_times
 from recipes.pubsub.consumer_group.dead_letters import DeadLetters
 from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.consumer_group.shard_state.backlog import Backlog
 from tests.recipes.pubsub.backlogs import message, messages, take_all, take_over
 from tests.recipes.pubsub.groups import KEYS
 from tests.recipes.pubsub.shards import (

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from recipes.pubsub.consumer_group._backlog.attempt_counts import AttemptCounts
-from recipes.pubsub.consumer_group._backlog.crash_suspects import CrashSuspects
 from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.consumer_group.shard_state.attempt_counts import AttemptCounts
+from recipes.pubsub.consumer_group.shard_state.crash_suspects import CrashSuspects
 from tests.recipes.pubsub.backlogs import OWNER, messages
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client, Topic
-from recipes.inventory.topics import lost_by_group
-from recipes.pubsub.consumer_group._creation import create_group
-from recipes.pubsub.consumer_group._losses.expired_messages import fold_expired
+from recipes._tools.inventory.topics import lost_by_group
+from recipes.pubsub.consumer_group.creation import create_group
+from recipes.pubsub.consumer_group.losses.expired_messages import fold_expired
 from recipes.pubsub.consumer_group.service_subscriber import ServiceSubscriber
-from recipes.service.topics import _subscription_record
+from recipes.service.topics import subscription_record
 from tests.recipes.pubsub.groups import KEYS, service
 from tests.support.waiting import SECONDS_MAX
 
@@ -39,7 +39,7 @@ async def test_group_without_replay_exists_when_the_start_returns(kv, endpoint, 
     async def handle(order: int) -> None:
         pass
 
-    monkeypatch.setattr(_subscription_record, "START_SECONDS", SECONDS_MAX)
+    monkeypatch.setattr(subscription_record, "START_SECONDS", SECONDS_MAX)
     monkeypatch.setattr(ServiceSubscriber, "run_on", never_join)
     topic = Topic(kv, "orders")
     await topic.publish("before")

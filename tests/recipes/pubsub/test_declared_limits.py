@@ -9,11 +9,12 @@ import pytest
 
 from recipes import Client, Service, Topic
 from recipes._core import metadata
-from recipes.pubsub import _overdue, handled_messages, retention
+from recipes.pubsub import handled_messages, retention
+from recipes.pubsub import overdue as _overdue
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import DEFAULT_POLICY, RetentionPolicy
 from recipes.pubsub.retention_state import read_state
-from recipes.service.topics import _limit_check, declared_limits
+from recipes.service.topics import declared_limits, limit_check
 from recipes.service.topics.default_topic import DefaultTopic
 from recipes.service.topics.registry import TopicDeclaration
 from tests.recipes.lock_costs import Costs
@@ -215,12 +216,12 @@ async def test_prefix_that_yields_to_a_consumed_topics_own_limits_is_a_problem(k
 
 
 async def test_limits_that_stay_overwritten_for_longer_than_a_deploy_are_a_problem(kv: Client, monkeypatch):
-    problems = _limit_check.LimitProblems(kv, "topic 'orders'")
+    problems = limit_check.LimitProblems(kv, "topic 'orders'")
     declaration = TopicDeclaration("orders", False, RetentionPolicy.of(None, None, None), 8)
-    check = _limit_check.LimitCheck(kv, "orders", declaration, problems, is_named=True)
+    check = limit_check.LimitCheck(kv, "orders", declaration, problems, is_named=True)
     reported = []
     for minute in range(5):
-        monkeypatch.setattr(_limit_check, "now", lambda minute=minute: 60.0 * minute)
+        monkeypatch.setattr(limit_check, "now", lambda minute=minute: 60.0 * minute)
         await check.run()
         reported.append(problems._conflict.is_active)
         await kv.put(KEYS.policy, RetentionPolicy.of(10, None, None).encode())

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from recipes.pubsub.consumer_group._backlog.delivery_window import DeliveryWindow
+from recipes.pubsub.consumer_group.shard_state.delivery_window import DeliveryWindow
 
 
 @pytest.mark.parametrize("batch", [1, 50, 500])

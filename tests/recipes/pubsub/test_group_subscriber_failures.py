@@ -11,7 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from recipes import Client, Message, OutcomeUnknownError, Partition, Partitioner, Topic, sync
-from recipes._core.crash_isolation import Suspicion
+from recipes._core.handlers.crash_isolation import Suspicion
 from recipes.primitives.partitioner import rebalancing
 from recipes.pubsub.consumer_group import group_subscriber as groupsubscriber_module
 from recipes.testing import FaultProxy, compact

@@ -9,10 +9,10 @@ from contextlib import asynccontextmanager
 import pytest
 
 from recipes import Client, Delivery, Service, Topic
-from recipes._core.attempt import Handler
-from recipes._core.dispatcher import UNLIMITED, Dispatcher
-from recipes._core.host import Host
-from recipes._core.session_source import SharedSession
+from recipes._core.handlers.attempt import Handler
+from recipes._core.handlers.dispatcher import UNLIMITED, Dispatcher
+from recipes._core.handlers.host import Host
+from recipes._core.leases.session_source import SharedSession
 from recipes.pubsub.consumer_group.group_subscriber import GroupSubscriber, run_on_host
 from recipes.pubsub.keys import TopicKeys
 from recipes.testing import EmbeddedNode, FaultProxy, expire_session

@@ -5,8 +5,8 @@ from collections import defaultdict
 
 import pytest
 
-from recipes.pubsub.consumer_group._backlog.batch_room import BatchRoom
-from recipes.pubsub.consumer_group._backlog.key_queues import KeyQueues
+from recipes.pubsub.consumer_group.shard_state.batch_room import BatchRoom
+from recipes.pubsub.consumer_group.shard_state.key_queues import KeyQueues
 from tests.recipes.pubsub.backlogs import message
 
 

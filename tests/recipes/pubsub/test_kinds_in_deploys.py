@@ -12,8 +12,8 @@ from recipes import Service, Topic
 from recipes.client.lease_clock import now
 from recipes.errors import UnavailableError
 from recipes.primitives.partitioner.membership import Membership
-from recipes.service.topics import _deferred_kinds, _group_kinds, _subscription_record
-from recipes.service.topics._group_kinds import GroupKinds
+from recipes.service.topics import deferred_kinds, group_kinds, subscription_record
+from recipes.service.topics.group_kinds import GroupKinds
 from tests.recipes.pubsub.groups import causes
 from tests.support.waiting import SECONDS_MAX, eventually
 
@@ -75,9 +75,9 @@ class Group:
 
 @pytest_asyncio.fixture
 async def group(kv, endpoint, namespace, monkeypatch):
-    monkeypatch.setattr(_subscription_record, "START_SECONDS", SECONDS_MAX)
-    monkeypatch.setattr(_group_kinds, "CACHE_SECONDS", 600)
-    monkeypatch.setattr(_deferred_kinds, "CHECK_SECONDS", 0.02)
+    monkeypatch.setattr(subscription_record, "START_SECONDS", SECONDS_MAX)
+    monkeypatch.setattr(group_kinds, "CACHE_SECONDS", 600)
+    monkeypatch.setattr(deferred_kinds, "CHECK_SECONDS", 0.02)
     async with AsyncExitStack() as stack:
         yield Group(kv, endpoint, namespace, stack)
 
@@ -126,8 +126,8 @@ async def test_new_kind_uses_no_attempt_and_delays_no_other_key(group):
 @pytest.mark.parametrize(
     "limit",
     [
-        ("recipes.service.topics._deferred_kinds.WAIT_SECONDS_MAX", 0),
-        ("recipes.pubsub.consumer_group._backlog.backlog.LEFT_MAX", 4),
+        ("recipes.service.topics.deferred_kinds.WAIT_SECONDS_MAX", 0),
+        ("recipes.pubsub.consumer_group.shard_state.backlog.LEFT_MAX", 4),
     ],
     ids=["time", "messages"],
 )
@@ -140,7 +140,7 @@ async def test_shard_is_handed_to_a_member_that_handles_all_its_kinds(group, lim
 
 
 async def test_releases_that_each_lack_a_kind_keep_their_shards_and_report_a_problem(group, kv, monkeypatch):
-    monkeypatch.setattr(_deferred_kinds, "WAIT_SECONDS_MAX", 0)
+    monkeypatch.setattr(deferred_kinds, "WAIT_SECONDS_MAX", 0)
     old = await group.start_owner()
     assignment = await kv.get(BASE + "assignment")
     await group.start(OnlyRefunds)
@@ -155,13 +155,13 @@ async def test_releases_that_each_lack_a_kind_keep_their_shards_and_report_a_pro
 @pytest.mark.parametrize(
     "limit",
     [
-        ("recipes.service.topics._deferred_kinds.RETURN_SECONDS", 0.05),
-        ("recipes.pubsub.consumer_group._backlog.backlog.LEFT_MAX", 4),
+        ("recipes.service.topics.deferred_kinds.RETURN_SECONDS", 0.05),
+        ("recipes.pubsub.consumer_group.shard_state.backlog.LEFT_MAX", 4),
     ],
     ids=["time", "messages"],
 )
 async def test_removed_kind_is_ignored_once_its_last_member_has_left(group, limit, monkeypatch, caplog):
-    monkeypatch.setattr(_deferred_kinds, "RETURN_SECONDS", 600)
+    monkeypatch.setattr(deferred_kinds, "RETURN_SECONDS", 600)
     monkeypatch.setattr(*limit)
     await group.start_owner()
     leaving = await group.start(OnlyRefunds)  # it cannot take over the shard
@@ -176,13 +176,13 @@ async def test_removed_kind_is_ignored_once_its_last_member_has_left(group, limi
 async def test_deferred_kind_survives_a_restart_of_its_only_member(
     group, reads, return_seconds, waited, monkeypatch, caplog
 ):
-    monkeypatch.setattr(_deferred_kinds, "RETURN_SECONDS", return_seconds)
-    monkeypatch.setattr(_deferred_kinds, "WAIT_SECONDS_MAX", 6000)
+    monkeypatch.setattr(deferred_kinds, "RETURN_SECONDS", return_seconds)
+    monkeypatch.setattr(deferred_kinds, "WAIT_SECONDS_MAX", 6000)
     old = await group.start_owner()
     canary = await group.start(New)
     await group.publish("refunded", "placed")
     await eventually(lambda: WAIT_WARNING in caplog.text or group.handled)
-    monkeypatch.setattr(_deferred_kinds, "now", lambda: now() + waited)
+    monkeypatch.setattr(deferred_kinds, "now", lambda: now() + waited)
     await canary.stop()
     reads.clear()
     await eventually(lambda: len(reads) > 2 or group.handled)
@@ -199,7 +199,7 @@ async def test_deferred_kind_survives_a_restart_of_its_only_member(
 async def test_warning_if_a_shard_moves_while_its_deferred_kind_has_no_member(
     group, reads, check_seconds, monkeypatch, caplog
 ):
-    monkeypatch.setattr(_deferred_kinds, "RETURN_SECONDS", 600)
+    monkeypatch.setattr(deferred_kinds, "RETURN_SECONDS", 600)
     old = await group.start_owner()
     canary = await group.start(New)
     await group.publish("refunded", "placed")
@@ -207,7 +207,7 @@ async def test_warning_if_a_shard_moves_while_its_deferred_kind_has_no_member(
     await canary.stop()
     reads.clear()
     await eventually(lambda: len(reads) > 2)
-    monkeypatch.setattr(_deferred_kinds, "CHECK_SECONDS", check_seconds)
+    monkeypatch.setattr(deferred_kinds, "CHECK_SECONDS", check_seconds)
     await group.start(Old)
     if check_seconds < 1:
         await old.drain()

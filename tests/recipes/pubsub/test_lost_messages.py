@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from recipes.pubsub.consumer_group._losses.expired_messages import _estimate_after
+from recipes.pubsub.consumer_group.losses.expired_messages import _estimate_after
 
 RESTORED = 10**13
 

@@ -10,9 +10,9 @@ from collections import Counter
 
 import pytest
 
-from recipes._core.crash_isolation import Isolation, Suspicion
-from recipes.pubsub.consumer_group._backlog.backlog import FAILING_MAX, Backlog
+from recipes._core.handlers.crash_isolation import Isolation, Suspicion
 from recipes.pubsub.consumer_group.offsets import LEFT_MAX, SPAN_MAX, ShardProgress
+from recipes.pubsub.consumer_group.shard_state.backlog import FAILING_MAX, Backlog
 from recipes.pubsub.subscriber import Message
 from tests.released.checkout import V0_4, checkout
 

@@ -10,8 +10,8 @@ import pytest
 from pydantic import BaseModel
 
 from recipes import Service, Topic
-from recipes._core import attempt
-from recipes.pubsub.consumer_group._admin.steering import SkipOutcome, skip_message
+from recipes._core.handlers import attempt
+from recipes.pubsub.consumer_group.admin.steering import SkipOutcome, skip_message
 from tests.recipes.pubsub.groups import KEYS, causes
 from tests.support.waiting import SECONDS_MAX, eventually
 

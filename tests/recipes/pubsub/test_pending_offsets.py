@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from recipes.pubsub.consumer_group._backlog.pending_offsets import PendingOffsets
 from recipes.pubsub.consumer_group.offsets import ShardProgress
+from recipes.pubsub.consumer_group.shard_state.pending_offsets import PendingOffsets
 from tests.recipes.pubsub.backlogs import message
 
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from recipes.pubsub.consumer_group._backlog.read_buffer import MESSAGE_BYTES, ReadBuffer
+from recipes.pubsub.consumer_group.shard_state.read_buffer import MESSAGE_BYTES, ReadBuffer
 from tests.recipes.pubsub.backlogs import message
 
 BYTES_MAX = 10 * MESSAGE_BYTES

@@ -11,8 +11,8 @@ import pytest
 
 from recipes import Client, SizeConflictError, Topic
 from recipes.pubsub.consumer_group import resharding, shard_count
-from recipes.pubsub.consumer_group._losses.lost_messages import group_progress, unhandled_among
 from recipes.pubsub.consumer_group.layout import read_layout
+from recipes.pubsub.consumer_group.losses.lost_messages import group_progress, unhandled_among
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.consumer_group.resharding import reshard
 from tests.recipes.leases import revoke_unannounced

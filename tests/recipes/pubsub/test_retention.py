@@ -12,11 +12,11 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, GroupSubscriber, Once, Queue, Resync, Service, Topic
+from recipes._tools.inventory.topics import lost_by_group
 from recipes.client import shared_lease
-from recipes.inventory.topics import lost_by_group
 from recipes.pubsub import retention, trimmer
-from recipes.pubsub.consumer_group._losses import expired_messages
-from recipes.pubsub.consumer_group._losses.lost_messages import lost_count
+from recipes.pubsub.consumer_group.losses import expired_messages
+from recipes.pubsub.consumer_group.losses.lost_messages import lost_count
 from recipes.pubsub.keys import TopicKeys
 from recipes.pubsub.retention_policy import RetentionPolicy
 from tests.recipes.conftest import Connect

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from recipes import Client, InUseError, RecipeError, Topic
-from recipes.pubsub.consumer_group._admin.seek import seek
+from recipes.pubsub.consumer_group.admin.seek import seek
 from tests.recipes.pubsub.groups import KEYS, publish, take
 from tests.support.waiting import SECONDS_MAX
 

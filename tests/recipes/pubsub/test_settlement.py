@@ -12,14 +12,14 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from recipes import Delivery, Message, SessionLostError
-from recipes._core.attempt import Handler
-from recipes._core.handler_runner import Runner
-from recipes._core.host import Host
+from recipes._core.handlers.attempt import Handler
+from recipes._core.handlers.handler_runner import Runner
+from recipes._core.handlers.host import Host
 from recipes._core.stop_signal import AttemptStoppedError, StopReason
-from recipes.pubsub.consumer_group._backlog.batch_room import BatchRoom
-from recipes.pubsub.consumer_group._delivery.batch import Batch, BatchAttempt
-from recipes.pubsub.consumer_group._delivery.batch_pacing import BatchPacing
-from recipes.pubsub.consumer_group._delivery.delivery import DeliveryAttempt, GroupAttempt, fail_delivery
+from recipes.pubsub.consumer_group.delivery.batch import Batch, BatchAttempt
+from recipes.pubsub.consumer_group.delivery.batch_pacing import BatchPacing
+from recipes.pubsub.consumer_group.delivery.delivery import DeliveryAttempt, GroupAttempt, fail_delivery
+from recipes.pubsub.consumer_group.shard_state.batch_room import BatchRoom
 from tests.recipes.pubsub.shards import Owner, denied, logged_levels, owning, put_messages, soon
 from tests.support.telemetry import reset_providers
 from tests.support.waiting import eventually, run_ready_tasks

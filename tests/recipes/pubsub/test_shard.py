@@ -12,9 +12,9 @@ import pytest
 from recipes import Client, Message, Topic
 from recipes.jobs.queue.keys import hook_base
 from recipes.pubsub.consumer_group import stall_report
-from recipes.pubsub.consumer_group._backlog import backlog
-from recipes.pubsub.consumer_group._losses import loss_report
 from recipes.pubsub.consumer_group.layout import read_layout
+from recipes.pubsub.consumer_group.losses import loss_report
+from recipes.pubsub.consumer_group.shard_state import backlog
 from recipes.testing import expire_session
 from tests.recipes.pubsub.groups import COUNT, KEYS, causes, publish, service, take, wait_for_shards
 from tests.support.waiting import SECONDS_MAX, eventually

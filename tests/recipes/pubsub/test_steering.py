@@ -9,9 +9,9 @@ from dataclasses import replace
 import pytest
 
 from recipes import Client, RecipeError, Topic
-from recipes.inventory.topics import read_groups
+from recipes._tools.inventory.topics import read_groups
 from recipes.primitives.partitioner.rebalancing import Assignment
-from recipes.pubsub.consumer_group._admin.steering import (
+from recipes.pubsub.consumer_group.admin.steering import (
     SkipOutcome,
     outdated_members,
     pause_group,
@@ -27,7 +27,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 
 @pytest.fixture(autouse=True)
 def patient_skip(monkeypatch):
-    monkeypatch.setattr("recipes.pubsub.consumer_group._admin.steering.SKIP_SECONDS", SECONDS_MAX)
+    monkeypatch.setattr("recipes.pubsub.consumer_group.admin.steering.SKIP_SECONDS", SECONDS_MAX)
 
 
 async def state_of(kv: Client) -> tuple[str, bool]:

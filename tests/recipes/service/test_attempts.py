@@ -10,7 +10,8 @@ import weakref
 import pytest
 
 from recipes import Job, Lock, Queue, Service, Topic, sync
-from recipes._core import attempt, prefetch_policy, threads
+from recipes._core.blocking import threads
+from recipes._core.handlers import attempt, prefetch_policy
 from tests.recipes.leases import revoke_all
 from tests.support.waiting import SECONDS_MAX, eventually
 

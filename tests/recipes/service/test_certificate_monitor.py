@@ -12,9 +12,9 @@ from kvserver.commands import cert as cert_command
 from kvserver.config import Config
 from kvserver.server import Server
 from recipes import Service, Tls
-from recipes.client.transport._client_certificate import read_certificate
+from recipes.client.transport.client_certificate import read_certificate
 from recipes.client.transport.tls import reloading_context
-from recipes.service import _certificate_monitor
+from recipes.service import certificate_monitor
 from tests.support.certificates import TestAuthority, bare_certificate
 from tests.support.clock import Clock
 from tests.support.waiting import eventually
@@ -77,7 +77,7 @@ async def test_service_has_a_problem_while_its_certificate_is_due(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     clock = Clock()
-    clock.control(monkeypatch, _certificate_monitor)
+    clock.control(monkeypatch, certificate_monitor)
     authority = TestAuthority(tmp_path)
     server = authority.server()
     pair = bare_certificate(tmp_path / "client.crt", "shop", days=(-392, 5))
@@ -95,6 +95,6 @@ async def test_service_has_a_problem_while_its_certificate_is_due(
         assert caplog.text.count("kvserver cert client shop") == 1
         for days, count in (((-1, 396), 0), ((-392, 5), 1)):
             bare_certificate(pair.cert, "shop", days=days)
-            clock.advance(_certificate_monitor.POLL_SECONDS)
+            clock.advance(certificate_monitor.POLL_SECONDS)
             await eventually(lambda count=count: len(svc.health().problems) == count)
     assert not clock.pending

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from recipes import Client, Delivery, Fire, Job, Leadership, Lock, Queue, Service
-from recipes._core import session_source
+from recipes._core.leases import session_source
 from recipes.client.cancellation import closing
 from recipes.client.event_loops import background_cleanup
 from recipes.client.lease_clock import now
-from recipes.client.transport import _handover
+from recipes.client.transport import handover
 from recipes.service import handler_loops
 from tests.support.waiting import SECONDS_MAX, eventually, until
 
@@ -77,7 +77,7 @@ async def leased_keys(kv: Client) -> list[str]:
 async def test_abandoned_thread_is_told_and_keeps_only_its_own_right_until_it_returns(
     make, kv: Client, kind, ending, caplog, monkeypatch
 ):
-    monkeypatch.setattr(_handover, "DRAIN_WAIT_SECONDS", 0)
+    monkeypatch.setattr(handover, "DRAIN_WAIT_SECONDS", 0)
     holds, successors, unstuck = [], [], threading.Event()
 
     def work(held):
@@ -144,7 +144,7 @@ async def test_drained_service_that_is_not_stopped_hands_over_an_abandoned_right
 
 @pytest.mark.parametrize("kind", ["task", "subscription", "leader"])
 async def test_stop_hands_over_the_right_of_an_abandoned_thread_that_returns_when_told(make, kv, kind, monkeypatch):
-    monkeypatch.setattr(_handover, "DRAIN_WAIT_SECONDS", SECONDS_MAX)
+    monkeypatch.setattr(handover, "DRAIN_WAIT_SECONDS", SECONDS_MAX)
     svc, holds = make(drain=0), []
 
     def work(held):
@@ -161,7 +161,7 @@ async def test_stop_hands_over_the_right_of_an_abandoned_thread_that_returns_whe
 
 
 async def test_abandoned_thread_keeps_a_lock_on_its_jobs_session_and_its_lease_is_not_renewed(make, kv, monkeypatch):
-    monkeypatch.setattr(_handover, "DRAIN_WAIT_SECONDS", 0)
+    monkeypatch.setattr(handover, "DRAIN_WAIT_SECONDS", 0)
     svc, holds, unstuck = make(drain=0), [], threading.Event()
 
     def work(job: Job):

@@ -31,7 +31,7 @@ def endpoint(node) -> str:
 @pytest.fixture
 def create(endpoint, namespace, monkeypatch):
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
-    monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", 60)
+    monkeypatch.setattr("recipes._core.mirror.prefix_mirror.CACHED_START_SECONDS", 60)
     return lambda api: api.Service("shop", endpoints=endpoint, namespace=namespace, ttl=60)
 
 

@@ -12,12 +12,12 @@ from tornado.ioloop import PeriodicCallback
 
 from kvserver.errors import Code
 from recipes import Client, Service, Session, sync
+from recipes._tools.inventory.problems import read_problems
 from recipes.client.event_loops.background import lease_loop
 from recipes.client.event_loops.cross_thread import run_blocking
 from recipes.errors import client_error
-from recipes.inventory.problems import read_problems
-from recipes.service import _loop_watchdog, problem_record
-from recipes.service._loop_watchdog import BLOCKED_SECONDS, CHECKS
+from recipes.service import loop_watchdog, problem_record
+from recipes.service.loop_watchdog import BLOCKED_SECONDS, CHECKS
 from recipes.service.problem_record import decode_problems
 from recipes.testing import EmbeddedNode
 from tests.support.clock import Clock
@@ -32,7 +32,7 @@ class Checks:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._clock = Clock()
-        self._clock.control(monkeypatch, _loop_watchdog)
+        self._clock.control(monkeypatch, loop_watchdog)
 
     def make(self, count: int, seconds_apart: float = BLOCKED_SECONDS / CHECKS) -> None:
         for _ in range(count):
@@ -83,7 +83,7 @@ def stored_causes(operator: sync.Client) -> list[str]:
 
 
 def reports(caplog: pytest.LogCaptureFixture) -> list[logging.LogRecord]:
-    return [record for record in caplog.records if record.name == _loop_watchdog.logger.name]
+    return [record for record in caplog.records if record.name == loop_watchdog.logger.name]
 
 
 def is_reporting() -> bool:

@@ -14,11 +14,11 @@ from unittest.mock import AsyncMock
 import pytest
 
 from recipes import Client, Registry, Service, Status, sync
+from recipes._tools.operations.instance_status import set_status
 from recipes.client.cluster import Cluster, Member
 from recipes.discovery import own_address
 from recipes.discovery.keys import requested_status_key, workers_prefix
 from recipes.discovery.process_identity import has_exited, own_identity
-from recipes.operations.instance_status import set_status
 from recipes.service.process import gunicorn_master
 from recipes.service.process.gunicorn_master import GunicornMaster
 from tests.support.platforms import needs_signals

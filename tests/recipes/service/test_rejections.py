@@ -12,14 +12,15 @@ import pytest
 
 from kvserver.errors import Code
 from recipes import Client, ClientError, Leadership, Lock, Registry, Service, Status
-from recipes._core import _rejected_watch, leased_key
+from recipes._core import rejected_watch
+from recipes._core.leases import leased_key
+from recipes._tools.operations.instance_status import set_status
 from recipes.client import retry
 from recipes.client.transport.channel import Channel
 from recipes.client.transport.watch import Subscription
+from recipes.discovery.routing.resolver import Resolver
 from recipes.errors import client_error
 from recipes.jobs.queue.keys import CANCELLED
-from recipes.operations.instance_status import set_status
-from recipes.routing.resolver import Resolver
 from recipes.testing import EmbeddedNode
 from tests.recipes.discovery.interception import fail_watches, problems, watches, watching
 from tests.support.clock import NEVER
@@ -44,8 +45,8 @@ def endpoint(node: EmbeddedNode) -> str:
 @pytest.fixture
 def svc(endpoint: str, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Service:
     monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "30s")
-    monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", 60)
-    monkeypatch.setattr(_rejected_watch, "RETRY_SECONDS", 0.02)
+    monkeypatch.setattr("recipes._core.mirror.prefix_mirror.CACHED_START_SECONDS", 60)
+    monkeypatch.setattr(rejected_watch, "RETRY_SECONDS", 0.02)
     monkeypatch.setattr("recipes.service.supervisor.RECOVERY_SECONDS", 0.1)
     monkeypatch.setattr(retry, "backoff_seconds", lambda *_, **__: 0.02)
     return Service("shop", endpoints=endpoint, namespace=namespace, ttl=600, drain=1)
@@ -160,7 +161,7 @@ async def test_routed_calls_find_a_late_view_after_its_recovery(svc: Service) ->
 async def test_registration_does_not_rewrite_its_record_because_its_watch_was_rejected(
     kv: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_rejected_watch, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(rejected_watch, "RETRY_SECONDS", 0)
     async with Registry(kv).register("shop", "10.0.0.1:80", ttl=600) as registration:
         for _ in range(3):
             fail_watches(kv, DENIED)
@@ -230,8 +231,8 @@ async def test_backoff_of_the_watch_for_cancellations_grows_until_it_has_started
     def started_watches() -> list[Subscription]:
         return [one for one in watches(svc.client) if CANCELLED.encode() in one.spec.key and one.created_revision]
 
-    monkeypatch.setattr(_rejected_watch, "RETRY_SECONDS", 1)
-    monkeypatch.setattr(_rejected_watch, "random", SimpleNamespace(random=lambda: 0.5))
+    monkeypatch.setattr(rejected_watch, "RETRY_SECONDS", 1)
+    monkeypatch.setattr(rejected_watch, "random", SimpleNamespace(random=lambda: 0.5))
     async with svc:
         await render.enqueue()
         await eventually(started_watches)
@@ -268,7 +269,7 @@ async def test_running_job_can_be_cancelled_after_its_watch_was_rejected(svc: Se
 async def test_late_view_that_a_blocking_caller_does_not_get_is_not_retried(
     svc: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_rejected_watch, "RETRY_SECONDS", NEVER)
+    monkeypatch.setattr(rejected_watch, "RETRY_SECONDS", NEVER)
     async with svc:
         Requests(svc.client, monkeypatch).fail("Range", DENIED)
         with pytest.raises(ClientError, match="permission denied"):
@@ -280,7 +281,7 @@ async def test_late_view_that_a_blocking_caller_does_not_get_is_not_retried(
 async def test_late_view_that_is_still_rejected_does_not_fail_the_next_start(
     svc: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(_rejected_watch, "RETRY_SECONDS", NEVER)
+    monkeypatch.setattr(rejected_watch, "RETRY_SECONDS", NEVER)
     async with svc:
         requests = Requests(svc.client, monkeypatch)
         for _ in range(2):

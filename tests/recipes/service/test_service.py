@@ -373,7 +373,7 @@ async def test_a_handler_loop_that_fails_is_logged_and_restarted(make, monkeypat
 
 
 async def test_service_starts_while_the_cluster_is_down_and_joins_when_it_returns(node, namespace, monkeypatch):
-    monkeypatch.setattr("recipes._core.prefix_mirror.CACHED_START_SECONDS", 0.1)
+    monkeypatch.setattr("recipes._core.mirror.prefix_mirror.CACHED_START_SECONDS", 0.1)
     async with FaultProxy(node.endpoint) as proxy, node.client(namespace=namespace) as kv:
         await kv.put("config/shop", Order(5))
         await Queue(kv, "orders.work").put({})
@@ -398,7 +398,7 @@ async def test_service_start_can_be_retried_after_creating_handler_loops_fails(m
     svc = make()
     svc.task(name="work")(lambda: None)
     with monkeypatch.context() as patch:
-        patch.setattr("recipes.service._running.HandlerLoops", lambda *_: 1 / 0)
+        patch.setattr("recipes.service.running.HandlerLoops", lambda *_: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             await svc.start()
     async with svc:

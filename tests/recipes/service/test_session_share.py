@@ -10,9 +10,9 @@ import pytest
 import pytest_asyncio
 
 from recipes import Client, Election, Job, Leadership, Lock, Put, Service, SessionLostError, SessionState, sync
-from recipes._core.dispatcher import Dispatcher
-from recipes._core.host import Host
-from recipes._core.session_source import SharedSession
+from recipes._core.handlers.dispatcher import Dispatcher
+from recipes._core.handlers.host import Host
+from recipes._core.leases.session_source import SharedSession
 from recipes.jobs.cron.keys import CRON_WORKERS
 from recipes.service.supervisor import Supervisor
 from recipes.service.worker_record import WorkerRecord

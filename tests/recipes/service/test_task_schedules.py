@@ -14,6 +14,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from recipes import Client, Job, Queue, Service, StoredSchedule, sync
+from recipes._tools.operations.undelete.lost_keys import read_losses
 from recipes.jobs.cron.schedule import time_text
 from recipes.jobs.cron.worker_list import ON_DUTY
 from recipes.jobs.queue.store import Origin
@@ -22,7 +23,6 @@ from recipes.jobs.schedules import store as store_module
 from recipes.jobs.schedules.enqueuer import BATCH_SCHEDULES, Enqueuer
 from recipes.jobs.schedules.record import Definition, Record
 from recipes.jobs.schedules.store import ITEM_BYTES_MAX, ScheduleStore
-from recipes.operations.undelete.lost_keys import read_losses
 from recipes.testing.plugin import kv_env, kv_service
 from tests.recipes.jobs.test_cron import Clock
 from tests.recipes.unreliable import lose_response

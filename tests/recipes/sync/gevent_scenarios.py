@@ -18,7 +18,7 @@ import gevent
 from gevent._hub_local import get_hub_if_exists
 from gevent.event import Event
 
-from recipes._core.threads import run_on_thread
+from recipes._core.blocking.threads import run_on_thread
 from recipes.client.event_loops import gevent_loops
 from recipes.client.event_loops.background import post
 from recipes.sync import Client, Lock, Queue, Service
@@ -168,8 +168,8 @@ def alarms() -> None:
 
 POOL_MODULES = (
     "recipes.client.event_loops.thread_pool",
-    "recipes._core.threads",
-    "recipes._core.owner",
+    "recipes._core.blocking.threads",
+    "recipes._core.blocking.owner",
     "recipes.sync.callbacks",
 )
 

@@ -11,7 +11,7 @@ import pytest
 
 import recipes
 from recipes import sync
-from recipes._core import blocking_block, dropped_generators
+from recipes._core.blocking import blocking_block, dropped_generators
 from recipes.client.event_loops.background import background_loop, lease_loop
 from recipes.client.event_loops.cross_thread import run_blocking
 from tests.recipes.sync.test_interrupts import BLOCKS, TTL, leased

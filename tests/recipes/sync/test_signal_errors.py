@@ -12,8 +12,8 @@ import pytest
 from recipes._core import telemetry
 from recipes.client.transport import direct_connection
 from recipes.client.transport.keepalive import KeepaliveHub
-from recipes.routing.failures import Failure
-from recipes.routing.retry_policy import Attempts
+from recipes.discovery.routing.failures import Failure
+from recipes.discovery.routing.retry_policy import Attempts
 from tests.support.platforms import needs_signals
 
 pytestmark = needs_signals

@@ -1,6 +1,6 @@
 """A transactional outbox and inbox for Django. Add this package to ``INSTALLED_APPS``, and run ``migrate``."""
 
-from recipes.routing.extras import requires_extra
+from recipes.discovery.routing.extras import requires_extra
 
 with requires_extra("django"):
     from recipes.integrations.django.outbox._inbox import Inbox

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC
 from typing import TYPE_CHECKING
 
-from recipes._core.with_statement import watched
+from recipes._core.blocking.with_statement import watched
 from recipes.jobs.cron import cron as source
 from recipes.sync._base.lifecycle import Reader
 from recipes.sync.bridge import advance, as_handler, call, inner_client, leave, run

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, cast
 
-from recipes._core.with_statement import watched
+from recipes._core.blocking.with_statement import watched
 from recipes.jobs.once import once as source
 from recipes.sync.bridge import BlockingProxy, call, entering, inner_client, leave, run
 

@@ -8,7 +8,7 @@ from recipes.pubsub.consumer_group import group_subscriber as source
 from recipes.pubsub.consumer_group.group_subscriber import DRAIN_SECONDS
 from recipes.sync._base.lifecycle import Openable
 from recipes.sync.bridge import Call, acquiring, as_handler, call, finish, run
-from recipes.sync.pubsub.consumer_group._delivery.delivery import Delivery
+from recipes.sync.pubsub.consumer_group.delivery.delivery import Delivery
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from recipes.pubsub.consumer_group._backlog import delivery_window
-from recipes.pubsub.consumer_group._delivery import series
+from recipes.pubsub.consumer_group.delivery import series
+from recipes.pubsub.consumer_group.shard_state import delivery_window
 from tests.campaigns.engine_model.pubsub.script import Release
 from tests.campaigns.engine_model.pubsub.simulation import PubSub
 from tests.campaigns.engine_model.script import Deploy, Script, Step

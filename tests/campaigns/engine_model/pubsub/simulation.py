@@ -17,11 +17,11 @@ from pydantic import BaseModel
 
 from kvserver.proto.kv_pb2 import Event
 from recipes import Delivery
+from recipes._tools.inventory.topics import lost_by_group, shards
 from recipes.errors import InUseError, RecipeError
-from recipes.inventory.topics import lost_by_group, shards
 from recipes.primitives.keys import ASSIGNMENT, MEMBERS
-from recipes.pubsub.consumer_group._admin.seek import seek
-from recipes.pubsub.consumer_group._admin.steering import pause_group, resume_group, skip_message
+from recipes.pubsub.consumer_group.admin.seek import seek
+from recipes.pubsub.consumer_group.admin.steering import pause_group, resume_group, skip_message
 from recipes.pubsub.keys import SHARDS, TopicKeys
 from tests.campaigns.engine_model.fleet import Worker, new_service
 from tests.campaigns.engine_model.pubsub.calls import Call, CallLedger

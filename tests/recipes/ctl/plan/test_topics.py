@@ -11,9 +11,9 @@ import pytest
 from pydantic import BaseModel, Field, create_model, field_validator
 
 from recipes import Topic
-from recipes.pubsub.consumer_group._creation import create_group
-from recipes.pubsub.consumer_group._replay import earlier_groups
+from recipes.pubsub.consumer_group.creation import create_group
 from recipes.pubsub.consumer_group.layout import read_layout
+from recipes.pubsub.consumer_group.replay import earlier_groups
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.keys import handler_lists_prefix
 from tests.recipes.ctl.plan.deployment import TARGET
@@ -222,7 +222,7 @@ async def test_explicit_replay_warns_only_beside_a_removed_group(site):
 
 @pytest.mark.parametrize("options", [{}, {"match": "kind"}], ids=["plain", "match"])
 async def test_changed_model_is_checked_against_the_newest_messages(site, monkeypatch, options):
-    monkeypatch.setattr("recipes.ctl.admin._plan.newest_messages.NEWEST_MESSAGES", 3)
+    monkeypatch.setattr("recipes._tools.ctl.admin.plan.newest_messages.NEWEST_MESSAGES", 3)
     await publish(site, "placed", "placed", "placed", "placed")
     await handle(site, subscriber(site, Sale, **options), 4)
     svc = subscriber(site, SaleWithCurrency, **options)
@@ -241,7 +241,7 @@ async def test_changed_model_is_checked_against_the_newest_messages(site, monkey
 
 async def test_first_match_loses_no_event_if_the_publishers_are_deployed_first(site, monkeypatch):
     """Follows the plan's advice, and the steps for a new event type in "Change a running system"."""
-    monkeypatch.setattr("recipes.ctl.admin._plan.newest_messages.NEWEST_MESSAGES", 1)
+    monkeypatch.setattr("recipes._tools.ctl.admin.plan.newest_messages.NEWEST_MESSAGES", 1)
     with_default = create_model("Placed", kind=(Literal["placed"], "placed"))
     old = subscriber(site, create_model("Placed"))
     new = subscriber(site, with_default, Paid, match="kind")
@@ -372,7 +372,7 @@ async def test_limit_deletes_the_planned_number_of_messages(site, monkeypatch, n
     async def tomorrow(_):
         return time.time() + 86400
 
-    monkeypatch.setattr("recipes.pubsub._overdue.servers_now", tomorrow)
+    monkeypatch.setattr("recipes.pubsub.overdue.servers_now", tomorrow)
     monkeypatch.setattr("recipes.service.topics.declared_limits.INTERVAL_SECONDS", 0.02)
     await publish(site, *"abcde")
     svc = site.service()

@@ -26,7 +26,7 @@ from fastapi import FastAPI
 from fastapi.responses import Response
 
 from recipes import Lock, Service, sync
-from recipes.service.declarations import _lock_cancellation
+from recipes.service.declarations import lock_cancellation
 from tests.support.waiting import SECONDS_MAX, eventually
 
 DOCS = Path(__file__).parents[4] / "docs"
@@ -111,7 +111,7 @@ def django_app(svc: Service, blocking: sync.Service):
 async def deposit_twice(svc: Service, app, form: str, cause: str) -> tuple[int, bool]:
     name = str(len(accounts))
     account = accounts[name]
-    _lock_cancellation._warned.clear()
+    lock_cancellation._warned.clear()
     listener = socket.create_server(("127.0.0.1", 0))
     server = uvicorn.Server(uvicorn.Config(app, lifespan="off", log_config=None))
     serving = asyncio.create_task(server.serve([listener]))
@@ -141,7 +141,7 @@ async def deposit_twice(svc: Service, app, form: str, cause: str) -> tuple[int, 
     second.close()
     server.should_exit = True
     await serving
-    return account.balance, bool(_lock_cancellation._warned)
+    return account.balance, bool(lock_cancellation._warned)
 
 
 async def main(endpoint: str, namespace: str) -> None:

@@ -19,7 +19,7 @@ import pytest
 from asgiref.sync import sync_to_async
 
 from recipes import AcquireTimeoutError, Client, HeldLock, Lock, Service, SessionLostError, sync
-from recipes.service.declarations import _lock_cancellation
+from recipes.service.declarations import lock_cancellation
 from recipes.service.handlers.handler_scope import is_handler_of
 from tests.support.waiting import SECONDS_MAX, eventually, run_ready_tasks
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def logged(monkeypatch, caplog):
-    monkeypatch.setattr(_lock_cancellation, "_warned", set())
+    monkeypatch.setattr(lock_cancellation, "_warned", set())
     return lambda: [record for record in caplog.records if record.name == "recipes.locks.cancellation"]
 
 

@@ -15,8 +15,8 @@ import pytest
 
 from recipes import Client, HeldLock, Job, Leadership, Put, sync
 from recipes.client.event_loops.background import background_loop
-from recipes.service.handlers import _dual_view
-from recipes.service.handlers._dual_view import DualView
+from recipes.service.handlers import dual_view
+from recipes.service.handlers.dual_view import DualView
 from recipes.service.handlers.handler_signature import HandlerSignature
 from tests.support.waiting import eventually
 
@@ -267,7 +267,7 @@ def test_interrupt_of_a_wait_statement_is_not_swallowed(monkeypatch):
         DualView(asyncio.Event(), background_loop()).wait()
         steps.append("continued")
 
-    monkeypatch.setattr(_dual_view, "run_blocking", interrupted)
+    monkeypatch.setattr(dual_view, "run_blocking", interrupted)
     steps = []
     with pytest.raises(KeyboardInterrupt):
         lead()

@@ -12,7 +12,7 @@ from typing import Annotated
 import pytest
 
 from recipes import AcquireTimeoutError, Service, sync
-from recipes._core import pooled_caller
+from recipes._core.blocking import pooled_caller
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow

@@ -1,0 +1,143 @@
+"""Staggered connection attempts, as in Happy Eyeballs (RFC 8305), to several endpoints or to the addresses of a name.
+
+Each attempt starts shortly after the previous one, or as soon as that one fails, and the first to succeed wins. A
+refused connection therefore costs nothing, and an address that drops packets costs 250 ms.
+
+asyncio and Tornado race only the TCP handshake, which the kernel also completes for a frozen process. Here the caller
+decides what an attempt includes, such as the server's first response.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import socket
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from kvserver.system.lookups import Lookup, is_ip_address, look_up
+from kvserver.system.tcp import connect_progress
+
+Candidate = TypeVar("Candidate")
+Result = TypeVar("Result")
+
+STAGGER_SECONDS = 0.25
+"""How long a connection attempt may take before the next one starts concurrently."""
+
+STAGGER_STEPS = 5
+"""The stagger is split into this many timers, so that it lasts at least as many loop iterations as connecting does.
+Otherwise a busy loop would blame the server for its own delay, and dial every candidate."""
+
+
+async def first_to_connect(
+    candidates: Iterable[Candidate],
+    connect: Callable[[Candidate], Coroutine[Any, Any, Result]],
+    discard: Callable[[Result], None],
+    on_failure: Callable[[Candidate, BaseException], None],
+) -> Result | None:
+    """Return the result of the first attempt that succeeds, or None if all have failed.
+
+    Args:
+        candidates: In order of preference.
+        connect: Makes one attempt. It is cancelled if another one wins.
+        discard: Receives the result of an attempt that has succeeded too late.
+        on_failure: Receives each error, and may raise it to end all attempts.
+    """
+    waiting = deque(candidates)
+    dialing: dict[asyncio.Task[Result], Candidate] = {}
+    loop = asyncio.get_running_loop()
+    try:
+        while waiting or dialing:
+            if waiting:
+                candidate = waiting.popleft()
+                dialing[loop.create_task(connect(candidate))] = candidate
+            step = STAGGER_SECONDS / STAGGER_STEPS if waiting else None
+            for _ in range(STAGGER_STEPS):
+                done, _pending = await asyncio.wait(dialing, timeout=step, return_when=asyncio.FIRST_COMPLETED)
+                if done:
+                    break
+            for task in done:
+                candidate = dialing.pop(task)
+                error = task.exception()
+                if error is None:
+                    return task.result()
+                on_failure(candidate, error)
+        return None
+    finally:
+        await _end(list(dialing), discard)
+
+
+async def _end(attempts: Sequence[asyncio.Task[Result]], discard: Callable[[Result], None]) -> None:
+    for attempt in attempts:
+        if not attempt.cancel() and not attempt.cancelled() and attempt.exception() is None:
+            discard(attempt.result())
+    if pending := [attempt for attempt in attempts if not attempt.done()]:
+        for attempt in pending:
+            attempt.add_done_callback(_mark_retrieved)
+        await asyncio.wait(pending)
+
+
+def _mark_retrieved(attempt: asyncio.Task[Any]) -> None:
+    if not attempt.cancelled():
+        attempt.exception()
+
+
+async def resolve(host: str, timeout_seconds: float | None = None) -> list[str]:
+    """Return a host's IP addresses in the system's order of preference.
+
+    Raises:
+        LookupTimeoutError: The lookup continues, and serves the next call. So does that of a cancelled call.
+        OSError: The name is unknown or invalid.
+    """
+    return [host] if is_ip_address(host) else await wait_for_lookup(look_up(host), timeout_seconds)
+
+
+def socket_address(ip_address: str, port: int) -> tuple[socket.AddressFamily, tuple[Any, ...]]:
+    """Return the address family and the argument of ``socket.connect`` for a result of :func:`resolve`.
+
+    >>> socket_address("fe80::1%3", 80)[1]
+    ('fe80::1', 80, 0, 3)
+    """
+    if ":" not in ip_address:
+        return socket.AF_INET, (ip_address, port)
+    host, _, zone = ip_address.partition("%")
+    if not zone:
+        return socket.AF_INET6, (host, port)
+    return socket.AF_INET6, (host, port, 0, int(zone) if zone.isdecimal() else socket.if_nametoindex(zone))
+
+
+async def wait_for_lookup(lookup: Lookup, timeout_seconds: float | None = None) -> list[str]:
+    """Return the result of a lookup. Raises the same errors as :func:`resolve`."""
+    loop = asyncio.get_running_loop()
+    ended = asyncio.Event()
+
+    def wake() -> None:
+        with suppress(RuntimeError):  # The loop has been closed.
+            loop.call_soon_threadsafe(ended.set)
+
+    timeout = math.inf if timeout_seconds is None else timeout_seconds
+    seconds = lookup.wait_seconds(timeout)
+    with lookup.notifying(wake), suppress(TimeoutError):
+        async with asyncio.timeout(None if seconds == math.inf else seconds):
+            await ended.wait()
+    return lookup.result(timeout)
+
+
+async def connect_to_any(
+    addresses: Sequence[str],
+    connect: Callable[[str], Coroutine[Any, Any, Result]],
+    discard: Callable[[Result], None],
+) -> Result:
+    """Like :func:`first_to_connect`, for the addresses of one name. If all fail, raise the most informative error."""
+    if len(addresses) == 1:
+        return await connect(addresses[0])
+    errors: list[BaseException] = []
+    try:
+        result = await first_to_connect(addresses, connect, discard, lambda _, error: errors.append(error))
+        if result is None:
+            raise max(errors, key=connect_progress)
+        return result
+    finally:
+        errors.clear()  # The raised error's traceback refers to this frame.

@@ -1,0 +1,126 @@
+"""An on-disk cache of a mirror's state, for starting while the cluster is unreachable.
+
+The file is JSON and readable only by its owner, since configurations contain secrets. A thread writes the whole state
+to a temporary file and renames it, so a crash leaves either the old or the new file. Changes during a write are
+coalesced into the next one. An unreadable file is logged and treated as missing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from kvserver.proto import kv_pb2
+from kvserver.system.atomic_file import AtomicFile
+from recipes._base.lifecycle import start_detached
+from recipes._base.loggers import for_recipe, get_logger
+from recipes._core.blocking.threads import OnThread
+from recipes.client.event_loops.background import on_background_thread
+from recipes.client.event_loops.concurrency import is_gevent_patched
+from recipes.client.event_loops.forking import keep, register_after_fork
+from recipes.client.event_loops.thread_pool import callback_threads
+from recipes.client.key_ranges import to_bytes, to_text
+
+logger = get_logger("recipes._parts.filecache")
+
+State = dict[bytes, kv_pb2.KeyValue]
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The contents of a cache file.
+
+    Attributes:
+        state: Records by absolute key.
+        age_seconds: Time since the file was written.
+        name: The name for which it was written.
+    """
+
+    state: State
+    age_seconds: float
+    name: str = ""
+
+
+class FileCache:
+    """The cache file of one mirror.
+
+    Args:
+        path: The file. Its directory is created if missing.
+        name: The mirrored absolute key or prefix. A file written for another name is ignored.
+        recipe: The recipe whose logger gets the records.
+    """
+
+    def __init__(self, path: str | Path, name: bytes, *, recipe: str = "") -> None:
+        self._logger = for_recipe(logger, recipe)
+        self._path = Path(path)
+        self._name = to_text(name)
+        self._waiting: State | None = None
+        self._task: asyncio.Task[None] | None = None
+        register_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Leave any write in progress to the parent process."""
+        keep(self._task)
+        self._task = None
+
+    def load(self) -> Snapshot | None:
+        """Return the cached snapshot, or None if the file is missing or unusable."""
+        try:
+            record = json.loads(self._path.read_bytes())
+            if not self._accepts(str(record["name"])):
+                raise ValueError(f"it contains {record['name']!r}, not {self._name!r}")
+            state = {
+                to_bytes(key): kv_pb2.KeyValue(
+                    key=to_bytes(key), value=to_bytes(value), create_revision=created, mod_revision=changed
+                )
+                for key, value, created, changed in record["keys"]
+            }
+            return Snapshot(state, max(0.0, time.time() - record["written_at"]), record["name"])
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError, KeyError, TypeError) as error:
+            self._logger.warning("ignoring cache file %s: %s", self._path, repr(error))
+            return None
+
+    def _accepts(self, name: str) -> bool:
+        """Return whether to use a file that was written for this name. A subclass may accept other names."""
+        return name == self._name
+
+    def save(self, state: Mapping[bytes, kv_pb2.KeyValue]) -> None:
+        """Schedule a write of the state."""
+        self._waiting = dict(state)
+        if self._task is None or self._task.done():
+            self._task = start_detached(self._write_waiting())
+
+    async def close(self) -> None:
+        """Wait until the last saved state is on disk."""
+        if self._task is not None:
+            await asyncio.wait({self._task})
+
+    async def _write_waiting(self) -> None:
+        while self._waiting is not None:
+            state = self._waiting
+            self._waiting = None
+            try:
+                await self._write_on_thread(state)
+            except OSError as error:
+                self._logger.warning("could not write cache file %s: %s", self._path, error)
+
+    async def _write_on_thread(self, state: State) -> None:
+        # The background loop's executor keeps no threads. Under gevent, fsync on the pool would block all greenlets.
+        if on_background_thread() and not is_gevent_patched():
+            await OnThread(self._write, pool=callback_threads)(state)
+        else:
+            await asyncio.to_thread(self._write, state)
+
+    def _write(self, state: State) -> None:
+        keys = [[to_text(key), to_text(kv.value), kv.create_revision, kv.mod_revision] for key, kv in state.items()]
+        record = {"name": self._name, "written_at": time.time(), "keys": keys}
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        with AtomicFile(self._path, is_hidden=True) as new:
+            new.file.write(json.dumps(record, indent=1).encode("ascii"))
+            new.commit()

@@ -1,0 +1,220 @@
+"""Pages that publish a configuration: the form, the diff against the active version, and the write.
+
+The server keeps no state between the steps. A version published concurrently is shown before it can be overwritten.
+The form has placeholders for secrets, which are filled in from the version that it started with.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from recipes._tools.console.diff import compare
+from recipes._tools.console.formatting import readable
+from recipes._tools.console.jsontext import pretty_print, style_of, to_single_line
+from recipes._tools.console.pages.configurations import address_of, follows, publish_result, store_of, who
+from recipes._tools.console.request_context import Done, Page, RequestContext
+from recipes._tools.console.urls import Query, RequestError
+from recipes._tools.inventory.secret_mask import SecretMask
+from recipes.client.key_ranges import to_bytes
+from recipes.config.documents.document import format_of
+from recipes.config.documents.history import Action, ConfigVersion
+from recipes.config.documents.rollout import describe_bypassed
+from recipes.config.internals import layer_warnings
+from recipes.config.json_schema.editing import UNDECIDED
+from recipes.config.json_schema.schema import SchemaReport
+from recipes.config.store import ConfigStore
+from recipes.errors import ConfigConflictError, ConfigInvalidError
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """A pending configuration change.
+
+    Attributes:
+        text: The document as edited.
+        style: The JSON style to restore, if the document is stored as a single line.
+        seen: The version to replace, or 0.
+        why: The reason for the change.
+        percent: The percentage of instances in the canary rollout, or "" for all.
+        labels: ``name=value`` labels that select the instances, or "" for any.
+        source: The version whose secrets the placeholders in the text stand for, or 0 if the text has the real ones.
+        back: The version to roll back to, or 0. Editing the text makes it an ordinary change.
+    """
+
+    text: str
+    style: str
+    seen: int
+    why: str = ""
+    percent: str = ""
+    labels: str = ""
+    source: int = 0
+    back: int = 0
+
+    @classmethod
+    def read(cls, form: Query) -> Draft:
+        """Parse the submitted form."""
+        text = form.text("document").replace("\r\n", "\n")
+        why, percent, labels = (form.text(name).strip() for name in ("why", "percent", "labels"))
+        return cls(
+            text,
+            form.text("style"),
+            form.number("seen"),
+            why,
+            percent,
+            labels,
+            form.number("source"),
+            form.number("back"),
+        )
+
+    @property
+    def document(self) -> str:
+        """The document as it is stored."""
+        return to_single_line(self.text, self.style) if self.style else self.text
+
+    @property
+    def is_staged(self) -> bool:
+        """Whether this is a canary rollout."""
+        return bool(self.percent or self.labels)
+
+
+async def show(ctx: RequestContext) -> Page:
+    """Show the form with the active document, or the diff for a rollback."""
+    store = store_of(ctx)
+    current = await store.current()
+    chosen = current
+    back = ctx.query.number("back")
+    if back:
+        try:
+            chosen = await store.version(back)
+        except LookupError as error:
+            raise RequestError(str(error.args[0]), 404) from None
+    document = "" if chosen is None else chosen.document
+    seen = 0 if current is None else current.version
+    draft = Draft(
+        pretty_print(document), style_of(document), seen, why=f"back to version {back}" if back else "", back=back
+    )
+    if chosen is not None and not ctx.reveals_secrets and (shown := store.show(chosen)) != document:
+        draft = replace(draft, text=shown, source=chosen.version)
+    return await _review(ctx, store, draft, current) if back else _form(ctx, draft)
+
+
+async def _document(ctx: RequestContext, store: ConfigStore, draft: Draft) -> str:
+    """Return the document to store, with the secrets in place of their placeholders.
+
+    Raises:
+        ConfigInvalidError: They cannot be filled in.
+    """
+    if not draft.source:
+        return draft.document
+    mask = SecretMask()
+    await mask.read(ctx.recipes, [to_bytes(store.key)])
+    format = "json" if ctx.query.text("tree") else format_of(store.key)
+    try:
+        source = await store.version(draft.source)
+        document = mask.redactor(store.key).restore(draft.text, source.document, format)
+    except (LookupError, ValueError) as error:
+        raise ConfigInvalidError(f"The secrets cannot be filled in: {error}", reason=str(error)) from None
+    return to_single_line(document, draft.style) if draft.style else document
+
+
+def _form(ctx: RequestContext, draft: Draft, problem: str = "") -> Page:
+    key = ctx.query.text("key")
+    return Page("publish.html", f"Change {readable(key)}", {"draft": draft, "problem": problem, "key": key})
+
+
+async def change(ctx: RequestContext) -> Page | Done:
+    """Handle the form: return to editing, show the diff, or publish."""
+    draft = Draft.read(ctx.form)
+    store = store_of(ctx)
+    if ctx.form.text("step") == "edit":
+        return _form(ctx, draft)
+    current = await store.current()
+    if ctx.form.text("step") != "publish" or draft.seen != (0 if current is None else current.version):
+        return await _review(ctx, store, draft, current)
+    try:
+        if draft.back:
+            version = await store.rollback(draft.back, why=draft.why, who=who(ctx), expect_version=draft.seen)
+            return await publish_result(ctx, version, "Rolled back.")
+        document = await _document(ctx, store, draft)
+        if draft.is_staged:
+            percent, labels = _audience(draft)
+            version = await store.stage(document, percent=percent, labels=labels, why=draft.why, who=who(ctx))
+            return await publish_result(ctx, version, "The canary rollout has started.")
+        version = await store.publish(document, why=draft.why, who=who(ctx), expect_version=draft.seen)
+        return await publish_result(ctx, version, "Published.")
+    except ConfigConflictError:
+        return await _review(ctx, store, draft, await store.current())
+    except (ConfigInvalidError, LookupError) as error:
+        return _form(ctx, draft, str(error))
+
+
+def _audience(draft: Draft) -> tuple[float, dict[str, str]]:
+    """Return the percentage and the labels of a canary rollout.
+
+    Raises:
+        RequestError: They are invalid.
+    """
+    try:
+        percent = float(draft.percent.removesuffix("%") or 100)
+    except ValueError:
+        percent = 0
+    labels = {}
+    for word in filter(None, draft.labels.replace(",", " ").split()):
+        name, equals, value = word.partition("=")
+        if not equals or not name:
+            raise RequestError(f"{word}: write a label as name=value")
+        labels[name] = value
+    selects_all = percent == 100 and not labels
+    if not 0 < percent <= 100 or selects_all:
+        raise RequestError("Enter a percentage of instances above 0 and below 100, or labels to select them.")
+    return percent, labels
+
+
+async def _review(ctx: RequestContext, store: ConfigStore, draft: Draft, current: ConfigVersion | None) -> Page:
+    """Show the diff and any schema warnings."""
+    try:
+        document = await _document(ctx, store, draft)
+        report = await store.check(document)
+    except ConfigInvalidError as error:
+        return _form(ctx, draft, str(error))
+    if draft.is_staged:
+        _audience(draft)
+    now_at = 0 if current is None else current.version
+    before = "" if current is None else store.show(current)
+    after = store.show(ConfigVersion(0, Action.PUBLISH, document), current)
+    details = {
+        "draft": draft,
+        "key": store.key,
+        "current": current,
+        "now_at": now_at,
+        "has_changed": draft.seen != now_at,
+        "lines": compare(pretty_print(before), pretty_print(after)),
+        "warnings": [*_schema_warnings(report), *(f"{one}." for one in await layer_warnings(store, document))],
+        "rollout": await _effect_on_rollout(store, draft),
+        "has_schema": report.has_schema,
+        "cancel": address_of(ctx),
+    }
+    status = 409 if draft.seen != now_at else 200
+    return Page(
+        "publish_review.html", f"Publish {readable(store.key)}?", details, follows(ctx, store.key), status=status
+    )
+
+
+async def _effect_on_rollout(store: ConfigStore, draft: Draft) -> str:
+    staged = await store.staged()
+    if staged is None:
+        return ""
+    if draft.back or draft.is_staged:
+        return f"This ends the canary rollout of version {staged.version}."
+    return f"But {describe_bypassed(staged, await store.reached())}."
+
+
+def _schema_warnings(report: SchemaReport) -> list[str]:
+    """Return the warnings in a schema report."""
+    unknown = [
+        f"Unknown field {name}" + (f": did you mean {meant}?" if meant else ".")
+        for name, meant in report.unknown_fields.items()
+    ]
+    repeated = [f"Duplicate field {name}: the last value wins." for name in report.repeated_fields]
+    errors = [f"Applications would reject it: {problem}." for problem in report.problems]
+    return [*errors, *unknown, *repeated, *(f"{advice} ({UNDECIDED})." for advice in report.advice)]

@@ -1,0 +1,1 @@
+"""Parts of the ``config`` commands in :mod:`recipes._tools.ctl.admin.config`."""

@@ -1,0 +1,33 @@
+"""Output formats: one module each, imported lazily."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, BinaryIO
+
+if TYPE_CHECKING:
+    from recipes._tools.ctl.core.printers.base import Printer
+
+
+def make_printer(name: str, stdout: BinaryIO, *, hex_output: bool) -> Printer | None:
+    """Return the printer for a format, or None if the format is unknown."""
+    if name == "simple":
+        from recipes._tools.ctl.core.printers.simple import SimplePrinter
+
+        return SimplePrinter(stdout, hex_output)
+    if name == "json":
+        from recipes._tools.ctl.core.printers.gojson import JsonPrinter
+
+        return JsonPrinter(stdout, hex_output)
+    if name == "fields":
+        from recipes._tools.ctl.core.printers.fields import FieldsPrinter
+
+        return FieldsPrinter(stdout, hex_output)
+    if name == "table":
+        from recipes._tools.ctl.core.printers.table import TablePrinter
+
+        return TablePrinter(stdout, hex_output)
+    if name == "protobuf":
+        from recipes._tools.ctl.core.printers.protobuf import ProtobufPrinter
+
+        return ProtobufPrinter(stdout, hex_output)
+    return None

@@ -1,0 +1,274 @@
+"""Common JSON and YAML pitfalls: syntax error hints, ambiguous scalars and tags.
+
+A ``!!set`` is read as a list, an ``!!omap`` as a mapping, and ``!!pairs`` as a list of pairs. A ``!!binary`` value
+gives a ``bytes`` field its bytes if they are valid UTF-8, and is rejected otherwise. For arbitrary bytes, omit the tag
+and declare ``pydantic.Base64Bytes``. The tags of other tools, such as ``!include``, are rejected.
+
+If ``010`` is already stored in a number field, a starting process reads it as 8 and sets ``last_error``, unless running
+processes have rejected that version.
+
+The ids in a flag's ``allow`` and ``deny`` lists keep their spelling. With ``tree=True``, both lists must be empty.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import tomllib
+from collections.abc import Iterator
+from datetime import date
+from typing import Any, NoReturn, Self
+
+import yaml
+
+from recipes.client.types import Json
+
+_TEXT = re.compile(r'"(?:[^"\\\n]|\\.)*+"?')
+
+_FENCE = re.compile(r"^[ \t]*+(```|~~~)", re.MULTILINE)
+_FENCED = "is a Markdown fence: keep only what is between the fences"
+
+_NOT_JSON = (
+    (_FENCE, _FENCED),
+    (re.compile(r"^[^'\n]*?(?<!:)(//|/\*|#)", re.MULTILINE), "has a comment, which JSON does not allow: remove it"),
+    (re.compile(r",\s*+[\]}]"), "has a trailing comma, which JSON does not allow: remove it"),
+    (re.compile(r"'[^'\n]*+'"), 'has single quotation marks: JSON takes only "'),
+)
+
+
+_STANDARD_TAG = "tag:yaml.org,2002:"
+_COMMON_TAG = re.compile(r"!!python/.*|!(include\w*|import|env|env_var|secret|vault|file|ref|reference|sub)", re.I)
+"""The tags of other tools, which are certainly not the start of an unquoted password."""
+
+_COMMENT = re.compile(r"[#;!]")
+_SECTION = re.compile(r"\[[\w .:\"/-]+\]")
+_ASSIGNMENT = re.compile(r"(export\s+)?(?P<name>[\w.\[\]-]+)\s*=")
+
+
+def foreign_format(text: str) -> str:
+    """Name the unsupported format that an invalid document looks like, and say what to do. Return "" if there is none.
+
+    >>> foreign_format("# production\\nPOOL_SIZE=8").partition(",")[0]
+    'it looks like a .env file'
+    """
+    lines = [line for line in map(str.strip, text.splitlines()) if line and not _COMMENT.match(line)]
+    first = _ASSIGNMENT.match(lines[0]) if lines else None
+    has_sections = len(lines) > 1 and any(map(_SECTION.fullmatch, lines if first else lines[:1]))
+    if first is not None and not has_sections and (first[1] or first["name"].isupper()):
+        kind = "a .env file"
+    elif first is None and not has_sections:
+        return ""
+    elif _is_toml(text):
+        kind = "INI" if has_sections else "a properties file"
+        return f"it looks like TOML or {kind}: convert it to the key's format, or use a key that ends in .toml"
+    else:
+        kind = "an INI file" if has_sections else "a properties or .env file"
+    return (
+        f"it looks like {kind}, which is not supported: convert it to the key's format (JSON, YAML or TOML), "
+        "or store its values with `kvctl config set KEY FIELD=VALUE ...`"
+    )
+
+
+def _is_toml(text: str) -> bool:
+    try:
+        tomllib.loads(text)
+    except ValueError:
+        return False
+    return True
+
+
+def json_mistake(text: str) -> str:
+    """Describe a common mistake in invalid JSON, with its line number. Return "" if none is found.
+
+    >>> json_mistake('{"url": "http://db",\\n}')
+    'line 1 has a trailing comma, which JSON does not allow: remove it'
+    """
+    bare = _TEXT.sub('""', text)
+    for pattern, mistake in _NOT_JSON:
+        if found := pattern.search(bare):
+            line = bare.count("\n", 0, found.start()) + 1
+            return f"line {line} {mistake}"
+    return ""
+
+
+def fence_mistake(text: str) -> str:
+    """Return a hint if an unparsable text starts with a Markdown fence, otherwise ""."""
+    return f"the first line {_FENCED}" if _FENCE.match(text.lstrip()) else ""
+
+
+class Ambiguous(str):
+    """An unquoted YAML scalar that YAML 1.1 would convert, losing its original spelling.
+
+    Examples are ``no``, ``010``, ``1_000``, ``1.10``, ``22:30`` and timestamps. It remains a string until the field's
+    type resolves it (:func:`recipes.config.json_schema.schema.coerce_scalars`).
+
+    Attributes:
+        value: The YAML 1.1 interpretation.
+        tag: The YAML tag.
+    """
+
+    value: bool | float | date
+    tag: str
+
+    @classmethod
+    def of(cls, node: yaml.ScalarNode, value: bool | float | date) -> Self:
+        """Return a node's text together with its value."""
+        made = cls(node.value)
+        made.value, made.tag = value, node.tag
+        return made
+
+    @property
+    def is_octal(self) -> bool:
+        """Whether a leading zero gives it different values in YAML 1.1 and YAML 1.2, as in ``010``."""
+        return re.fullmatch(r"[-+]?0[0-7_]+", self) is not None and self.value != int(self.replace("_", ""))
+
+    @property
+    def is_file_mode(self) -> bool:
+        """Whether it looks like a file mode such as ``0644``, where octal is most likely intended."""
+        return re.fullmatch(r"0[0-7]{3}", self) is not None
+
+    def untyped(self) -> bool | float | str:
+        """Return the value for an untyped field. Zero-padded digits, times and dates remain strings."""
+        if isinstance(self.value, date) or re.search(r":|^[-+]?0[0-9_]+$", self):
+            return str(self)
+        return self.value
+
+
+class Binary(str):
+    """A YAML ``!!binary`` value. Plain data has no bytes, so it is the text that pydantic converts back to them.
+
+    Attributes:
+        data: The bytes.
+        is_text: Whether they are UTF-8. Otherwise no model can read them, and the string is their Base64 form.
+    """
+
+    data: bytes
+    is_text: bool
+
+    @classmethod
+    def of(cls, data: bytes) -> Self:
+        """Return the string that stands for some bytes."""
+        try:
+            made = cls(data.decode())
+        except UnicodeDecodeError:
+            made = cls(base64.b64encode(data).decode())
+        made.data = data
+        made.is_text = made.encode() == data
+        return made
+
+
+class PlainKey(str):
+    """An unquoted YAML key such as ``429`` or ``on``. It stays unquoted, because other programs do not read text."""
+
+
+def is_number_key(name: str) -> bool:
+    """Return whether other YAML parsers read a key as a number."""
+    return isinstance(name, PlainKey) and re.fullmatch(r"-?\d+(\.\d+)?", name) is not None
+
+
+def with_key_style(plain: Json, stored: Json) -> Json:
+    """Return edited data whose keys are unquoted where the stored ones were. A new number follows its siblings."""
+    if isinstance(plain, list) and isinstance(stored, list):
+        return [*map(with_key_style, plain, stored), *plain[len(stored) :]]
+    if not (isinstance(plain, dict) and isinstance(stored, dict)):
+        return plain
+    keys: dict[str, str] = {}
+    if any(map(is_number_key, stored)):
+        keys = {key: key for key in map(PlainKey, plain) if is_number_key(key)}
+    keys |= {key: key for key in stored}
+    return {keys.get(name, name): with_key_style(value, stored.get(name)) for name, value in plain.items()}
+
+
+def blank_fields(text: str) -> list[tuple[str, ...]]:
+    r"""Return the fields of a valid YAML document that are null because nothing follows their colon.
+
+    >>> blank_fields("tls:\n  # ca: own.pem\nproxy: null")
+    [('tls',)]
+    """
+
+    def visit(node: yaml.Node | None, path: tuple[str, ...]) -> Iterator[tuple[str, ...]]:
+        if isinstance(node, yaml.MappingNode) and node.tag == f"{_STANDARD_TAG}map":
+            Loader("").flatten_mapping(node)
+            for name, value in {str(key.value): value for key, value in node.value}.items():
+                yield from visit(value, (*path, name))
+        elif path and node is not None and (node.tag, node.value) == (f"{_STANDARD_TAG}null", ""):
+            yield path
+
+    return list(visit(yaml.compose(text, yaml.SafeLoader), ()))
+
+
+class Loader(yaml.SafeLoader):
+    """A YAML loader that leaves :class:`Ambiguous` scalars for the model to resolve."""
+
+
+class Dumper(yaml.SafeDumper):
+    """A YAML dumper that preserves the spelling of scalars read by :class:`Loader`."""
+
+
+def _read_scalar(loader: Loader, node: yaml.ScalarNode) -> object:
+    try:
+        value = yaml.SafeLoader.yaml_constructors[node.tag](loader, node)
+    except (ValueError, KeyError):  # matches the pattern but is invalid, like 2026-02-30 or 0x_
+        return node.value
+    except (AttributeError, IndexError):  # Only an explicit tag gets a value that does not match the pattern.
+        raise _invalid_value(node) from None
+    is_plain = not isinstance(value, date) and node.value.lower() == str(value).lower()
+    return value if is_plain else Ambiguous.of(node, value)
+
+
+def _read_binary(loader: Loader, node: yaml.ScalarNode) -> Binary:
+    try:
+        return Binary.of(base64.b64decode("".join(loader.construct_scalar(node).split()), validate=True))
+    except ValueError:
+        raise _invalid_value(node) from None
+
+
+def _read_set(loader: Loader, node: yaml.MappingNode) -> list[Any]:
+    return list(loader.construct_mapping(node))
+
+
+def _read_pairs(loader: Loader, node: yaml.SequenceNode) -> list[list[Any]]:
+    (pairs,) = yaml.SafeLoader.yaml_constructors[node.tag](loader, node)  # It fills the list after it has yielded it.
+    return [list(pair) for pair in pairs]
+
+
+def _read_ordered_mapping(loader: Loader, node: yaml.SequenceNode) -> dict[Any, Any]:
+    try:
+        return dict(_read_pairs(loader, node))
+    except TypeError:
+        raise _invalid_value(node) from None
+
+
+def _reject_tag(loader: Loader, node: yaml.Node) -> NoReturn:
+    tag = _tag_of(node)
+    may_be_secret = isinstance(node, yaml.ScalarNode) and node.style is None and not _COMMON_TAG.fullmatch(tag)
+    if may_be_secret:
+        problem = "unsupported tag: quote a value that starts with !"
+    else:
+        problem = f"unsupported tag {tag}: write the value itself"
+    raise yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
+
+
+def _invalid_value(node: yaml.Node) -> yaml.YAMLError:
+    return yaml.MarkedYAMLError(problem=f"invalid value for {_tag_of(node)}", problem_mark=node.start_mark)
+
+
+def _tag_of(node: yaml.Node) -> str:
+    return node.tag.replace(_STANDARD_TAG, "!!")
+
+
+def _write_key(dumper: Dumper, key: PlainKey) -> yaml.ScalarNode:
+    node = yaml.compose(key, yaml.SafeLoader)
+    return dumper.represent_str(str(key)) if node is None else dumper.represent_scalar(node.tag, str(key))
+
+
+for _kind in ("bool", "int", "float", "timestamp"):
+    Loader.add_constructor(_STANDARD_TAG + _kind, _read_scalar)
+Loader.add_constructor(f"{_STANDARD_TAG}binary", _read_binary)
+Loader.add_constructor(f"{_STANDARD_TAG}set", _read_set)
+Loader.add_constructor(f"{_STANDARD_TAG}pairs", _read_pairs)
+Loader.add_constructor(f"{_STANDARD_TAG}omap", _read_ordered_mapping)
+Loader.yaml_constructors[None] = _reject_tag
+Dumper.add_representer(Binary, lambda dumper, binary: dumper.represent_binary(binary.data))
+Dumper.add_representer(Ambiguous, lambda dumper, scalar: dumper.represent_scalar(scalar.tag, str(scalar)))
+Dumper.add_representer(PlainKey, _write_key)

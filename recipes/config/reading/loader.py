@@ -1,0 +1,173 @@
+"""Turns one stored version of each layer into the application's model: parse, merge and validate. No I/O.
+
+It runs the application's validators, so call it through ``call_user_code`` unless :meth:`Loader.may_block` is false.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Generic, NamedTuple
+
+from recipes.config.documents.document import Raw
+from recipes.config.json_schema.bases import Base, sources
+from recipes.config.json_schema.editing import is_about
+from recipes.config.json_schema.schema import ScalarNotes
+from recipes.config.model.binding import Binding, Model, ParsedDocument, Presets
+from recipes.config.model.user_code import is_quick
+from recipes.errors import ConfigInvalidError
+
+
+class Candidate(NamedTuple):
+    """A version of one layer that a process might use.
+
+    Attributes:
+        raw: The stored form, which is empty if nothing is stored.
+        version: The revision at which it was written, or 0 if nothing is stored.
+        is_staged: Whether it is a canary version.
+        is_fallback: Whether it stands in for a rejected version.
+        defect: Why it is rejected whatever the other layers hold, if it is.
+        is_repeated: Whether it is a fallback with the content of the active version, and so is checked as strictly.
+    """
+
+    raw: Raw
+    version: int
+    is_staged: bool = False
+    is_fallback: bool = False
+    defect: ConfigInvalidError | None = None
+    is_repeated: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class LoadedConfig(Generic[Model]):
+    """A validated configuration.
+
+    Attributes:
+        model: The model instance.
+        raws: The stored form of each layer.
+        unknown_fields: Maps each ignored field of the own document to the closest known name, or "".
+        notes: The warnings and errors about each layer's ambiguous YAML scalars.
+        omissions: The warnings about the parts of the bases that are ignored.
+        unread_fields: Maps each stored field that a pydantic-settings class never sees to the name of that class.
+    """
+
+    model: Model
+    raws: tuple[Raw, ...]
+    unknown_fields: dict[str, str] = field(default_factory=dict)
+    notes: tuple[ScalarNotes, ...] = ()
+    omissions: tuple[str, ...] = ()
+    unread_fields: dict[str, str] = field(default_factory=dict)
+
+    def new_ambiguities(self, layer: int, before: LoadedConfig[Model] | None) -> list[str]:
+        """Return a layer's errors about ambiguous scalars that ``before`` did not have."""
+        known = [] if before is None else before.notes[layer].errors
+        return [note for note in self.notes[layer].errors if note not in known]
+
+
+class Invalid(NamedTuple):
+    """Why a combination of versions cannot be used.
+
+    Attributes:
+        error: The error.
+        layer: The index of the layer at fault, if the error shows that.
+        depends_on_others: Whether that layer's version might be valid beside other versions of the other layers.
+    """
+
+    error: ConfigInvalidError
+    layer: int | None
+    depends_on_others: bool = True
+
+
+class Loader(Generic[Model]):
+    """Loads the layers of one configuration. They are ordered from weakest to strongest, so its own comes last.
+
+    Args:
+        binding: The binding of the application's model.
+        bases: The bases.
+        default: The configuration to use while no own document is stored.
+    """
+
+    def __init__(self, binding: Binding[Model], bases: Sequence[Base], default: Model | None) -> None:
+        self.binding = binding
+        self.bases = tuple(bases)
+        self.default = None if default is None else binding.with_flag_paths(default)
+        binding.generated.remember(self.default)
+        self._has_schemas = False  # The first load generates the model's schemas, which runs the application's hooks.
+
+    @cached_property
+    def presets(self) -> Presets | None:
+        """The default as input, which is what a base can be merged with."""
+        return None if self.default is None else self.binding.presets(self.default)
+
+    def may_block(self, raws: Sequence[Raw]) -> bool:
+        """Return whether :meth:`load` may run the application's code or take long."""
+        if not self._has_schemas or self.bases or self.binding.runs_user_code:
+            return True
+        return not is_quick(raws[0].values(), self.binding.format)
+
+    def load(self, raws: Sequence[Raw]) -> LoadedConfig[Model] | Invalid:
+        """Return the configuration that one stored version of each layer results in."""
+        try:
+            return self._load(raws) if any(raws) else self._load_default(raws)
+        except RecursionError:
+            reason = "it is nested too deeply"
+            return Invalid(ConfigInvalidError(f"{self.binding.key} cannot be read: {reason}", reason=reason), None)
+
+    def _load(self, raws: Sequence[Raw]) -> LoadedConfig[Model] | Invalid:
+        binding = self.binding
+
+        # 1. Parse each layer.
+        documents: dict[int, ParsedDocument] = {}
+        for index, raw in enumerate(raws):
+            try:
+                if raw:
+                    documents[index] = self._parse(index, raw)
+            except ConfigInvalidError as error:
+                return Invalid(error, index, depends_on_others=False)
+
+        # 2. Merge them, and validate the result.
+        own = documents.get(len(self.bases))
+        bases = [one for one in documents.values() if one is not own]
+        try:
+            merged = binding.merge(bases, own, self.presets if own is None else None)
+            model = binding.validate(merged, list(documents.values()))
+        except ConfigInvalidError as error:
+            return Invalid(error, self._at_fault(error, documents))
+        notes = [binding.notes_on(documents[index], model) if raw else ScalarNotes() for index, raw in enumerate(raws)]
+        unknown = {} if own is None else binding.ignored_names(own, merged.plain)
+        unread = binding.unread_names(documents.values(), model)
+        self._has_schemas = True
+        return LoadedConfig(model, tuple(raws), unknown, tuple(notes), tuple(merged.warnings), unread)
+
+    def check(self, layer: int, raw: Raw) -> list[str] | None:
+        """Return a version's errors about ambiguous scalars, or None if it is invalid whatever other layers hold."""
+        if not self.bases:
+            result = self.load([raw])
+            return None if isinstance(result, Invalid) else result.notes[layer].errors
+        try:
+            return self._parse(layer, raw).notes.errors
+        except ConfigInvalidError:
+            return None
+
+    def inherited(self, raws: Sequence[Raw]) -> list[ParsedDocument]:
+        """Return the stored bases as the model sees them.
+
+        Raises:
+            ConfigInvalidError: A base cannot be parsed.
+        """
+        return [self._parse(index, raw) for index, raw in enumerate(raws) if raw]
+
+    def _load_default(self, raws: Sequence[Raw]) -> LoadedConfig[Model] | Invalid:
+        if self.default is not None:
+            return LoadedConfig(self.default, tuple(raws), {}, tuple(ScalarNotes() for _ in raws))
+        message = f"there is no configuration at {self.binding.key}: store one, or pass default="
+        return Invalid(ConfigInvalidError(message, reason="it does not exist"), None)
+
+    def _parse(self, index: int, raw: Raw) -> ParsedDocument:
+        return self.binding.parse(raw, self.bases[index] if index < len(self.bases) else None)
+
+    def _at_fault(self, error: ConfigInvalidError, documents: dict[int, ParsedDocument]) -> int | None:
+        """Return the layer that supplies a rejected field. An error about several fields names none."""
+        supplied = sources({index: one.plain for index, one in documents.items()}, self.binding.own_schema)
+        return next((index for path, index in supplied.items() if is_about(error.reason, [".".join(path)])), None)

@@ -1,0 +1,77 @@
+"""The problems of a configuration whose process does not use the stored version."""
+
+from __future__ import annotations
+
+import logging
+
+from recipes._base.kvctl_command import kvctl_command
+from recipes._base.problem import Problem
+from recipes._core.problems import ProblemReporter
+from recipes.client.client import Client
+from recipes.errors import ConfigInvalidError
+
+
+class ReloadProblems:
+    """Words the problems of one configuration. The reloader clears them.
+
+    Attributes:
+        document: The active version was rejected or deleted.
+        rollout: The canary version was rejected.
+        offline: The process started without the cluster, and has not reached it since.
+    """
+
+    def __init__(self, client: Client, logger: logging.Logger, key: str, *, is_tree: bool) -> None:
+        subject = f"configuration {key}"
+        self.document = ProblemReporter(client, logger, "config_rejected", subject, inherited=True)
+        self.rollout = ProblemReporter(client, logger, "config_rejected", subject, inherited=True)
+        self.offline = ProblemReporter(client, logger, "config_fallback", subject, inherited=True)
+        self._rejected_version = 0
+        self._rejected_rollout = 0
+        self._key = key
+        self._flags = ["--tree"] if is_tree else []
+        self._namespace = client.namespace
+
+    def command(self, name: str, *arguments: str) -> str:
+        """Return a ``kvctl config`` command for this configuration."""
+        return kvctl_command(f"config {name}", self._key, *arguments, flags=self._flags, namespace=self._namespace)
+
+    def reject_document(self, error: ConfigInvalidError, using: int) -> None:
+        """Report the active version. Each rejected version is logged once."""
+        version = error.mod_revision
+        if version != self._rejected_version:
+            self._rejected_version = version
+            self.document.discard()
+        cause = f"rejected version {version} ({error.reason})" if version else "it was deleted"
+        remedy = f"correct it, or roll back: {self.command('history')}"
+        self.document.report(f"{cause}, keeping {describe_version(using)}", remedy)
+
+    def reject_rollout(self, version: int, reason: str) -> None:
+        """Report a canary version. Each rejected version is logged once."""
+        if version != self._rejected_rollout:
+            self._rejected_rollout = version
+            self.rollout.discard()
+        remedy = f"stage a corrected one, or run: {self.command('abort')}"
+        self.rollout.report(f"rejected the canary version {version} ({reason})", remedy)
+
+    def start_offline(self, using: int) -> None:
+        """Report a start on the default or the cache."""
+        source = f"version {using} from its cache" if using else "the default"
+        self.offline.report(
+            f"started with {source}, because the cluster is unreachable",
+            "check the endpoints and the cluster, and the stored version loads by itself",
+        )
+
+    def discard(self) -> None:
+        """End all problems silently."""
+        for problem in (self.document, self.rollout, self.offline):
+            problem.discard()
+
+
+def describe_version(version: int) -> str:
+    """Return how messages refer to a version in use."""
+    return f"version {version}" if version else "the default"
+
+
+def rejected_key(problem: Problem) -> str | None:
+    """Return the key of the configuration whose rejection a problem reports, or None for any other problem."""
+    return problem.subject.removeprefix("configuration ") if problem.kind == "config_rejected" else None

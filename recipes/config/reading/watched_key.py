@@ -1,0 +1,234 @@
+"""Mirrors the document and the canary rollout of one configuration key.
+
+A promotion or an abort is a single txn, but its events may arrive separately. When the rollout is deleted, the document
+is therefore read again before anything is applied, so an instance never briefly reverts to the old version.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from kvserver.proto import kv_pb2
+from recipes._base.lifecycle import concurrently, start_detached
+from recipes._base.loggers import get_logger
+from recipes._core.mirror.file_cache import Snapshot, State
+from recipes._core.mirror.prefix_mirror import CACHED_START_SECONDS, Change, Mirror
+from recipes.client.client import Client
+from recipes.client.event_loops.forking import keep
+from recipes.client.key_ranges import to_bytes
+from recipes.client.retry import Retry
+from recipes.config.documents.document import Raw
+from recipes.config.keys import STAGED
+from recipes.errors import ClientError, DeadlineExceededError, StoreReplacedError, UnavailableError
+
+logger = get_logger("recipes.config.follower")
+
+
+class _DocumentMirror(Mirror):
+    """A mirror that also reports a listing after its watch failed, and a store that was wiped or restored."""
+
+    def __init__(self, client: Client, key: bytes, on_replaced: Callable[[], None], **options: Any) -> None:
+        super().__init__(client, key, **options)
+        self._on_replaced = on_replaced
+        self._failure: ClientError | None = None
+
+    def on_failed(self, error: ClientError) -> None:
+        self._failure = error
+        super().on_failed(error)
+
+    def apply_listing(self, state: State, revision: int, *, first: bool = False) -> None:
+        failure, self._failure = self._failure, None
+        is_replaced = isinstance(failure, StoreReplacedError) or revision < self.revision
+        # A listing does not show changes that were undone while the watch was down, so it always counts as a change.
+        # So does the first one after a start in an outage, because the history has become readable.
+        was_down = failure is not None or not self.revision
+        super().apply_listing(state, revision, first=first or was_down)
+        if is_replaced:
+            self._on_replaced()
+
+
+class WatchedKey:
+    """The stored state of one configuration key.
+
+    Args:
+        client: The client.
+        key: The configuration key.
+        is_tree: Whether it has one key per field.
+        on_change: Called after the document or the rollout has changed, or may have changed and changed back.
+        on_watching: Called whenever the document's watch has started.
+        on_emptied: Called if the keys next to the document may have been lost.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        key: str,
+        *,
+        is_tree: bool,
+        on_change: Callable[[], None],
+        on_watching: Callable[[], None],
+        on_emptied: Callable[[], None],
+    ) -> None:
+        self._key = key
+        self._is_tree = is_tree
+        self._on_change = on_change
+        self._on_emptied = on_emptied
+        head = to_bytes(f"{key}/" if is_tree else key)
+        self.prefix = client.namespace + head
+        self._staged_key = client.namespace + to_bytes(key + STAGED)
+        self.document: Mirror = _DocumentMirror(
+            client,
+            head,
+            on_emptied,
+            on_change=self._on_document_change,
+            on_failed=self._on_failed,
+            on_watching=on_watching,
+            subject=f"configuration {key}",
+            single=not is_tree,
+            reported_as=("config", key),
+            recipe="config",
+        )
+        self.rollout = Mirror(
+            client,
+            to_bytes(key + STAGED),
+            on_change=self._on_rollout_change,
+            on_failed=self._on_failed,
+            subject=f"the canary rollouts of configuration {key}",
+            single=True,
+            recipe="config",
+        )
+        self._is_started = False
+        self._catching_up: asyncio.Task[None] | None = None
+
+    @property
+    def is_consistent(self) -> bool:
+        """False while the document may be older than the end of a rollout."""
+        return self._catching_up is None
+
+    @property
+    def is_reachable(self) -> bool:
+        """Whether the state comes from the cluster, and not from a cache."""
+        return self.document.revision > 0
+
+    @property
+    def stale_seconds(self) -> float:
+        """Seconds since contact with the cluster was lost, or 0 while connected."""
+        return max(self.document.stale_seconds, self.rollout.stale_seconds)
+
+    def raw_in(self, state: State) -> tuple[Raw, int]:
+        """Return the document among some records, and its version."""
+        if not self._is_tree:
+            item = state.get(self.prefix)
+            return ({}, 0) if item is None else ({b"": item.value}, item.mod_revision)
+        items = self._document_in(state)
+        return {key[len(self.prefix) :]: item.value for key, item in items.items()}, newest_revision(items)
+
+    def records_of(self, raw: Raw, version: int) -> State:
+        """Return a document as records, for the cache. The inverse of :meth:`raw_in`."""
+        keys = {self.prefix + name: value for name, value in raw.items()}
+        return {key: kv_pb2.KeyValue(key=key, value=value, mod_revision=version) for key, value in keys.items()}
+
+    def _document_in(self, state: State) -> State:
+        if self._is_tree:
+            return {key: item for key, item in state.items() if key.startswith(self.prefix)}
+        return {self.prefix: state[self.prefix]} if self.prefix in state else {}
+
+    async def start(self, cached: Snapshot | None, *, has_default: bool) -> None:
+        """List the keys and start watching. A closed key can be started again.
+
+        Args:
+            cached: The state to start from if the cluster is unreachable.
+            has_default: Whether to start empty if the cluster is unreachable and nothing is cached.
+
+        Raises:
+            ClientError: The first listing failed.
+        """
+        self.document.reset()
+        self.rollout.reset()
+        await concurrently(*(self._start(mirror, cached, has_default) for mirror in (self.rollout, self.document)))
+        self._is_started = True
+        # The rollout is requested first, but a server may reorder the two reads. If a promotion came between them, the
+        # old document would appear without its rollout.
+        if self.rollout.revision > self.document.revision:
+            catching_up = self.catch_up()
+            if self.is_reachable:
+                await asyncio.wait({catching_up}, timeout=CACHED_START_SECONDS)
+
+    async def _start(self, mirror: Mirror, cached: Snapshot | None, has_default: bool) -> None:
+        try:
+            # The reloader reports a start without the cluster as a problem, so a warning here would repeat it.
+            await mirror.start(None if cached is None else self._part(cached, mirror), log_level=logging.DEBUG)
+        except (UnavailableError, DeadlineExceededError) as error:
+            if not has_default:
+                raise
+            logger.info("configuration %s: %s; starting with the default", self._key, error)
+            await mirror.start(Snapshot({}, 0.0), wait=False)
+
+    def _part(self, cached: Snapshot, mirror: Mirror) -> Snapshot:
+        rollout = {key: item for key, item in cached.state.items() if key == self._staged_key}
+        return Snapshot(rollout if mirror is self.rollout else self._document_in(cached.state), cached.age_seconds)
+
+    async def resync(self) -> None:
+        """Read both keys again."""
+        try:
+            await self.rollout.resync()
+            await self.document.resync()
+        except ClientError as error:
+            logger.info("configuration %s: %s", self._key, error)
+
+    def forget(self) -> None:
+        """Drop the parent's task in a forked child. The mirrors restart on their own."""
+        keep(self._catching_up)
+        self._catching_up = None
+
+    async def close(self) -> None:
+        """Stop watching."""
+        self._is_started = False
+        await self.rollout.close()
+        await self.document.close()
+        if (task := self._catching_up) is not None:
+            self._catching_up = None
+            task.cancel()
+            await asyncio.wait({task})
+
+    def catch_up(self) -> asyncio.Task[None]:
+        """Bring the document up to the revision of the rollout's mirror, and then report a change."""
+        if self._catching_up is None:
+            self._catching_up = start_detached(self._catch_up())
+        return self._catching_up
+
+    async def _catch_up(self) -> None:
+        retry = Retry(logger, f"configuration {self._key}")
+        while self.rollout.revision > self.document.revision:
+            try:
+                await self.document.resync()
+            except ClientError as error:
+                await retry.backoff(error)
+            else:
+                if self.rollout.revision > self.document.revision:  # the store was replaced
+                    await retry.backoff()
+        self._catching_up = None
+        self._on_change()
+
+    def _on_document_change(self, changes: list[Change]) -> None:
+        if changes and not self.document.state:
+            self._on_emptied()
+        self._on_change()
+
+    def _on_rollout_change(self, changes: list[Change]) -> None:
+        ended_at = max((change.revision for change in changes if change.new is None), default=0)
+        if self._is_started and ended_at > self.document.revision:
+            self.catch_up()
+        self._on_change()
+
+    def _on_failed(self, error: ClientError) -> None:
+        level = min(self.document.end_level, self.rollout.end_level)  # Either may be the first to report a problem.
+        logger.log(level, "configuration %s stopped reloading: %s", self._key, error)
+
+
+def newest_revision(state: Mapping[bytes, kv_pb2.KeyValue]) -> int:
+    """Return the version of a document or a rollout, or 0 if it has no keys."""
+    return max(item.mod_revision for item in state.values()) if state else 0

@@ -1,0 +1,258 @@
+"""Reports from an application to its editors: the model's schema, the versions it rejected, and the canary it uses.
+
+All are stored next to the configuration. A rejection is written only while the rejected version is active, and every
+published change deletes all rejections. A plain put does not, so their number is also capped.
+
+An application with read-only access keeps running without reporting.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+
+import orjson
+
+from recipes._base.lifecycle import Condition
+from recipes._base.loggers import get_logger
+from recipes.client.client import Client
+from recipes.client.key_ranges import to_bytes, to_text
+from recipes.client.retry import Retry
+from recipes.client.txn import Compare, Delete, Get, ModRevision, Put
+from recipes.client.types import Json, KeyValue
+from recipes.config.documents.document import Raw
+from recipes.config.keys import STAGED, last_good_key, reached_prefix, refusals_prefix
+from recipes.config.reporting.stored_schema import is_still, store_schema
+from recipes.errors import ClientError
+
+logger = get_logger("recipes.config.reports")
+
+REFUSALS_MAX = 1000
+"""Maximum rejections stored per configuration. Each new one deletes a few of the oldest beyond this limit."""
+
+_TRIM_BATCH = 5
+
+
+def read_last_good(item: KeyValue | None) -> tuple[Raw, int] | None:
+    """Decode the configuration and version stored at :func:`last_good_key`. Return None if missing or invalid."""
+    try:
+        record = json.loads(item.value) if item is not None else {}
+        return {to_bytes(name): to_bytes(value) for name, value in record["keys"].items()}, int(record["kept"])
+    except (ValueError, KeyError, TypeError, AttributeError):
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class ConfigRefusal:
+    """A report that a process rejected the active version or the canary rollout.
+
+    Attributes:
+        instance: The instance name, which defaults to the host name.
+        version: The rejected version.
+        reason: The validation error, with field paths but no values.
+        when: The time of the rejection by the instance's clock.
+        using: The version in use instead of the active one, or 0 for the default. None for a canary rollout, or if
+            the process did not report it.
+        service: The name of the process's service, or "" if it has none or did not report it.
+        pid: The process ID, or 0 if unknown.
+    """
+
+    instance: str
+    version: int
+    reason: str
+    when: datetime
+    using: int | None = None
+    service: str = ""
+    pid: int = 0
+
+
+def read_refusal(key: str, item: KeyValue) -> ConfigRefusal | None:
+    """Decode a rejection. Return None if the value is not one."""
+    pid = item.key.rpartition("/")[2]
+    try:
+        record = orjson.loads(item.value)
+        return ConfigRefusal(
+            str(record["instance"]) if "instance" in record else item.key.removeprefix(refusals_prefix(key)),
+            int(record["version"]),
+            str(record["reason"]),
+            datetime.fromisoformat(record["when"]),
+            None if record.get("using") is None else int(record["using"]),
+            str(record.get("service", "")),
+            int(record.get("pid", pid if pid.isdecimal() else 0)),
+        )
+    except (ValueError, KeyError, TypeError):
+        return None
+
+
+def has_record(refusal: KeyValue) -> bool:
+    """Return whether the process that stored a rejection also keeps a reader record for as long as it runs."""
+    return orjson.loads(refusal.value).get("has_record") is True
+
+
+class Reports:
+    """Writes reports from a background task, so that outages and missing permissions never block the application.
+
+    Args:
+        client: The client.
+        key: The configuration key.
+        instance: The name of this instance.
+        schema: The model's schema, or None to leave the stored schema unchanged.
+        service: The name of the service, if there is one.
+    """
+
+    def __init__(
+        self, client: Client, key: str, instance: str, schema: dict[str, Json] | None, service: str = ""
+    ) -> None:
+        self._client = client
+        self._key = key
+        self._instance = instance
+        self._service = service
+        self.schema = schema
+        self._is_schema_pending = True  # until it is written
+        self._is_schema_due = True  # until the write begins
+        self._refused: tuple[ConfigRefusal, Compare, tuple[Raw, int] | None] | None = None
+        self._is_refusal_due = False
+        self._recorded_pid = 0  # A forked child does not share its parent's record.
+        self._reached = 0
+        self._confirmed = 0
+        self._is_withdrawn = False
+        self._condition = Condition()
+
+    @property
+    def refusal_name(self) -> str:
+        """The last part of the key of this process's rejection."""
+        return f"{self._instance}/{os.getpid()}" + (f"/{self._service}" if self._service else "")
+
+    def confirm(self, version: int) -> None:
+        """Queue a report that this instance uses a canary rollout. It is written once per version."""
+        self._reached = version
+        self._condition.notify_all()
+
+    def refuse(
+        self, version: int, reason: str, unchanged: Compare, using: int | None, kept: tuple[Raw, int] | None
+    ) -> None:
+        """Queue a report that this instance rejected a version.
+
+        Args:
+            version: The rejected version.
+            reason: The validation error.
+            unchanged: A comparison that holds while that version is stored.
+            using: See :class:`ConfigRefusal`.
+            kept: The configuration and version in use instead, if new processes should start with it.
+        """
+        self._refused = ConfigRefusal(self._instance, version, reason, datetime.now(UTC), using), unchanged, kept
+        self._is_refusal_due = True
+        self._condition.notify_all()
+
+    def retract(self) -> None:
+        """Queue the deletion of this instance's rejection, because it has accepted that same version after all."""
+        self._refused = None
+        self._is_refusal_due = True
+        self._condition.notify_all()
+
+    def note_record(self) -> None:
+        """Note that this process has stored its reader record. An earlier rejection is written again to say so."""
+        if self._recorded_pid != os.getpid():
+            self._recorded_pid = os.getpid()
+            self._is_refusal_due |= self._refused is not None
+            self._condition.notify_all()
+
+    def withdraw(self) -> None:
+        """Send no further rejection or confirmation. The process is stopping, and is about to delete its records."""
+        self._is_withdrawn = True
+
+    def store_schema_again(self) -> None:
+        """Queue another write of the schema, which the store may have lost."""
+        self._is_schema_pending = True
+        self._is_schema_due = True
+        self._condition.notify_all()
+
+    async def wait_for_schema(self) -> None:
+        """Wait until the schema is stored, or cannot be."""
+        while self._is_schema_pending:
+            await self._condition.wait()
+
+    async def run(self) -> None:
+        """Report until cancelled."""
+        self._is_schema_due = True
+        while True:
+            if self._is_schema_due:
+                await self._report_schema()
+            elif self._is_refusal_due and self._refused is not None:
+                refusal, unchanged, kept = self._refused
+                self._is_refusal_due = False
+                if kept is not None:
+                    await self._persist(partial(self._store_last_good, *kept, unchanged))
+                await self._persist(partial(self._store_refusal, refusal, unchanged))
+            elif self._is_refusal_due:
+                self._is_refusal_due = False
+                await self._persist(self._delete_refusal)
+            elif self._reached != self._confirmed:
+                self._confirmed = self._reached
+                await self._persist(partial(self._store_confirmation, self._confirmed))
+            else:
+                await self._condition.wait()
+
+    async def _report_schema(self) -> None:
+        self._is_schema_due = False
+        if self.schema is not None:
+            await self._persist(partial(store_schema, self._client, self._key, self.schema))
+        self._is_schema_pending = self._is_schema_due
+        self._condition.notify_all()
+
+    async def _persist(self, step: Callable[[], Awaitable[None]]) -> None:
+        """Retry through outages and a full store; give up on a permanent error."""
+        try:
+            await Retry(logger, f"configuration {self._key}").call(step)
+        except ClientError as error:
+            logger.info("configuration %s: cannot store the schema or rejection report: %s", self._key, error)
+        except RuntimeError:
+            if not self._client._core.channel.closed:  # a closed channel means the process is exiting
+                raise
+
+    async def _store_last_good(self, raw: Raw, version: int, unchanged: Compare) -> None:
+        key = last_good_key(self._key)
+        record = {"kept": version, "keys": {to_text(name): to_text(value) for name, value in raw.items()}}
+        while True:
+            item = await self._client.get(key)
+            stored = read_last_good(item)
+            if stored is not None and stored[1] >= version:
+                return
+            result = await self._client.txn(
+                when=[unchanged, is_still(key, item)], then=[Put(key, json.dumps(record))], otherwise=[Get(key)]
+            )
+            if result or result.range(0).first == item:  # written, or the rejected version was replaced
+                return
+
+    async def _store_refusal(self, refusal: ConfigRefusal, unchanged: Compare) -> None:
+        record = {
+            "version": refusal.version,
+            "reason": refusal.reason,
+            "when": refusal.when.isoformat(timespec="seconds"),
+            "instance": refusal.instance,
+            "using": refusal.using,
+            "service": self._service,
+            "pid": os.getpid(),
+            "has_record": self._recorded_pid == os.getpid(),
+        }
+        prefix = refusals_prefix(self._key)
+        await self._store_capped(prefix, self.refusal_name, orjson.dumps(record), unchanged)
+
+    async def _delete_refusal(self) -> None:
+        await self._client.delete(refusals_prefix(self._key) + self.refusal_name)
+
+    async def _store_confirmation(self, version: int) -> None:
+        unchanged = ModRevision(self._key + STAGED) == version
+        await self._store_capped(reached_prefix(self._key), self._instance, b"{}", unchanged)
+
+    async def _store_capped(self, prefix: str, name: str, value: bytes, unchanged: Compare) -> None:
+        key = prefix + name
+        oldest = await self._client.range(prefix, prefix=True, sort_by="mod", limit=_TRIM_BATCH, keys_only=True)
+        others = [item.key for item in oldest if item.key not in (key, last_good_key(self._key))]
+        surplus = others[: max(0, oldest.count + 1 - REFUSALS_MAX)]
+        if not self._is_withdrawn:
+            await self._client.txn(when=[unchanged], then=[Put(key, value), *map(Delete, surplus)])

@@ -1,0 +1,136 @@
+"""The store behind ``kvctl config``: it prints its warnings, removes fields, and can stop short of the write."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from datetime import timedelta
+from functools import partial
+
+from recipes._base.serialization import to_value
+from recipes.client.client import Client
+from recipes.client.txn import Compare, Operation, Put
+from recipes.client.types import Json
+from recipes.config.documents.document import DocumentFormat, Path
+from recipes.config.documents.history import ConfigVersion
+from recipes.config.documents.rollout import decode_staged
+from recipes.config.json_schema.editing import describe_doubts
+from recipes.config.json_schema.field_type import PARSED_MARK, has_marks
+from recipes.config.reader import Head
+from recipes.config.store import ConfigStore, FieldUpdate
+from recipes.config.tools.processes import LayerReports, read_layer_reports
+from recipes.config.writing.related import Related
+
+
+class CommandStore(ConfigStore):
+    """A :class:`ConfigStore` for one command.
+
+    Args:
+        warn: Prints a warning.
+        dry_run: Check everything and write nothing. A change then returns the active version.
+
+    Attributes:
+        document: The document that the change stored or would store. None if it changed nothing.
+        canary: For an edit that changes a canary rollout too, its document before and after.
+        caveats: Further warnings, which are printed once the change has passed its checks.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        key: str,
+        *,
+        format: DocumentFormat | None,
+        tree: bool,
+        warn: Callable[[str], None],
+        dry_run: bool,
+    ) -> None:
+        super().__init__(client, key, format=format, tree=tree)
+        self._print_warning = warn
+        self._dry_run = dry_run
+        self.document: str | None = None
+        self.canary: tuple[str, str] | None = None
+        self.caveats: list[str] = []
+        self._snapshot: Head | None = None
+        self._known_related: Related | None = None
+
+    async def snapshot(self) -> ConfigVersion | None:
+        """Return the active document, and serve the command's reads from the same state until it attempts its write.
+
+        That is safe because the write is a compare-and-swap. Unlike :meth:`current`, this may omit the author.
+        """
+        head = await self._read(None)
+        self._snapshot = head
+        await self._learn_secrets_at(head, None)
+        if not head.items:
+            return None
+        # Only the history has the types of a tree's values.
+        return await self._active(head, None) if self._format is None else self._unrecorded(head)
+
+    async def related(self) -> Related:
+        """Return the other layers. They are read once."""
+        return self._known_related or await self._related(await self._read(None), None)
+
+    async def _related(self, head: Head, timeout: float | timedelta | None) -> Related:
+        if self._known_related is None:
+            self._known_related = await super()._related(head, timeout)
+        return self._known_related
+
+    async def _read(self, timeout: float | timedelta | None, *, with_reports: bool = False) -> Head:
+        return self._snapshot or await super()._read(timeout, with_reports=with_reports)
+
+    async def schema(self, *, timeout: float | timedelta | None = None) -> dict[str, Json] | None:
+        """Return the stored schema. If the snapshot has none, a read shows whether it is missing or corrupt."""
+        if self._snapshot is not None and self._snapshot.schema:
+            return self._snapshot.schema
+        return await super().schema(timeout=timeout)
+
+    async def outcome(self, version: int, seconds: float) -> LayerReports:
+        """Wait for rejections of a version, and return what the processes report."""
+        self._snapshot = None
+        await self._wait_for_rejections(version, seconds)
+        return await read_layer_reports(self)
+
+    async def unset(self, names: Sequence[str], *, why: str, who: str | None, check: bool) -> int:
+        """Remove some fields, like :meth:`update` in all other respects."""
+        basis = await self._read_basis(None)
+        related = await self._related(basis.head, None)
+        editor = self._editor(related, check)
+        edit = partial(editor.unset, names)
+        update = FieldUpdate(partial(editor.paths, dict.fromkeys(names)), edit, edit, check, related)
+        return await self._update(basis, update, why or f"unset {', '.join(names)}", who, None)
+
+    def placeholders(self, values: Mapping[Path, Json]) -> list[str]:
+        """Return the names of the secrets that new values would replace with a placeholder. It needs a snapshot."""
+        return [".".join(path) for at, value in values.items() for path in self._redactor.placeholders(value, at)]
+
+    async def layout_warning(self) -> str:
+        """Return a warning if the readers use the other layout, or ""."""
+        return self._other_layout(await self._read(None))
+
+    def _layer_effects(self, head: Head, related: Related, document: str, named: Collection[Path] = ()) -> list[str]:
+        """Also say what only the application's validators can decide. A program that edits does not log that."""
+        doubts = []
+        if named and has_marks(head.schema, PARSED_MARK):
+            found = describe_doubts(self._plain(document), named, head.schema, is_yaml=self._format == "yaml")
+            doubts = self._redactor.scrub(found, document, self._format or "json")
+        return [*super()._layer_effects(head, related, document, named), *doubts]
+
+    def _warn(self, message: str) -> None:
+        self._print_warning(message)
+
+    async def _commit(
+        self,
+        entry: ConfigVersion,
+        head: Head,
+        when: Sequence[Compare],
+        then: Sequence[Operation],
+        timeout: float | timedelta | None,
+    ) -> int | None:
+        while self.caveats:
+            self._warn(self.caveats.pop(0))
+        self._snapshot = None
+        self.document = entry.document
+        for operation in then:
+            if isinstance(operation, Put) and operation.key == self._staged and head.staged and entry.in_force:
+                self.canary = head.staged.document, decode_staged(to_value(operation.value), 0).document
+        return head.version if self._dry_run else await super()._commit(entry, head, when, then, timeout)

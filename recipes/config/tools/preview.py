@@ -1,0 +1,89 @@
+"""Chooses a configuration's versions as a start would, without applying, caching or reporting anything."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from recipes._base.lifecycle import concurrently
+from recipes._core.mirror.file_cache import Snapshot
+from recipes.config.documents.document import Raw
+from recipes.config.hot_config import HotConfig
+from recipes.config.reading.layer import Layer, Stored
+from recipes.config.reading.loader import Candidate, Invalid, LoadedConfig
+from recipes.config.reading.selection import Choice
+from recipes.config.reporting.reports import Reports
+from recipes.errors import ConfigInvalidError, UnavailableError
+
+
+class Refusal(NamedTuple):
+    """A version of one key that a start would not use.
+
+    Attributes:
+        version: The version, or 0 if nothing is stored.
+        fallback: The version that is used instead, 0 for the default, or None if the start fails.
+    """
+
+    key: str
+    is_tree: bool
+    version: int
+    is_staged: bool
+    reason: str
+    fallback: int | None
+
+
+class Preview(NamedTuple):
+    """What a start would refuse, and the version of each layer that it would use. None if the start fails."""
+
+    refusals: list[Refusal]
+    raws: Sequence[Raw] | None
+
+
+async def preview_start(config: HotConfig[Any]) -> Preview:
+    """Return what a process without a cache file would do. The configuration must not be open.
+
+    Raises:
+        ClientError: The configuration could not be read.
+    """
+    layers = config._layers
+    stored, loaded, choices = await _choose(config, [None] * len(layers))
+    if not all(state.is_reachable for state in stored):
+        raise UnavailableError(f"configuration {config.store.key} cannot be read: the cluster is unreachable")
+    if isinstance(loaded, Invalid):
+        index = -1 if loaded.layer is None else loaded.layer
+        return Preview([_refusal(layers[index], stored[index].active, loaded.error, None)], None)
+    refusals = [
+        _refusal(layer, rejected, error, choice.candidate.version)
+        for layer, choice in zip(layers, choices, strict=True)
+        for rejected, error in choice.rejections
+    ]
+    return Preview(refusals, loaded.raws)
+
+
+async def load_once(config: HotConfig[Any]) -> None:
+    """Give ``current`` the value that a start would, and leave the configuration closed. Raises as a start does."""
+    stored, loaded, choices = await _choose(config, config._cached_layers())
+    if isinstance(loaded, Invalid):
+        raise config._start_error(loaded, stored)
+    config._publish(loaded, choices)
+
+
+async def _choose(
+    config: HotConfig[Any], cached: Sequence[Snapshot | None]
+) -> tuple[list[Stored], LoadedConfig[Any] | Invalid, list[Choice]]:
+    layers = config._layers
+    # Reports are written by a task of their own, which is not started here.
+    reports = [Reports(config._client, one.key, one.instance.name, None, "") for one in layers]
+    try:
+        await concurrently(*map(Layer.start, layers, reports, cached))
+        stored = [layer.read() for layer in layers]
+        selection = config._selection(stored)
+        loaded = await selection.run()
+    finally:
+        await config.close()
+    return stored, loaded, selection.choices
+
+
+def _refusal(layer: Layer, rejected: Candidate, error: ConfigInvalidError, fallback: int | None) -> Refusal:
+    is_tree = layer._store._format is None
+    return Refusal(layer.key, is_tree, rejected.version, rejected.is_staged, error.reason, fallback)

@@ -1,1 +1,0 @@
-"""Parts of the ``config`` commands in :mod:`recipes.ctl.admin.config`."""

@@ -1,0 +1,196 @@
+"""Warns of a caller that waits for a lock because of one that it holds itself.
+
+Every lock and semaphore records its keys under their owner, which is a task or a thread. A wait that has lasted for a
+while is compared with the waiter's own keys, and with those under which its task or thread was started. That needs no
+request.
+
+This is a warning and not an error, because such a wait can end:
+
+- A lock that was taken with ``acquire()`` may have been passed to another thread, which releases it. For the permits
+  of a dispatcher that is the normal case, so those are ignored.
+- A holder need not wait for a task that it has started. If nothing awaits that task, it is probably a follow-up, so it
+  is reported only after a much longer wait.
+
+Only a ``with`` block of the waiter itself is a certain cause. The other warnings say that the library cannot tell, and
+appear once for each declaration.
+
+The library does not notice a wait in a thread that does not inherit the holder's context variables, or in a thread that
+was started under a lock class of ``recipes.sync``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import threading
+from collections.abc import Collection, Iterator, Sequence
+from contextvars import ContextVar
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, ref
+
+from recipes._base.loggers import for_recipe, get_logger
+from recipes._core.blocking.owner import blocking_caller, context_mark, is_running
+from recipes._core.blocking.pooled_caller import pooled_caller_of
+from recipes.locks.blocked_loop import task_of
+from recipes.locks.contender import Contender
+
+logger = for_recipe(get_logger("recipes.service.nested_locks"), "locks")  # Applications know it by this name.
+
+WARNINGS_MAX = 256
+"""Bounds the warnings of a program whose lock names begin with a value."""
+
+declared_as: ContextVar[str | None] = ContextVar("recipes_lock_declaration", default=None)
+"""Identifies the locked function or the template for which a service is acquiring a lock."""
+
+
+class _Hold(NamedTuple):
+    """How an owner holds one key.
+
+    Attributes:
+        number: Counts the owner's acquisitions.
+        what: The lock, for messages.
+        context: The context in which a thread acquired it.
+    """
+
+    number: int
+    what: str
+    context: object
+
+
+class _Holder:
+    """The keys that one owner has acquired. A released key stays until its contender is garbage-collected."""
+
+    __slots__ = ("acquisitions", "holds", "owner")
+
+    def __init__(self, owner: object) -> None:
+        self.owner = ref(owner)
+        self.acquisitions = 0
+        self.holds: dict[ref[Contender], _Hold] = {}
+
+    def held(self) -> Iterator[tuple[Contender, _Hold]]:
+        """Yield what is still held. Safe on any thread."""
+        for reference, hold in self.holds.copy().items():
+            if (place := reference()) is not None and place.is_held:
+                yield place, hold
+
+
+_holders: WeakKeyDictionary[object, _Holder] = WeakKeyDictionary()
+
+_enclosing: ContextVar[tuple[tuple[_Holder, int], ...]] = ContextVar("recipes_enclosing_holders", default=())
+"""The holders that have started the current code, each with the number of its acquisitions until then."""
+
+_warned: set[str] = set()
+"""The declarations whose wait was reported as a possible deadlock."""
+
+
+def first_word(name: str) -> str:
+    """Return what stands for the declaration of a lock without a template: an f-string gives each call another name.
+
+    >>> first_word("orders/7"), first_word("user17")
+    ('orders', 'user')
+    """
+    return re.split(r"[\W\d_]", name)[0]
+
+
+def record_hold(owner: object, context: object, what: str, places: Sequence[Contender]) -> None:
+    """Record that ``owner`` has acquired a lock. Hot path: the lock benchmarks cover it."""
+    try:
+        holder = _holders[owner]
+    except KeyError:
+        holder = _holders[owner] = _Holder(owner)
+    holder.acquisitions += 1
+    for place in places:
+        holder.holds[ref(place, holder.holds.pop)] = _Hold(holder.acquisitions, what, context)
+    _enclose(holder)
+
+
+def enclose_in_holds(owner: object) -> None:
+    """Record that the tasks and threads that inherit the current context run under the locks that ``owner`` has now.
+
+    A blocking caller needs this, because its locks are acquired in a copy of its context. In an event loop's
+    callback, the owner is None.
+    """
+    if owner is not None and (holder := _holders.get(owner)) is not None:
+        _enclose(holder)
+
+
+def _enclose(holder: _Holder) -> None:
+    others = [(other, count) for other, count in _enclosing.get() if other is not holder and other.holds]
+    _enclosing.set((*others, (holder, holder.acquisitions)))
+
+
+def warn_if_waiting_for_itself(what: str, caller: object, waiter: Contender, *, is_overdue: bool = False) -> None:
+    """Warn if ``waiter`` cannot get its turn before its caller releases a lock. Call this in the waiter's context.
+
+    Args:
+        is_overdue: Whether the wait is too long even for a follow-up task.
+    """
+    own = dict(_own_holds(caller, waiter))
+    if blockers := waiter.blockers_among([place for place in own if place.is_in_block]):
+        if is_overdue:  # It has been reported already.
+            return
+        logger.warning(
+            "%s: the caller is waiting for itself, because it already holds %s; take the lock in only one of the two "
+            "places, or take the same name with svc.lock or @svc.locked in both, since those are reentrant",
+            what,
+            own[blockers[0]],
+        )
+        return
+    own = {place: held for place, held in own.items() if place.is_in_block or not place.is_permit}
+    if blockers := waiter.blockers_among(own):
+        if _is_first_warning(waiter):
+            logger.warning(
+                "%s: the caller is waiting for %s, which it has acquired itself; the library cannot tell whether other "
+                "code will release that; if not, take the lock in only one of the two places",
+                what,
+                own[blockers[0]],
+            )
+        return
+    enclosing = own | {place: held for place, held in _enclosing_holds() if place.is_in_block or not place.is_permit}
+    if not (blockers := waiter.blockers_among(enclosing)):
+        return
+    if not is_overdue and isinstance(caller, asyncio.Task) and not _is_awaited(caller):
+        return
+    if _is_first_warning(waiter):
+        logger.warning(
+            "%s: the caller is waiting for %s, held by the call that started its task or thread; the library cannot "
+            "tell whether that call waits for it, as a middleware does for an endpoint or a request for its streamed "
+            "body; if so, they deadlock; take the lock in only one of the two places",
+            what,
+            enclosing[blockers[0]],
+        )
+
+
+def _is_awaited(task: asyncio.Task[Any]) -> bool:
+    """Return whether a task, a ``gather`` or a task group waits for a task. A set that only keeps it alive does not."""
+    owners = [getattr(callback, "__self__", None) for callback, _ in task._callbacks or ()]
+    return any(not isinstance(owner, Collection) for owner in owners)
+
+
+def _is_first_warning(waiter: Contender) -> bool:
+    declaration = declared_as.get() or first_word(waiter.name)
+    if declaration in _warned or len(_warned) >= WARNINGS_MAX:
+        return False
+    _warned.add(declaration)
+    return True
+
+
+def _own_holds(caller: object, waiter: Contender) -> Iterator[tuple[Contender, str]]:
+    """Yield the caller's keys. A task also has those of its pooled calls, and of the thread that runs its loop."""
+    owners = [caller]
+    if isinstance(caller, asyncio.Task):
+        owners += [pooled_caller_of(caller), blocking_caller()]
+    for owner in owners:
+        if owner is None or owner not in _holders:
+            continue
+        for place, hold in _holders[owner].held():
+            # One thread owns the blocking locks of all tasks of its loop, and of all calls that a pool has given it.
+            is_other_task = isinstance(owner, threading.Thread) and task_of(place) not in (None, task_of(waiter))
+            if not is_other_task and hold.context is context_mark(owner):
+                yield place, hold.what
+
+
+def _enclosing_holds() -> Iterator[tuple[Contender, str]]:
+    for holder, acquisitions in _enclosing.get():
+        if is_running(holder.owner()):
+            yield from ((place, hold.what) for place, hold in holder.held() if hold.number <= acquisitions)

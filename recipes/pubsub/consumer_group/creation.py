@@ -1,0 +1,54 @@
+"""Creates a consumer group, which fixes the offset at which it starts."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Sequence
+
+from recipes._base.loggers import get_logger
+from recipes._core.first_write import create_key
+from recipes.client.client import Client
+from recipes.client.txn import CreateRevision, Get, Put
+from recipes.client.types import TxnResult
+from recipes.pubsub.arguments import DEFAULT_REPLAY
+from recipes.pubsub.consumer_group.layout import start_offset
+from recipes.pubsub.consumer_group.replay import warn_of_replay
+from recipes.pubsub.keys import BEGIN, TopicKeys
+
+logger = get_logger("recipes.groupsubscriber")
+
+
+async def create_group(client: Client, keys: TopicKeys, group: str, *, replay: bool) -> int:
+    """Return the offset after which a group starts, storing it first if the group is new."""
+    begin = keys.group(group) + BEGIN
+    reads = [Get(begin), Get(keys.buckets, prefix=True, keys_only=True)]
+    if replay is DEFAULT_REPLAY:
+        count = Get(keys.messages, prefix=True, count_only=True)
+        found = await client.txn([CreateRevision(begin) == 0], [*reads, count], reads)
+        if found.succeeded and (messages := found.range(2).count):
+            await warn_of_replay(client, keys, group, messages)
+    else:
+        found = await client.txn(then=reads)
+    if (stored := found.range(0).first) is not None:
+        return start_offset(stored)
+
+    value = "oldest" if replay else "new"
+    writes = [Put(begin, value)]
+    # Expired messages are counted later, by whoever notices them. These expired before the group could handle them.
+    if replay and (expired := keys.gone(None, found.range(1))):
+        writes.append(Put(keys.expiry_counted(group), str(expired)))
+
+    def commit(extra: Sequence[Put]) -> Awaitable[TxnResult]:
+        return client.txn([CreateRevision(begin) == 0], [Get(keys.floor), *writes, *extra], [Get(begin)])
+
+    result = await create_key(client, begin, len(value), commit)
+    if not result.succeeded:
+        return start_offset(result.range(0)[0])
+    if replay and (floor := keys.gone(result.range(0).first, ())):
+        logger.warning(
+            "group %s of topic %s is new: messages up to offset %d were trimmed before its first start",
+            group,
+            keys.name,
+            floor,
+            extra={"topic": keys.name, "group": group},
+        )
+    return 0 if replay else result.revision

@@ -1,0 +1,316 @@
+"""A message in a member's hands: how a handler or an iterator's caller settles it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from datetime import timedelta
+from functools import cached_property
+from types import TracebackType
+from typing import Any, TypeVar
+
+from recipes._base.arguments import duration
+from recipes._base.kvctl_command import kvctl_command
+from recipes._base.lifecycle import any_thread
+from recipes._base.loggers import get_logger
+from recipes._core.blocking.threads import HeldRight
+from recipes._core.handlers.attempt import Attempt, Handler
+from recipes._core.handlers.handler_runner import Runner
+from recipes._core.handlers.return_signal import Returnable
+from recipes._core.handlers.tracebacks import format_traceback, without_frames
+from recipes._core.stop_signal import AttemptStoppedError, StopReason
+from recipes._core.telemetry import AttemptTrace
+from recipes.client.cancellation import closing
+from recipes.client.session import LostEvent
+from recipes.client.txn import Compare
+from recipes.errors import RecipeError, SessionLostError
+from recipes.pubsub.consumer_group.delivery.overdue_call import OverdueCall
+from recipes.pubsub.consumer_group.offsets import LongCall
+from recipes.pubsub.consumer_group.shard import Shard
+from recipes.pubsub.subscriber import Message
+
+logger = get_logger("recipes.groupsubscriber")
+
+T = TypeVar("T")
+
+
+def conflict(name: str, value: object, alias: str, other: object) -> ValueError:
+    """Return the error for an argument that was also passed, with another value, under its alias."""
+    return ValueError(f"{name}={value!r} conflicts with its alias {alias}={other!r}: pass only {name}")
+
+
+def reason_text(show: Callable[[object], str], reason: object) -> str:
+    """Format a failure reason. A broken ``__repr__`` or ``__str__`` must not prevent settling the message."""
+    try:
+        return show(reason)
+    except Exception as error:
+        return f"{type(reason).__name__} ({show.__name__}() raised {type(error).__name__})"
+
+
+class Delivery(Returnable):
+    """A message delivered to this member. Created by :class:`GroupSubscriber`.
+
+    ``async with delivery:`` acknowledges the message when the body succeeds, and commits that in the background. If the
+    body raises, the message is redelivered. Or call :meth:`ack` or :meth:`nack`, which wait for the commit.
+
+    Attributes:
+        message: The message.
+        tries: The number of earlier failed attempts.
+        group: The consumer group's name.
+    """
+
+    _is_acknowledged = False
+
+    def __init__(self, shard: Shard, message: Message, tries: int) -> None:
+        self.message = message
+        self.tries = tries
+        self.group: str = shard.fields["group"]
+        self._shard = shard
+        self._settled = False
+
+    @cached_property
+    def _trace(self) -> AttemptTrace:
+        fields = {**self._shard.fields, "message_id": self.message.id, "attempt": self.tries + 1}
+        return AttemptTrace(fields, self.message)
+
+    @property
+    def lost(self) -> LostEvent:
+        """Set when this member has lost or given up the message's shard. A plain handler should then return."""
+        return self._shard.partition.lost
+
+    @any_thread
+    def guard(self) -> Compare:
+        """Return the txn condition that this member still owns the message's shard."""
+        return self._shard.partition.guard()
+
+    async def ack(self) -> None:
+        """Acknowledge the message and wait for the commit.
+
+        Raises:
+            SessionLostError: the shard was lost; the message is redelivered to another member.
+            ClientError: the commit failed; it is retried in the background.
+        """
+        if not self._settled:
+            self._settled = True
+            self._is_acknowledged = True
+            self._shard.done(self.message)
+            await self._shard.stored()
+
+    async def nack(self, error: str = "", *, delay: float | timedelta | None = None) -> None:
+        """Report a failed attempt. The message is redelivered, or dead-lettered after ``max_tries`` attempts.
+
+        Args:
+            error: A description of the failure, stored with the dead letter.
+            delay: Seconds before the message is redelivered, by any member. Defaults to the group's backoff.
+
+        Raises:
+            SessionLostError: the shard was lost. See :meth:`ack` for other errors.
+        """
+        seconds = None if delay is None else duration("delay", delay, zero=True)
+        self._signal_return()
+        await self._fail(error, delay=seconds)
+
+    async def reject(self, reason: str = "", *, error: str = "") -> None:
+        """Dead-letter the message immediately, without further retries.
+
+        Args:
+            error: A description of the failure, stored with the dead letter.
+
+        Raises:
+            SessionLostError: the shard was lost. See :meth:`ack` for other errors.
+        """
+        if reason and error and reason != error:
+            raise conflict("error", error, "reason", reason)
+        self._signal_return(final=True)
+        await self._fail(error or reason, final=True)
+
+    async def done(self) -> None:
+        """Alias of :meth:`ack`."""
+        await self.ack()
+
+    async def failed(self, reason: str = "") -> None:
+        """Alias of :meth:`nack`."""
+        await self.nack(reason)
+
+    async def _fail(self, error: str, *, delay: float | None = None, final: bool = False, traceback: str = "") -> None:
+        if not self._settled:
+            self._settled = True
+            self._trace.failed("reject" if final else "nack")
+            self._shard.failed(self.message, reason_text(str, error), delay=delay, final=final, traceback=traceback)
+            await self._shard.stored()
+
+    async def release(self) -> None:
+        """Return the message for redelivery without counting this attempt."""
+        self._signal_return()
+        if not self._settled:
+            self._settled = True
+            self._shard.requeue(self.message)
+
+    async def __aenter__(self) -> Message:
+        self._trace.begin()
+        return self.message
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if error is not None:
+            self._signal_return()
+        with self._trace.failed(error):
+            await self._exit(error)
+
+    def _succeed(self) -> None:
+        if not self._settled:
+            self._settled = True
+            self._shard.done(self.message)
+
+    async def _exit(self, error: BaseException | None, *, is_retried: bool = True) -> None:
+        if error is None:
+            self._succeed()
+        elif isinstance(error, Exception):
+            try:
+                if isinstance(error, AttemptStoppedError):  # by a drain: the next owner need not wait
+                    await closing(self._shard.partition.session.client, self._fail(str(error), delay=0))
+                else:
+                    await self._fail(reason_text(repr, error), final=not is_retried, traceback=format_traceback(error))
+            except RecipeError as failure:  # the body's exception is more useful
+                logger.info("%s", without_frames(failure), extra=self._trace.fields)
+        else:  # cancelled: it neither succeeded nor failed
+            await self.release()
+
+    def __repr__(self) -> str:
+        return f"Delivery({self.message.topic}/{self.message.id}, tries={self.tries})"
+
+
+class GroupAttempt(Attempt[T]):
+    """An attempt at a message or a batch. The shards take care of crash isolation, which iterators need too.
+
+    A subclass adds itself to its shards, and removes itself when it finishes.
+    """
+
+    _skipped = ""
+    """The id of the message for which an operator has stopped it."""
+
+    _is_drained = False
+    _overdue: OverdueCall | None = None
+
+    def skip(self, message_id: str) -> None:
+        """End the attempt as a timeout would, if it has this message."""
+        if self._has(message_id) and not self._has_ended and self._signal.reason is None:
+            self._skipped = message_id
+            self._context.run(self._time_out)
+
+    def cut(self) -> None:
+        """Do nothing: only a series goes on to further messages."""
+
+    def became_long(self, seconds: float, allowed_seconds: float) -> None:
+        """Name the call in a shard's record, where ``kvctl topics skip`` and the alerts find it."""
+        if not (parts := self._unsettled()):
+            return
+        shard, messages = next(iter(parts.items()))
+        since = time.time() - seconds
+        call = LongCall(
+            messages[0].id, sum(map(len, parts.values())), round(since, 3), round(since + allowed_seconds, 3)
+        )
+        self._clean_ups.append(shard.record_long_call(call))
+
+    def way_out(self) -> str:
+        parts = self._unsettled()
+        if not parts or not self._is_alone:  # any message of a batch may be the cause
+            return super().way_out()
+        [(shard, [message])] = parts.items()
+        settings = shard.settings
+        names = (settings.keys.name, settings.group, message.id)
+        return f"dead-letter the message: {kvctl_command('topics skip', *names, namespace=settings.client.namespace)}"
+
+    def stop(self, reason: StopReason) -> None:
+        self._is_drained |= reason is StopReason.DRAIN
+        super().stop(reason)
+
+    def abandon(self) -> None:
+        """End a stopped attempt. After a timeout, its function keeps the keys for as long as it runs."""
+        if self._has_timed_out and not self._has_ended and not self._is_drained:
+            self._overdue = OverdueCall(self._runner, self.trace, self._handler.timeout, is_alone=self._is_alone)
+            self._overdue.hold(self._unsettled())
+        super().abandon()
+
+    async def _conclude(self, failure: BaseException | None) -> None:
+        await super()._conclude(failure)
+        if self._overdue is not None:  # only now, since a dead letter has freed the keys already
+            self._overdue.wait()
+
+    def _holds(self) -> list[HeldRight]:
+        return [shard.partition for shard in self._unsettled()]
+
+    def _returned_late(self) -> None:
+        if self._overdue is not None:
+            self._overdue.returned()
+
+    @property
+    def _has_timed_out(self) -> bool:
+        return self._signal.reason is StopReason.TIMEOUT
+
+    @property
+    def _is_alone(self) -> bool:
+        return True
+
+    def _has(self, message_id: str) -> bool:
+        raise NotImplementedError
+
+    def _unsettled(self) -> dict[Shard, list[Message]]:
+        """Return the messages that are still in flight."""
+        raise NotImplementedError
+
+    def _timeout_error(self) -> Exception:
+        if not self._skipped:
+            return super()._timeout_error()
+        return RecipeError(f"the handler was stopped, because an operator skipped message {self._skipped}")
+
+
+class DeliveryAttempt(GroupAttempt[T]):
+    """An attempt at one message."""
+
+    def __init__(self, runner: Runner[Any], handler: Handler[T], item: T, delivery: Delivery) -> None:
+        super().__init__(runner, handler, item)
+        self._delivery = delivery
+        delivery._shard.add_attempt(self)
+
+    @property
+    def trace(self) -> AttemptTrace:  # type: ignore[override]
+        return self._delivery._trace
+
+    def _has(self, message_id: str) -> bool:
+        return self._delivery.message.id == message_id
+
+    def _unsettled(self) -> dict[Shard, list[Message]]:
+        delivery = self._delivery
+        return {} if delivery._settled else {delivery._shard: [delivery.message]}
+
+    async def _settle(self, failure: BaseException | None) -> None:
+        await self._delivery._exit(failure)
+
+    def _ack_later(self) -> bool:
+        try:
+            self._delivery._succeed()
+        except SessionLostError as error:
+            self._report_unsettled(error)
+        return True
+
+    def _finish(self) -> None:
+        self._delivery._shard.remove_attempt(self)
+        super()._finish()
+
+    def __str__(self) -> str:
+        message = self._delivery.message
+        return f"message {message.id} of topic {message.topic!r}"
+
+
+async def fail_delivery(delivery: Delivery, error: Exception) -> None:
+    """Dead-letter a message whose handler has raised, without further retries."""
+    await delivery._exit(error, is_retried=False)
+
+
+def defer_delivery(delivery: Delivery) -> Shard:
+    """Leave a message pending, and its attempts unused, because only another member handles it. Return its shard."""
+    delivery._settled = True
+    delivery._shard.defer(delivery.message)
+    return delivery._shard

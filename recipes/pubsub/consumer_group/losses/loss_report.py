@@ -1,0 +1,189 @@
+"""Reports the messages that a consumer group has lost to retention.
+
+A gap in a shard is only a reason to check: the floor belongs to the whole topic, and an idle shard's offset falls below
+it although the shard has missed nothing. Messages were lost if no shard has handled the message at the floor, or if the
+group's count of lost messages (:mod:`recipes.pubsub.consumer_group.losses.lost_messages`) has risen since the gap
+began.
+
+Both signs also appear while another shard's owner works on deleted messages that it had prefetched. So a gap is not
+reported if :mod:`~recipes.pubsub.consumer_group.losses.gap_history` shows that it held nothing for this shard.
+
+A shard whose buffer is full does not read, so it would meet its gap only after its pause or its stuck message. While a
+member has such shards, it polls the floor for them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+
+from recipes._base.kvctl_command import kvctl_command
+from recipes._base.lifecycle import first_of
+from recipes._base.loggers import get_logger
+from recipes._core.problems import ProblemReporter
+from recipes.client.client import Client
+from recipes.client.idempotent_writes import shielded
+from recipes.client.retry import Retry
+from recipes.client.txn import Get
+from recipes.errors import ClientError
+from recipes.pubsub.consumer_group.layout import read_layout
+from recipes.pubsub.consumer_group.losses.expired_messages import fold_expired
+from recipes.pubsub.consumer_group.losses.gap_history import ShardGap
+from recipes.pubsub.consumer_group.losses.lost_messages import log_uncounted, lost_count
+from recipes.pubsub.keys import Span, TopicKeys
+from recipes.pubsub.subscriber import Resync
+
+logger = get_logger("recipes.groupsubscriber")
+
+PROBLEM_SECONDS = 600.0
+"""How long a loss is listed as a problem. The stored count stays."""
+
+POLL_SECONDS = 5.0
+"""How often the floor is read while a shard does not read."""
+
+SETTLE_SECONDS = 0.5
+SETTLE_READS = 3
+"""The count is written after the deletion, and is too high until running members commit what they had prefetched. So it
+has to be positive in so many reads, each after this delay.
+"""
+
+
+async def count_expired(client: Client, keys: TopicKeys, group: str) -> None:
+    """Charge the groups with their expired messages. Call it before a record of ``group`` moves past them."""
+    try:
+        await shielded(fold_expired(client, keys, group=group))
+    except ClientError as error:
+        log_uncounted(keys, error)
+
+
+class LossReport:
+    """Checks the gaps in one member's shards, and calls ``on_loss`` with those that are real."""
+
+    def __init__(
+        self,
+        client: Client,
+        keys: TopicKeys,
+        group: str,
+        on_loss: Callable[[Resync], None],
+        is_paused: Callable[[], bool] = lambda: False,
+    ) -> None:
+        self._is_paused = is_paused
+        self._client = client
+        self._keys = keys
+        self._group = group
+        self._on_loss = on_loss
+        self._subject = f"group {group!r} of topic {keys.name!r}"
+        self._problem = ProblemReporter(client, logger, "messages_lost", self._subject)
+        self._unconfirmed: list[ShardGap] = []
+        self._has_unconfirmed = asyncio.Event()
+        self._suspended: dict[Span, int] = {}  # with the offset up to which each shard is read or checked
+        self._has_suspended = asyncio.Event()
+
+    def suspend(self, span: Span, position: int) -> None:
+        """Look for gaps on behalf of a shard that has stopped reading at an offset. Idempotent."""
+        self._suspended.setdefault(span, position)
+        self._has_suspended.set()
+
+    def resume(self, span: Span) -> None:
+        """Undo :meth:`suspend`, if it was called."""
+        self._suspended.pop(span, None)
+
+    def store_was_reset(self, gap: Resync) -> None:
+        """Report that the group's offsets belong to another store."""
+        self._on_loss(gap)
+        logger.warning(
+            "group %s of topic %s: the store was reset; restarting from the oldest message",
+            self._group,
+            self._keys.name,
+            extra={"topic": self._keys.name, "group": self._group},
+        )
+
+    async def check(self, gap: Resync, span: Span) -> None:
+        """Check a gap, before its shard moves past it."""
+        await count_expired(self._client, self._keys, self._group)
+        layout = await Retry(logger, self._subject).call(lambda: read_layout(self._client, self._keys, self._group))
+        if layout is None:
+            return
+        is_handled = any(shard.has_handled(gap.trimmed) for shard in layout.shards)
+        may_predate_group = not gap.after and gap.trimmed < layout.created_at
+        found = ShardGap(gap, span, layout)
+        if is_handled or may_predate_group:
+            self._unconfirmed.append(found)
+            self._has_unconfirmed.set()
+        elif not await self._are_empty([found]):
+            self._report(gap)
+
+    async def run(self) -> None:
+        """Do the checks that no shard waits for, until cancelled."""
+        try:
+            await first_of(self._confirm_gaps(), self._poll_floor())
+        finally:
+            self._problem.discard()
+
+    async def _confirm_gaps(self) -> None:
+        """Compare the remaining gaps with the count of lost messages."""
+        while True:
+            await self._has_unconfirmed.wait()
+            self._has_unconfirmed.clear()
+            gaps = self._unconfirmed
+            self._unconfirmed = []
+            whole = Resync(min(one.gap.after for one in gaps), max(one.gap.trimmed for one in gaps))
+            if await self._is_counted(whole) and not await self._are_empty(gaps):
+                self._report(whole)
+
+    async def _poll_floor(self) -> None:
+        retry = Retry(logger, self._subject)
+        while True:
+            await self._has_suspended.wait()
+            await asyncio.sleep(POLL_SECONDS)
+            if not self._suspended:
+                self._has_suspended.clear()
+                continue
+            try:
+                await self._check_suspended()
+                retry.reset()
+            except ClientError as error:  # an early warning is no reason to stop the member
+                await retry.backoff(error)
+
+    async def _check_suspended(self) -> None:
+        keys = self._keys
+        found = await self._client.txn(then=[Get(keys.floor), Get(keys.buckets, prefix=True, keys_only=True)])
+        gone = keys.gone(found.range(0).first, found.range(1))
+        for span in list(self._suspended):
+            position = self._suspended.get(span, gone)  # the shard may have resumed during another's check
+            if position < gone:
+                await self.check(Resync(position, gone), span)
+                if self._suspended.get(span) == position:
+                    self._suspended[span] = gone
+
+    async def _is_counted(self, gap: Resync) -> bool:
+        for _ in range(SETTLE_READS):
+            await asyncio.sleep(SETTLE_SECONDS)
+            count = await Retry(logger, self._subject).call(lambda: self._client.get(self._keys.lost(self._group)))
+            if count is None or count.mod_revision <= gap.after or not lost_count(count.value):
+                return False
+        return True
+
+    async def _are_empty(self, gaps: list[ShardGap]) -> bool:
+        for gap in gaps:
+            if not await Retry(logger, self._subject).call(partial(gap.is_empty, self._client)):
+                return False
+        return True
+
+    def _report(self, gap: Resync) -> None:
+        self._on_loss(gap)
+        if self._is_paused():
+            resume = kvctl_command("topics resume", self._keys.name, self._group, namespace=self._client.namespace)
+            self._problem.report(
+                f"it was paused, and messages up to offset {gap.trimmed} were trimmed before they were handled",
+                f"raise the topic's retention limits, or resume the group: {resume}",
+                seconds=PROBLEM_SECONDS,
+            )
+            return
+        command = kvctl_command("topics", self._keys.name, namespace=self._client.namespace)
+        self._problem.report(
+            f"messages after offset {gap.after}, up to {gap.trimmed}, were trimmed before they were handled",
+            f"raise the topic's retention limits, or add consumers; `{command}` shows how many were lost",
+            seconds=PROBLEM_SECONDS,
+        )
