@@ -14,7 +14,7 @@ from recipes._tools.inventory.alerts.connection import Connection
 from recipes.sync import Lock
 from tests.cluster.machines import JoiningProcess, Machines, context_of
 from tests.cluster.trials import kvctl, voters, wait_replaced
-from tests.recipes.console.form_client import FormClient
+from tests.recipes.tools.console.form_client import FormClient
 from tests.support.waiting import SECONDS_MAX, until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.release]

@@ -21,7 +21,7 @@ from recipes._tools.ctl.cli import main
 from recipes._tools.inventory.alerts.connection import Connection
 from recipes._tools.inventory.alerts.monitor import Monitor
 from recipes.client.server_clock import clock_of
-from tests.recipes.console.form_client import FormClient
+from tests.recipes.tools.console.form_client import FormClient
 from tests.support.embedded import end_servers, log_of, server_pid, start_count
 from tests.support.platforms import needs_file_modes
 from tests.support.waiting import eventually, until

@@ -17,7 +17,7 @@ from recipes.primitives.partitioner.rebalancing import Assignment
 from recipes.service.topics import subscription_record
 from recipes.sync import Client, Service, Topic
 from recipes.testing import EmbeddedNode
-from tests.recipes.inventory.test_commands import kvctl
+from tests.recipes.tools.inventory.test_commands import kvctl
 from tests.released.checkout import LATEST, LATEST_VERSION, ROOT, V0_4, V0_7, V0_8, checkout
 from tests.support.waiting import SECONDS_MAX, until
 

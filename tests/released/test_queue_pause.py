@@ -10,7 +10,7 @@ import pytest
 
 from recipes.sync import Client, Queue
 from recipes.testing import EmbeddedNode
-from tests.recipes.inventory.test_commands import kvctl
+from tests.recipes.tools.inventory.test_commands import kvctl
 from tests.released.checkout import V0_4, checkout
 from tests.support.waiting import until
 

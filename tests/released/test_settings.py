@@ -14,7 +14,7 @@ from pydantic import BaseModel, BeforeValidator
 
 from recipes.sync import Client, ConfigStore, Service
 from recipes.testing import EmbeddedNode
-from tests.recipes.inventory.test_commands import kvctl
+from tests.recipes.tools.inventory.test_commands import kvctl
 from tests.released.checkout import LATEST, LATEST_VERSION, V0_7, checkout
 from tests.support.suites import in_release
 from tests.support.waiting import until

@@ -3,6 +3,6 @@
 ``cli`` is the entry point, ``tree`` declares commands and flags, and ``core`` is the framework. The commands are in
 ``etcdctl`` (compatible commands), ``admin`` (inspect and manage recipes) and ``sidecar`` (for other programs).
 
-Startup time matters, so nothing here imports an event loop, and command modules are imported lazily. ``tests/ctl``
-compares the output with that of etcdctl 3.7.4.
+Startup time matters, so nothing here imports an event loop, and command modules are imported lazily.
+``tests/recipes/tools/ctl`` compares the output with that of etcdctl 3.7.4.
 """

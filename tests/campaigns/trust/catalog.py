@@ -147,7 +147,7 @@ CAMPAIGNS = [
     Campaign(
         "kvctl-lock",
         "A program under `kvctl lock` ends before the next begins",
-        "python -m tests.ctl.process.trials --trials 100",
+        "python -m tests.recipes.tools.ctl.process.trials --trials 100",
         Lane.WAITING,
     ),
     Campaign(

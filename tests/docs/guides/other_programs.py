@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import shutil
 
-from tests.ctl.sidecar.daemons import PATH
 from tests.docs.guides.machines import Machine
 from tests.docs.guides.reader import Reader
+from tests.recipes.tools.ctl.sidecar.daemons import PATH
 
 UNITS = {
     "nginx": "Type=forking\nExecStart=/tools/nginx\nExecReload=/tools/nginx -s reload",

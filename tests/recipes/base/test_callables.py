@@ -22,7 +22,7 @@ from recipes._core.handlers.attempt import Handler
 from recipes._core.handlers.handler_runner import Stoppable
 from recipes.sync.callbacks import SerialExecutor
 from recipes.testing import EmbeddedNode
-from tests.recipes.core.attempts import attempt_once
+from tests.recipes.core.handlers.attempts import attempt_once
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio]
 

@@ -10,7 +10,7 @@ import pytest
 from recipes import ClientError
 from tests.docs.pages import ROOT
 from tests.recipes.fanout.sites import Group, Named, Peer, Room, Site
-from tests.recipes.inventory.test_commands import kvctl
+from tests.recipes.tools.inventory.test_commands import kvctl
 from tests.support.certificates import TestAuthority
 from tests.support.etcd import GenuineEtcd
 from tests.support.processes import NodeProcess

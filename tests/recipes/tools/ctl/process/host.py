@@ -1,0 +1,34 @@
+"""The least command that runs a program, without a server: ``python -m tests.recipes.tools.ctl.process.host PROGRAM...``."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+from typing import BinaryIO
+
+from recipes._tools.ctl.core.commands import Command
+from recipes._tools.ctl.core.invocation import Invocation, system_streams
+from recipes._tools.ctl.process.supervisor import Supervisor
+
+HOST = (sys.executable, "-m", "tests.recipes.tools.ctl.process.host")
+
+
+def supervisor_on(streams: tuple[BinaryIO, BinaryIO, BinaryIO]) -> Supervisor:
+    """Return a supervisor whose programs have these streams."""
+    command = Command("host", "")
+    return Supervisor(Invocation(command, command.flag_set(), [], [], streams, os.environ))
+
+
+async def main() -> int:
+    async with supervisor_on(system_streams()) as programs:
+        return (await programs.run(sys.argv[1:])).code
+
+
+if __name__ == "__main__":
+    code = asyncio.run(main())
+    if code == 128 + signal.SIGINT:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGINT)
+    sys.exit(code)

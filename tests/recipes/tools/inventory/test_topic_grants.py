@@ -1,0 +1,141 @@
+"""Prefixes and retention work with the roles that ``grant-service`` derives."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from recipes import Client, ClientError, Service, Topic
+from recipes._tools.inventory.service_grants import grants_for
+from recipes._tools.inventory.topics import lost_by_group
+from recipes.pubsub.consumer_group import shard
+from recipes.pubsub.consumer_group.losses.expired_messages import fold_expired
+from recipes.pubsub.keys import TopicKeys
+from recipes.service.internals import recipe_uses
+from recipes.service.recipe_use import RecipeUse
+from recipes.service.topics import broadcast, declared_limits
+from tests.recipes.tools.inventory.guarded_cluster import cluster  # noqa: F401
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
+
+
+@pytest.fixture
+def service_of(cluster, monkeypatch):  # noqa: F811
+    """Returns a service that logs in as a new user with an empty role."""
+
+    def create(name):
+        cluster.run(f"role add {name}")
+        cluster.add_user(name)
+        monkeypatch.setenv("KVCTL_USER", f"{name}:pw")
+        monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
+        return Service(name, endpoints=cluster.endpoint), Client(
+            cluster.endpoint, user="root", password="pw", timeout=60
+        )
+
+    monkeypatch.setattr(broadcast, "START_SECONDS", 60)
+    return lambda name: asyncio.to_thread(create, name)
+
+
+async def grant(root, svc):
+    for needed, _ in grants_for(recipe_uses(svc), b""):
+        await root.auth.grant_permission(svc.name, needed.access, needed.key, range_end=needed.range_end or None)
+
+
+async def test_prefix_role_covers_only_the_declared_prefixes(service_of, caplog):
+    svc, root = await service_of("chat")
+    heard = []
+    svc.topic("user.", prefix=True, keep_messages=1, keep_seconds=600)
+    svc.subscribe("room.", prefix=True, broadcast=True)(lambda text: heard.append(text))
+    async with root:
+        await grant(root, svc)
+        async with svc:
+            for topic in ["user.1", "user.2"] * 2:
+                await svc.publish(topic, "hi")
+            await Topic(root, "room.1").publish("hi")
+            await eventually(lambda: heard)
+            assert "denied" not in caplog.text
+            for topic in ("room.1", "users"):
+                with pytest.raises(ClientError, match="permission denied"):
+                    await svc.publish(topic, "hi")
+        assert len(await Topic(root, "user.2").messages()) == 1
+
+
+async def test_subscriber_role_counts_its_expired_messages_once(service_of):
+    svc, root = await service_of("billing")
+    svc.subscribe("orders")(lambda text: None)
+    keys = TopicKeys("orders")
+    async with root:
+        await grant(root, svc)
+        topic = Topic(root, "orders", keep_seconds=600)
+        async with topic.consume("billing"):
+            pass
+        await topic.publish_many(["a", "b", "c"])
+        await root.revoke_lease((await root.range(keys.messages, prefix=True)).first.lease_id)
+        async with svc:
+            await eventually(lambda: root.get(keys.lost("billing")))
+        await fold_expired(root, keys)
+        assert await lost_by_group(root, keys, ["billing"]) == {"billing": 3}
+
+
+async def test_limits_that_cannot_be_recorded_are_a_problem_until_the_role_is_granted_again(service_of, monkeypatch):
+    monkeypatch.setattr(declared_limits, "INTERVAL_SECONDS", 0.05)
+    svc, root = await service_of("audit")
+    svc.subscribe("events")(lambda text: None)
+    async with root:
+        await grant(root, svc)
+        svc.topic("events", keep_seconds=600)
+        async with svc:
+            await eventually(lambda: "retention_denied" in [one.kind for one in svc.health().problems])
+            await grant(root, svc)
+            await eventually(lambda: not svc.health().problems)
+        assert await root.get(TopicKeys("events").policy)
+
+
+async def test_unreadable_retried_dead_letters_are_a_problem_until_the_role_may_read_them(service_of, monkeypatch):
+    monkeypatch.setattr(shard, "DENIED_RETRY_SECONDS", 0.05)
+    svc, root = await service_of("mailer")
+    heard = []
+    svc.subscribe("mails")(lambda text: heard.append(text))
+    async with root:
+        await Topic(root, "mails").publish("hi")
+        async with Topic(root, "mails").consume("mailer", shards=1) as member:
+            await (await member.next(60)).reject()
+        await member.retry()
+        for needed, _ in grants_for(recipe_uses(svc), b""):
+            if not needed.key.startswith(b"topics.revived/"):
+                await root.auth.grant_permission(
+                    svc.name, needed.access, needed.key, range_end=needed.range_end or None
+                )
+        async with svc:
+            await eventually(lambda: svc.health().problems)
+            (problem,) = svc.health().problems
+            assert problem.kind == "dead_letters_denied"
+            await root.auth.grant_permission(svc.name, "readwrite", problem.remedy.split()[-1], prefix=True)
+            await eventually(lambda: heard == ["hi"] and not svc.health().problems)
+
+
+async def test_limits_that_a_subscriber_may_not_enforce_are_a_problem_until_it_may_publish(service_of, monkeypatch):
+    monkeypatch.setattr(declared_limits, "INTERVAL_SECONDS", 0.05)
+    svc, root = await service_of("archive")
+    svc.subscribe("visits")(lambda text: None)
+    svc.topic("visits", keep_seconds=0.1)
+
+    def remedies():
+        return [one.remedy for one in svc.health().problems if one.kind == "retention_denied"]
+
+    async def is_trimmed():
+        return not await Topic(root, "visits").messages() and not remedies()
+
+    async with root:
+        await grant(root, svc)
+        await Topic(root, "visits").publish("/home")
+        async with svc:
+            await eventually(remedies)
+            assert remedies()[0].endswith("--publish visits")
+            for needed, _ in grants_for([RecipeUse("publish", "visits")], b""):
+                await root.auth.grant_permission(
+                    svc.name, needed.access, needed.key, range_end=needed.range_end or None
+                )
+            await eventually(is_trimmed)
