@@ -31,7 +31,7 @@ OnFrames = Callable[[Sequence[tuple[int, bytes]]], None]
 """Receives the (kind, payload) of all frames completed by one read. A PeerProtocolError closes the connection."""
 
 
-class Connection:
+class PeerConnection:
     """Frames over a connected, non-blocking socket. Hot: see ``codec.MessageEncoder``.
 
     Args:
@@ -205,3 +205,6 @@ class Connection:
         self._unsent.clear()
         self._posted.clear()
         self._loop.call_soon(self._on_lost, reason)
+
+
+Connection = PeerConnection  # Its name up to 0.10.0.

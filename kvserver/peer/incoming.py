@@ -12,7 +12,7 @@ from kvserver.node.core import leader_calls
 from kvserver.node.core.transport import Receiver, Result, whole
 from kvserver.peer import codec
 from kvserver.peer.codec import PeerProtocolError
-from kvserver.peer.connection import Connection
+from kvserver.peer.connection import PeerConnection
 from kvserver.raft import Message
 
 
@@ -46,7 +46,7 @@ class Incoming:
         self._receiver = receiver
         self._seen_bytes = 0
         self._silent_checks = 0
-        self._connection = Connection(sock, self._take, on_lost)
+        self._connection = PeerConnection(sock, self._take, on_lost)
 
     @property
     def bytes_received(self) -> int:

@@ -13,7 +13,7 @@ from kvserver.node.core import leader_calls
 from kvserver.node.core.transport import Done
 from kvserver.peer import codec
 from kvserver.peer.codec import PeerProtocolError
-from kvserver.peer.connection import Connection
+from kvserver.peer.connection import PeerConnection
 
 _PING = struct.Struct("<d")
 
@@ -28,7 +28,7 @@ class Link:
     """
 
     def __init__(self, sock: socket.socket, on_pong: Callable[[float], None], on_lost: Callable[[str], None]) -> None:
-        self.connection = Connection(sock, self._take, self._down)
+        self.connection = PeerConnection(sock, self._take, self._down)
         self._on_pong = on_pong
         self._on_lost = on_lost
         self._calls: dict[int, Done] = {}

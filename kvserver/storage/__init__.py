@@ -17,7 +17,7 @@ from kvserver.storage.errors import (
 )
 from kvserver.storage.fs import File, FileSystem, Lock, Volume
 from kvserver.storage.snapshot import SnapshotInfo, Snapshotter, SnapshotWriter
-from kvserver.storage.wal import Position, Record, Wal, WalOptions
+from kvserver.storage.wal import Position, ReplayedRecord, Wal, WalOptions
 
 if sys.platform == "win32":
     from kvserver.storage.windows_fs import WindowsFileSystem as OsFileSystem
@@ -34,6 +34,7 @@ __all__ = [
     "OsFileSystem",
     "Position",
     "Record",
+    "ReplayedRecord",
     "SnapshotError",
     "SnapshotInfo",
     "SnapshotWriter",
@@ -44,3 +45,6 @@ __all__ = [
     "WalError",
     "WalOptions",
 ]
+
+
+Record = ReplayedRecord  # Its name up to 0.10.0.

@@ -78,7 +78,7 @@ class Position(NamedTuple):
     offset: int
 
 
-class Record(NamedTuple):
+class ReplayedRecord(NamedTuple):
     """A replayed record. ``position`` is that of its frame, shared by all records of the batch."""
 
     type: int
@@ -271,7 +271,7 @@ class Wal:
         """Measure the volume and the segments on it. Safe while another thread writes. Raises ``OSError``."""
         return self._fs.volume(self.directory, (SEGMENT_SUFFIX, NEXT_NAME))
 
-    def replay(self, from_position: Position | None = None, *, read_only: bool = False) -> Iterator[Record]:
+    def replay(self, from_position: Position | None = None, *, read_only: bool = False) -> Iterator[ReplayedRecord]:
         """Yield the records in order, verifying each one first.
 
         At the end, a torn tail is truncated with a warning and the log becomes writable. If the iterator was not
@@ -330,7 +330,7 @@ class Wal:
                         break
                     position = Position(header.sequence, frame.offset)
                     for record_type, payload in records_of(frame, path, decompressor):
-                        yield Record(record_type, payload, position)
+                        yield ReplayedRecord(record_type, payload, position)
                 if not found and reader.end != begin:
                     raise WalError(f"{path}: no frame begins at byte {begin}; restore this member from a backup")
                 begin = 0
@@ -750,3 +750,6 @@ def _zeros(count: int) -> bytes:
 
 # A frame must fit after the header in the smallest segment that a test may use.
 assert HEADER_BYTES + SEGMENT_HEAD.size + FRAME_ALIGN < 512
+
+
+Record = ReplayedRecord  # Its name up to 0.10.0.

@@ -16,7 +16,7 @@ from recipes.client.session import CLOSED, Session, new_lease_id
 from recipes.client.types import unnamed_leases
 
 
-class OwnSession:
+class RecyclingSession:
     """Opens a session with a new or spare lease, and recycles the lease afterwards.
 
     Attributes:
@@ -71,3 +71,6 @@ class OwnSession:
         session._clock = closed
         session._changed(SessionState.LOST)
         return True
+
+
+OwnSession = RecyclingSession  # Its name up to 0.10.0.

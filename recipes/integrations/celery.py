@@ -50,7 +50,7 @@ SAME_TIME = timedelta(seconds=1)
 """Two calculations of a next run that differ by less than this come from the same schedule."""
 
 
-class _Record(BaseModel):
+class _BeatRecord(BaseModel):
     """What is stored for an entry. ``claim`` lets a process recognize its write after a lost response."""
 
     last_run: AwareDatetime
@@ -149,7 +149,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             entry.schedule.nowfun = own_clock
 
     def _claim_if_due(
-        self, entry: beat.ScheduleEntry, record: _Record | None, revision: int
+        self, entry: beat.ScheduleEntry, record: _BeatRecord | None, revision: int
     ) -> tuple[bool, float | None]:
         key = self._prefix + entry.name
         schedule = entry.schedule
@@ -173,7 +173,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 # Stored, or the next process to start would judge by the next run of the old schedule.
                 next_run = instant + timedelta(seconds=seconds)
                 if abs(next_run - record.next_run) > SAME_TIME:
-                    self._swap(key, revision, _Record(last_run=last_run, next_run=next_run, claim=record.claim))
+                    self._swap(key, revision, _BeatRecord(last_run=last_run, next_run=next_run, claim=record.claim))
             if not is_due:
                 is_own = self._unconfirmed.get(entry.name) == record.claim
                 if is_own:
@@ -185,7 +185,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         # Either the entry is due, or it is new and gets a start time that all processes share.
         seconds = schedule.is_due(now)[1]
         claim = "" if record is None else f"{self._id}-{revision}"
-        update = _Record(last_run=instant, next_run=instant + timedelta(seconds=seconds or 0), claim=claim)
+        update = _BeatRecord(last_run=instant, next_run=instant + timedelta(seconds=seconds or 0), claim=claim)
         if claim:
             self._unconfirmed[entry.name] = claim
         if not self._swap(key, revision, update):
@@ -193,7 +193,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self._unconfirmed.pop(entry.name, None)
         return bool(claim), seconds
 
-    def _swap(self, key: str, revision: int, record: _Record) -> bool:
+    def _swap(self, key: str, revision: int, record: _BeatRecord) -> bool:
         """Store a record unless another process has changed it, and return whether it was stored."""
         return bool(
             _run(self._client.txn(when=[ModRevision(key) == revision], then=[Put(key, record.model_dump_json())]))
@@ -251,7 +251,7 @@ def _connect_to_any(connection: Any) -> None:
     connection.ensure_connection(max_retries=0)
 
 
-def _may_have_changed(schedule: schedules.BaseSchedule, record: _Record) -> bool:
+def _may_have_changed(schedule: schedules.BaseSchedule, record: _BeatRecord) -> bool:
     """Return whether a schedule may be restarted. That leaves a crontab's times alone, but delays an interval."""
     if isinstance(schedule, schedules.crontab | schedules.solar):
         return True
@@ -259,9 +259,9 @@ def _may_have_changed(schedule: schedules.BaseSchedule, record: _Record) -> bool
     return is_interval and abs(record.last_run + schedule.run_every - record.next_run) > SAME_TIME
 
 
-def _parse(stored: KeyValue) -> _Record | None:
+def _parse(stored: KeyValue) -> _BeatRecord | None:
     with suppress(ValidationError):
-        return _Record.model_validate_json(stored.value)
+        return _BeatRecord.model_validate_json(stored.value)
     logger.warning("beat is discarding the unreadable record %r", stored.key)
     return None
 

@@ -27,7 +27,7 @@ from recipes.integrations._fanout.per_process import PerProcess
 from recipes.integrations._fanout.reader import Reader
 from recipes.integrations._fanout.writer import KEEP_BYTES, Writer
 from recipes.pubsub.topic import BATCH_MESSAGES_MAX, MESSAGE_BYTES_MAX
-from recipes.service.connection import Connection
+from recipes.service.connection import ServiceConnection
 
 with requires_extra("socketio"):
     from socketio import PubSubManager
@@ -133,7 +133,7 @@ class _StoreManager:
         expiry: float | timedelta = 60,
         timeout: float | timedelta = 5,
     ) -> None:
-        client = Connection(endpoints, namespace, blocking=True).client
+        client = ServiceConnection(endpoints, namespace, blocking=True).client
         create_host = partial(_Host, client, channel, duration("expiry", expiry), duration("timeout", timeout))
         self._host = PerProcess(create_host)
         super().__init__(channel=channel, write_only=write_only, logger=logger, json=json)  # type: ignore[call-arg]

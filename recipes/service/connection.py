@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class Connection:
+class ServiceConnection:
     """Owns the client of a service.
 
     Args:
@@ -158,3 +158,6 @@ class Connection:
         self.service_loop = None
         self._cores.pinned = None
         await self._cores.current().settle()
+
+
+Connection = ServiceConnection  # Its name up to 0.10.0.

@@ -20,7 +20,7 @@ from recipes.service.handlers.declaration_record import Declaration, Declaration
 from recipes.service.handlers.workload import Workload
 from recipes.service.keys import schedulers_prefix
 from recipes.service.shutdown import coordinator
-from recipes.service.supervisor import Supervisor
+from recipes.service.supervisor import LoopSupervisor
 from recipes.service.worker_record import WorkerRecord
 
 logger = get_logger(__name__)
@@ -52,7 +52,7 @@ class HandlerLoops:
         workload: Workload,
         session: SharedSession,
         drain: float,
-        supervisor: Supervisor,
+        supervisor: LoopSupervisor,
         version: str,
         hurried: asyncio.Event,
     ) -> None:

@@ -17,7 +17,7 @@ from recipes.client.event_loops.cross_thread import run_blocking
 from recipes.errors import RecipeError
 
 if TYPE_CHECKING:
-    from recipes.service.connection import Connection
+    from recipes.service.connection import ServiceConnection
 
 
 @dataclass(slots=True)
@@ -30,7 +30,7 @@ class Inspection:
         errors: What would have failed their real starts.
     """
 
-    connect: Callable[[Connection], None] | None
+    connect: Callable[[ServiceConnection], None] | None
     started: list[tuple[asyncio.AbstractEventLoop, Callable[[], Coroutine[Any, Any, None]]]] = field(
         default_factory=list
     )
@@ -63,7 +63,7 @@ def current_inspection() -> Inspection | None:
 
 
 @contextmanager
-def inspecting(connect: Callable[[Connection], None] | None) -> Iterator[Inspection]:
+def inspecting(connect: Callable[[ServiceConnection], None] | None) -> Iterator[Inspection]:
     """Suppress the start of every service in this process during the block."""
     global _current
     inspection = _current = Inspection(connect)

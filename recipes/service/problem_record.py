@@ -26,7 +26,7 @@ from recipes._base.lifecycle import first_of
 from recipes._base.loggers import get_logger
 from recipes._base.problem import Problem
 from recipes._core.leases.record_writer import RecordWriter
-from recipes._core.leases.session_source import PrivateSession
+from recipes._core.leases.session_source import ExclusiveSessionSource
 from recipes.client.cancellation import past_deadline
 from recipes.client.client import Client
 from recipes.client.event_loops.cross_thread import post_unless_closed
@@ -34,7 +34,7 @@ from recipes.client.lease_clock import now
 from recipes.client.session import Session
 from recipes.errors import ClientError
 from recipes.service.keys import problem_key, service_of_problem_key
-from recipes.service.supervisor import Supervisor
+from recipes.service.supervisor import LoopSupervisor
 from recipes.service.worker_info import MALFORMED
 from recipes.service.worker_record import grant_command
 
@@ -62,7 +62,7 @@ class ProcessProblem(NamedTuple):
 class ProblemRecord:
     """Keeps one process's record up to date, in the background, until it is closed."""
 
-    def __init__(self, client: Client, service: str, ttl: int | timedelta, supervisor: Supervisor) -> None:
+    def __init__(self, client: Client, service: str, ttl: int | timedelta, supervisor: LoopSupervisor) -> None:
         self._client = client
         self._service = service
         self._ttl = ttl
@@ -86,7 +86,7 @@ class ProblemRecord:
         writer = _writer(self._client, self._service)
         while True:
             await self._wait_until(bool)
-            sessions = PrivateSession(self._client, self._ttl)
+            sessions = ExclusiveSessionSource(self._client, self._ttl)
             try:
                 maintaining = writer.maintain(sessions, self._write, self._wait_for_change)
                 await first_of(maintaining, self._wait_until_healthy())
@@ -130,7 +130,7 @@ async def keep_stored(client: Client, service: str, ttl: int | timedelta, proble
     async def write(session: Session | None) -> None:
         await client.put(key, _encode([problem]), lease=session)
 
-    sessions = PrivateSession(client, ttl)
+    sessions = ExclusiveSessionSource(client, ttl)
     try:
         await _writer(client, service).maintain(sessions, write, asyncio.Event().wait)
     finally:

@@ -26,7 +26,7 @@ RECOVERY_SECONDS = 5.0
 _REMEDY = "correct the cause, such as a missing permission or a changed password, and it restarts by itself"
 
 
-class Supervisor:
+class LoopSupervisor:
     """Runs loops, and knows which of them are failing."""
 
     def __init__(self, client: Client, service: str) -> None:
@@ -76,3 +76,6 @@ class Supervisor:
         task = start_detached(supervise(), name=description)
         task.add_done_callback(lambda _: rejected.discard())
         return task
+
+
+Supervisor = LoopSupervisor  # Its name up to 0.10.0.

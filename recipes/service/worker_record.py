@@ -29,7 +29,7 @@ from recipes.client.txn import Delete, Operation, Put, Txn, Version
 from recipes.errors import ClientError
 from recipes.service.handlers.declaration_record import Declaration
 from recipes.service.keys import digest_in, handler_list_key, handler_lists_prefix, processes_prefix
-from recipes.service.supervisor import Supervisor
+from recipes.service.supervisor import LoopSupervisor
 from recipes.service.tasks.unserved_tasks import report_stranded
 from recipes.service.worker_info import ELSEWHERE
 
@@ -89,7 +89,7 @@ class WorkerRecord:
         self._closed = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    def start(self, supervisor: Supervisor) -> None:
+    def start(self, supervisor: LoopSupervisor) -> None:
         """Write the record, or write it again because the handlers have changed."""
         self._changed.set()
         if self._task is None:

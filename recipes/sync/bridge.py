@@ -19,7 +19,7 @@ Rules:
 """
 
 from recipes._core.blocking.blocking_block import Entry, entering, leave
-from recipes._core.blocking.blocking_call import Call, acquiring, call, finish, run, run_here
+from recipes._core.blocking.blocking_call import UndoableCall, acquiring, call, finish, run, run_here
 from recipes.sync._protocols import Stream, Within, WithinHere, advance
 from recipes.sync._proxy import BlockingProxy, Event, H, inner_client, wrap
 from recipes.sync._user_functions import (
@@ -40,6 +40,7 @@ __all__ = [
     "H",
     "Stream",
     "ThreadedListener",
+    "UndoableCall",
     "Within",
     "WithinHere",
     "acquiring",
@@ -59,3 +60,6 @@ __all__ = [
     "run_here",
     "wrap",
 ]
+
+
+Call = UndoableCall  # Its name up to 0.10.0.

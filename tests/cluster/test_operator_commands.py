@@ -10,7 +10,7 @@ import pytest
 
 from recipes._tools.console.options import Options
 from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes.sync import Lock
 from tests.cluster.machines import JoiningProcess, Machines, context_of
 from tests.cluster.trials import kvctl, voters, wait_replaced
@@ -24,7 +24,9 @@ PATIENT = ("--command-timeout=60s", "--dial-timeout=60s")
 
 async def members_page(machine: JoiningProcess) -> str:
     env = machine.admin_env()
-    connection = Connection((machine.client_url,), tls=context_of(env), http_tls=context_of(env), timeout=SECONDS_MAX)
+    connection = ClusterAccess(
+        (machine.client_url,), tls=context_of(env), http_tls=context_of(env), timeout=SECONDS_MAX
+    )
     async with Console(connection, Options(port=0)) as console:
         person = FormClient(console.url)
         await person.get("/members")

@@ -312,8 +312,8 @@ class ClassWriter:
                 return self.undoable(member, "__next__", parameters, returns, "", call)
             return self.signatures(key, member) + self.undoable(member, key, parameters, returns, text, call)
         if key == "open" and isinstance(node, ast.AsyncFunctionDef):
-            self.module.bridge.add("Call")
-            call = f"Call(self._inner.open({handed}), lambda _: self._inner.close())"
+            self.module.bridge.add("UndoableCall")
+            call = f"UndoableCall(self._inner.open({handed}), lambda _: self._inner.close())"
             return self.undoable(member, key, parameters, returns, text, call)
         if key == "__anext__":
             self.module.bridge.add("advance")

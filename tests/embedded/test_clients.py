@@ -18,7 +18,7 @@ from recipes._base.embedded.sockets import connect
 from recipes._tools.console.options import Options
 from recipes._tools.console.server import Console
 from recipes._tools.ctl.cli import main
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes._tools.inventory.alerts.monitor import Monitor
 from recipes.client.server_clock import clock_of
 from tests.recipes.tools.console.form_client import FormClient
@@ -112,7 +112,7 @@ def test_kvctl_commands_succeed_on_an_embedded_server(shared: Path, arguments: s
 
 @pytest.mark.asyncio
 async def test_console_monitor_reads_the_version_of_an_embedded_server(shared: Path) -> None:
-    monitor = Monitor(Connection((f"embedded:{shared}",), timeout=60))
+    monitor = Monitor(ClusterAccess((f"embedded:{shared}",), timeout=60))
     await monitor.start()
 
     async def has_release() -> bool:
@@ -128,7 +128,7 @@ async def test_console_monitor_reads_the_version_of_an_embedded_server(shared: P
 @pytest.mark.asyncio
 async def test_console_overview_describes_an_embedded_store(shared: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("recipes._tools.inventory.alerts.monitor.RESPONSE_SECONDS_MAX", 60)
-    async with Console(Connection((f"embedded:{shared}",), timeout=60), Options(port=0)) as console:
+    async with Console(ClusterAccess((f"embedded:{shared}",), timeout=60), Options(port=0)) as console:
         browser = FormClient(console.url)
         await browser.get("/")
     assert "An embedded store on this machine." in browser.text

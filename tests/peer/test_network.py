@@ -16,7 +16,7 @@ from kvserver.errors import KvError, LeaseNotFoundError, TimeoutConnectionLostEr
 from kvserver.node.core import leader_calls
 from kvserver.node.core.transport import NotSentError
 from kvserver.peer import network, port
-from kvserver.peer.connection import Connection
+from kvserver.peer.connection import PeerConnection
 from kvserver.peer.dial import http_get, take_socket, upgrade
 from kvserver.peer.identity import MESSAGES_PATH, Identity, RefusedError
 from kvserver.raft import Message, MessageType
@@ -66,13 +66,13 @@ async def test_peer_without_an_urgent_path_gets_everything_on_the_main_connectio
 
 async def test_both_ends_of_peer_connections_have_tcp_nodelay(monkeypatch: pytest.MonkeyPatch) -> None:
     has_nodelay = []
-    initialize = Connection.__init__
+    initialize = PeerConnection.__init__
 
     def record(self, sock, *callbacks) -> None:
         initialize(self, sock, *callbacks)
         has_nodelay.append(bool(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)))
 
-    monkeypatch.setattr(Connection, "__init__", record)
+    monkeypatch.setattr(PeerConnection, "__init__", record)
     async with cluster():
         await eventually(lambda: len(has_nodelay) >= 4)
     assert all(has_nodelay)

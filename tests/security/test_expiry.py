@@ -13,7 +13,7 @@ from kvserver.security.expiry import DAY_SECONDS, DAYS_LEFT_METRIC, first_expiry
 from kvserver.security.expiry_watch import ExpiryWatch
 from kvserver.security.settings import TlsSettings
 from recipes._tools.inventory.alerts.cluster_alerts import alerts
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes._tools.inventory.alerts.monitor import Monitor
 from tests.security.secured import kvctl, node
 from tests.support.certificates import Pair, TestAuthority, bare_certificate
@@ -82,7 +82,7 @@ async def test_kvctl_and_console_warn_about_expiring_peer_and_client_certificate
     async with node(tmp_path, shown, listen_peer_urls=("https://127.0.0.1:0",), **files) as server:
         url = server.client_url
         code, out, said = await kvctl(url, "endpoint", "status", f"--cert={job.cert}", f"--key={job.key}")
-        monitor = Monitor(Connection((url,)))
+        monitor = Monitor(ClusterAccess((url,)))
         try:
             await monitor.start()
             readings = await monitor.with_metrics()

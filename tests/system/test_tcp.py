@@ -15,7 +15,7 @@ from recipes import sync
 from recipes._tools.console.options import Options
 from recipes._tools.console.server import Console
 from recipes._tools.ctl.core import transport
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes.client.transport.direct_connection import BUSY_CALLS
 from recipes.testing import EmbeddedCluster, EmbeddedNode
 from tests.support.waiting import eventually, until
@@ -68,7 +68,7 @@ def test_both_ends_of_every_client_connection_send_keepalives() -> None:
             return len(probes_soon(port)) >= 4
 
         until(has_direct_connection)
-        of_kvctl = transport.Connection(transport.Target(node.endpoint, False), None, 60, 1024)
+        of_kvctl = transport.SocketConnection(transport.Target(node.endpoint, False), None, 60, 1024)
         try:
             until(lambda: all_probe_soon(port, 3))
         finally:
@@ -91,7 +91,7 @@ def test_tls_and_peer_connections_send_keepalives() -> None:
 @pytest.mark.asyncio
 async def test_the_console_sends_keepalives_to_browsers() -> None:
     with EmbeddedNode() as node:
-        async with Console(Connection((node.endpoint,), timeout=60), Options(port=0)) as console:
+        async with Console(ClusterAccess((node.endpoint,), timeout=60), Options(port=0)) as console:
             _, browser = await asyncio.open_connection("127.0.0.1", console.port)
             try:
                 await eventually(lambda: sorted(probes_soon(console.port)) == [False, True])

@@ -27,7 +27,7 @@ from kvserver.node.core import log_records
 from kvserver.node.core.state_machine import StateHeader
 from kvserver.node.start.bootstrap import Identity
 from kvserver.raft import Entry, HardState
-from kvserver.storage import FileSystem, IncompleteDataError, Position, Record, SnapshotInfo, Snapshotter, Wal
+from kvserver.storage import FileSystem, IncompleteDataError, Position, ReplayedRecord, SnapshotInfo, Snapshotter, Wal
 from kvserver.storage.fs import join
 from kvserver.storage.wal import segment_path
 from kvserver.storage.wal_tail import read_tail
@@ -84,7 +84,7 @@ class Recovery:
         """The last entry that the snapshot covers, or 0."""
         return self.snapshot.index if self.snapshot else 0
 
-    def _add(self, record: Record) -> None:
+    def _add(self, record: ReplayedRecord) -> None:
         if record.type == log_records.ENTRIES:
             self.index.add(record)
         elif record.type == log_records.HARD_STATE:
@@ -179,7 +179,7 @@ class EntryIndex:
         self.first_index = index + 1
         self.positions = [(index + 1, position)]
 
-    def add(self, record: Record) -> None:
+    def add(self, record: ReplayedRecord) -> None:
         """Add the next record of entries, which overwrites earlier ones from its first index on.
 
         Raises:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 
 from recipes._core.handlers.dispatcher import Dispatcher
-from recipes._core.leases.session_source import PrivateSession, SessionSource, SharedSession
+from recipes._core.leases.session_source import ExclusiveSessionSource, SessionSource, SharedSession
 from recipes.client.client import Client
 
 
@@ -20,5 +20,5 @@ class Host:
     def session(self, client: Client, ttl: int | timedelta, *prefixes: str) -> SessionSource:
         """Return a session source for a user whose leased keys are all under ``prefixes``. The caller closes it."""
         if self.shared_session is None:
-            return PrivateSession(client, ttl)
+            return ExclusiveSessionSource(client, ttl)
         return self.shared_session.share(*prefixes)

@@ -67,7 +67,7 @@ class SessionSource(Protocol):
         """Release every key that this user holds. Idempotent, and completes even if cancelled."""
 
 
-class PrivateSession:
+class ExclusiveSessionSource:
     """A lease for one user. It is granted at first use and after each loss, and revoked on close."""
 
     def __init__(self, client: Client, ttl: int | timedelta) -> None:
@@ -104,7 +104,7 @@ class PrivateSession:
             await self.current.close()
 
 
-class SharedSession(PrivateSession):
+class SharedSession(ExclusiveSessionSource):
     """The one lease of a service."""
 
     def __init__(self, client: Client, ttl: int | timedelta) -> None:
@@ -356,3 +356,6 @@ class _ShareSource:
     async def _close_current(self) -> None:
         if self._current is not None:
             await self._current.close()
+
+
+PrivateSession = ExclusiveSessionSource  # Its name up to 0.10.0.

@@ -13,7 +13,7 @@ from kvserver.system.tcp import configure_tcp
 from recipes._tools.console.application import make_application
 from recipes._tools.console.options import Options
 from recipes._tools.console.sessions import SessionStore
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 
 REQUEST_BYTES_MAX = 8 * 1024 * 1024
 """Fits a form with the largest value that the servers accept, URL-encoded."""
@@ -27,7 +27,7 @@ class Console:
         options: The listen address and access settings.
     """
 
-    def __init__(self, connection: Connection, options: Options | None = None) -> None:
+    def __init__(self, connection: ClusterAccess, options: Options | None = None) -> None:
         self._connection = connection
         self._options = options or Options()
         self._visitors: SessionStore | None = None

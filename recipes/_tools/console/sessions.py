@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from kvserver.proto import rpc_pb2
 from recipes._tools.console.on_demand_catalog import OnDemandCatalog
 from recipes._tools.console.options import Options
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes._tools.inventory.alerts.monitor import Monitor
 from recipes.client.client import Client
 from recipes.client.lease_clock import now
@@ -36,7 +36,7 @@ class UserSession:
         read_only_reason: The reason why the session is read-only, or "".
     """
 
-    def __init__(self, connection: Connection, user: str, read_only_reason: str) -> None:
+    def __init__(self, connection: ClusterAccess, user: str, read_only_reason: str) -> None:
         self.user = user
         self.client: Client = connection.client()
         self.monitor = Monitor(connection)
@@ -62,7 +62,7 @@ class SessionStore:
         anonymous: The session shared by users who have not signed in.
     """
 
-    def __init__(self, connection: Connection, options: Options) -> None:
+    def __init__(self, connection: ClusterAccess, options: Options) -> None:
         self._connection = connection
         self._options = options
         self._signed_in: dict[str, UserSession] = {}

@@ -19,7 +19,7 @@ from recipes.jobs.cron.schedule import from_timestamp, time_text
 from recipes.jobs.queue.keys import segment_end
 from recipes.jobs.queue.store import Origin, QueueStore, Tries
 from recipes.jobs.schedules.keys import NAMED, STORED_SCHEDULES, schedules_base
-from recipes.jobs.schedules.record import Record
+from recipes.jobs.schedules.record import ScheduleRecord
 from recipes.jobs.schedules.store import ScheduleStore
 
 SCHEDULES_PER_READ = 40
@@ -38,7 +38,7 @@ class ScheduleView(NamedTuple):
     """
 
     name: str
-    record: Record | None
+    record: ScheduleRecord | None
     outcome: str = ""
     error: RunError | None = None
 
@@ -95,9 +95,9 @@ async def schedules_backlog(client: Client, task: str) -> Backlog:
     return backlog
 
 
-def _decode(value: bytes) -> Record | None:
+def _decode(value: bytes) -> ScheduleRecord | None:
     with suppress(ValueError):
-        return Record.decode(value)
+        return ScheduleRecord.decode(value)
     return None
 
 

@@ -123,7 +123,7 @@ class BlockingRemoteCall(RemoteCall[T]):
 def run_blocking(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop, timeout: float | None = None) -> T:
     """Block until ``work`` has ended on ``loop``, and return its result. It keeps running if the wait ends first.
 
-    To cancel and undo it after an interrupt instead, use :class:`recipes._core.blocking.blocking_call.Call`.
+    To cancel and undo it after an interrupt instead, use :class:`recipes._core.blocking.blocking_call.UndoableCall`.
 
     Raises:
         TimeoutError: The timeout expired.

@@ -17,14 +17,14 @@ from recipes.discovery.routing.extras import requires_extra
 from recipes.discovery.routing.failures import Failure
 from recipes.discovery.routing.grpc_call import CallOptions, Destination, GrpcCall, Method
 from recipes.discovery.routing.grpc_failures import CancelledUnsentError, Code, GrpcAttempts, Progress, UnsentError
-from recipes.discovery.routing.grpc_pool import Connection, State
+from recipes.discovery.routing.grpc_pool import InstanceConnection, State
 from recipes.discovery.routing.retry_policy import Upstream
 
 with requires_extra("grpc"):
     import grpc
 
 
-class AsyncConnection(Connection):
+class AsyncConnection(InstanceConnection):
     """A ``grpc.aio`` channel."""
 
     def __init__(
@@ -179,7 +179,7 @@ class AsyncRoute(GrpcCall[AsyncConnection]):
         return call
 
 
-class _Call:
+class _AsyncGrpcCall:
     """What all kinds of call share."""
 
     def __init__(self, route: AsyncRoute) -> None:
@@ -228,12 +228,12 @@ class _Call:
         await call.wait_for_connection()
 
 
-class _UnaryResponse(_Call):
+class _UnaryResponse(_AsyncGrpcCall):
     def __await__(self) -> Generator[Any, None, Any]:
         return self._route.task.__await__()
 
 
-class _StreamedResponses(_Call):
+class _StreamedResponses(_AsyncGrpcCall):
     def __del__(self) -> None:
         task = self._route.task
         if not task.done() and not task.get_loop().is_closed():
@@ -254,7 +254,7 @@ class _StreamedResponses(_Call):
         return response
 
 
-class _StreamedRequests(_Call):
+class _StreamedRequests(_AsyncGrpcCall):
     async def write(self, request: Any) -> None:
         call = await self._route.sent()
         await call.write(request)
@@ -282,7 +282,7 @@ class StreamStreamCall(_StreamedRequests, _StreamedResponses, grpc.aio.StreamStr
     """Streams in both directions."""
 
 
-_CALLS: dict[str, type[_Call]] = {
+_CALLS: dict[str, type[_AsyncGrpcCall]] = {
     "unary_unary": UnaryUnaryCall,
     "unary_stream": UnaryStreamCall,
     "stream_unary": StreamUnaryCall,

@@ -13,7 +13,7 @@ from recipes._base.callables import call_listener
 from recipes.client.lease_clock import now
 from recipes.discovery.routing.extras import requires_extra
 from recipes.discovery.routing.grpc_call import Destination
-from recipes.discovery.routing.grpc_pool import STATE_POLL_SECONDS, Connection, State
+from recipes.discovery.routing.grpc_pool import STATE_POLL_SECONDS, InstanceConnection, State
 
 with requires_extra("grpc"):
     import grpc
@@ -48,7 +48,7 @@ class _Connectivity:
             self.changed.notify_all()
 
 
-class BlockingConnection(Connection):
+class BlockingConnection(InstanceConnection):
     """A blocking channel that connects immediately.
 
     It is replaced once it has lost its connection, since a subscription takes up to 200 ms to start another connect.

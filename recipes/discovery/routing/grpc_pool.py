@@ -46,7 +46,7 @@ def find_grpc_target(address: str) -> tuple[str, bool]:
     return f"{host}:{target.port}", target.scheme == "https"
 
 
-class Connection(ABC):
+class InstanceConnection(ABC):
     """The channel to one instance.
 
     Attributes:
@@ -76,7 +76,7 @@ class Connection(ABC):
         """Close it in the background."""
 
 
-C = TypeVar("C", bound=Connection)
+C = TypeVar("C", bound=InstanceConnection)
 
 
 class Pool(Generic[C]):
@@ -179,3 +179,6 @@ class Pool(Generic[C]):
             self._current = {}
             self._retired = []
         return connections
+
+
+Connection = InstanceConnection  # Its name up to 0.10.0.

@@ -27,7 +27,7 @@ from recipes.integrations._outbox.tables import Database, DatabaseError, Oldest,
 from recipes.locks.election import Election
 from recipes.service.problem_record import ProblemRecord
 from recipes.service.runtime import Runtime
-from recipes.service.supervisor import Supervisor
+from recipes.service.supervisor import LoopSupervisor
 
 logger = get_logger("recipes.outbox")
 
@@ -187,7 +187,7 @@ class Monitor:
         runtime = self._runtime
         is_needed = self._problem.is_active and runtime.connection.service_loop is None
         if is_needed:
-            supervisor = Supervisor(runtime.client, runtime.name)
+            supervisor = LoopSupervisor(runtime.client, runtime.name)
             return record or ProblemRecord(runtime.client, runtime.name, runtime.ttl, supervisor)
         if record is not None:
             await record.close()

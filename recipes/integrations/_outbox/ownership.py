@@ -62,7 +62,7 @@ class ForeignTableError(SetupError):
         )
 
 
-class _Record:
+class _OwnershipRecord:
     """The record in the rows of the id table.
 
     Attributes:
@@ -132,7 +132,7 @@ class Ownership:
 
     def check(self, rows: IdRows) -> None:
         """Raise :class:`ForeignTableError` unless this store may take the table's rows. Warn if it takes them over."""
-        record = _Record(rows)
+        record = _OwnershipRecord(rows)
         if not self._is_competitor(record.owner):
             return
         if record.is_fresh:
@@ -164,7 +164,7 @@ class Ownership:
         rows = await self._database.call(self._table.id_rows)
         self.check(rows)
         self._renewed_at = now()
-        record = _Record(rows)
+        record = _OwnershipRecord(rows)
         is_owner = record.owner == self._slot
         is_in_other_namespace = record.is_fresh and not is_owner
         if self._slot is None or is_in_other_namespace:

@@ -13,7 +13,7 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from recipes.integrations._outbox.rows import Envelope, job_row
 from recipes.integrations.django.outbox._outbox import Outbox, has_commit_hooks
 from recipes.integrations.django.outbox._tables import APP_NAME
-from recipes.integrations.django.results import ENQUEUED_AT_HEADER, Record
+from recipes.integrations.django.results import ENQUEUED_AT_HEADER, TaskResultRecord
 from recipes.sync import Service, Task
 
 
@@ -36,13 +36,13 @@ class JobOutbox:
         else:
             on_commit()
 
-    def waiting(self, job_id: str) -> Record | None:
+    def waiting(self, job_id: str) -> TaskResultRecord | None:
         """Return the record of a job whose row the caller can see in the table."""
         if (row := self._outbox._tables.payload_of(job_id)) is None:
             return None
         payload, envelope = row
         enqueued_at = Envelope.decode(envelope).headers[ENQUEUED_AT_HEADER]
-        return Record.model_validate(json.loads(payload) | {"enqueued_at": enqueued_at})
+        return TaskResultRecord.model_validate(json.loads(payload) | {"enqueued_at": enqueued_at})
 
 
 def job_outbox(service: Service, option: object, on_commit: bool | None, pool: str) -> JobOutbox | None:

@@ -23,7 +23,7 @@ from recipes._core.stop_signal import AttemptStoppedError, current_stop
 from recipes.client.shared_lease import KEEP_SECONDS_MAX
 from recipes.integrations._outbox.rows import new_id
 from recipes.integrations.django.calls import as_json, call_task, find_task, matching_task
-from recipes.integrations.django.results import ENQUEUED_AT_HEADER, Record, ResultStore, enqueued_at
+from recipes.integrations.django.results import ENQUEUED_AT_HEADER, ResultStore, TaskResultRecord, enqueued_at
 from recipes.integrations.django.tasks_api import (
     BaseTaskBackend,
     InvalidTask,
@@ -145,7 +145,7 @@ class TaskBackend(BaseTaskBackend):  # type: ignore[misc]
         queue = self._queues.task(task.queue_name).options(
             id=job_id, priority=priority, at=run_after, headers={ENQUEUED_AT_HEADER: now.isoformat()}
         )
-        record = Record(**call, enqueued_at=now)
+        record = TaskResultRecord(**call, enqueued_at=now)
         result = replace(self._queues.result(task.queue_name, job_id, record), task=task)
 
         def send_signal() -> None:
@@ -207,7 +207,7 @@ class _Queues:
         options = {**DEFAULT_OPTIONS, **backend.options}
         if not isinstance(options["on_commit"], bool | None):
             raise TypeError(f"on_commit={options['on_commit']!r}: expected True or False")
-        self.held: WeakValueDictionary[str, Record] = WeakValueDictionary()
+        self.held: WeakValueDictionary[str, TaskResultRecord] = WeakValueDictionary()
         self._alias = backend.alias
         self._sender = type(backend)
         self._keep_seconds = duration("keep_results", options["keep_results"], most=KEEP_SECONDS_MAX)
@@ -237,7 +237,7 @@ class _Queues:
             priority: int = 0,
             run_after: datetime | None = None,
         ) -> None:
-            record = Record(task=task, args=args, kwargs=kwargs, priority=priority, run_after=run_after)
+            record = TaskResultRecord(task=task, args=args, kwargs=kwargs, priority=priority, run_after=run_after)
             record.enqueued_at = enqueued_at(job.item)
             self._attempt(queue, job, record)
 
@@ -250,7 +250,7 @@ class _Queues:
     def results(self, queue: str) -> ResultStore:
         return ResultStore(self.service._runtime.client, f"{self.service.name}.{queue}", self._keep_seconds)
 
-    def _attempt(self, queue: str, job: Job, record: Record) -> None:
+    def _attempt(self, queue: str, job: Job, record: TaskResultRecord) -> None:
         """Run one attempt on a worker's thread. The service defers, retries or dead-letters the job if this raises."""
         task = matching_task(record.task, record.args, record.kwargs)
         label = f"{record.task} (job {job.id})"
@@ -295,7 +295,7 @@ class _Queues:
         record.succeed(value)
         finish("succeeded")
 
-    def result(self, queue: str, job_id: str, record: Record) -> Any:
+    def result(self, queue: str, job_id: str, record: TaskResultRecord) -> Any:
         """Return a record as Django's ``TaskResult``."""
         task = find_task(record.task).using(
             backend=self._alias, queue_name=queue, priority=record.priority, run_after=_for_django(record.run_after)

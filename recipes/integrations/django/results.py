@@ -36,7 +36,7 @@ def enqueued_at(item: QueueItem) -> datetime | None:
     return item.enqueued_at if text is None else datetime.fromisoformat(text)
 
 
-class Record(BaseModel):
+class TaskResultRecord(BaseModel):
     """A call and its attempts. The fields up to ``run_after`` are the job's payload."""
 
     task: str
@@ -96,11 +96,11 @@ class ResultStore:
     def _key(self, job_id: str) -> str:
         return f"{self._prefix}{job_id}.json"
 
-    async def _read(self, job_id: str) -> Record | None:
+    async def _read(self, job_id: str) -> TaskResultRecord | None:
         stored = await self._client.get(self._key(job_id))
-        return None if stored is None else Record.model_validate(json.loads(stored.value))
+        return None if stored is None else TaskResultRecord.model_validate(json.loads(stored.value))
 
-    async def current(self, job_id: str) -> Record | None:
+    async def current(self, job_id: str) -> TaskResultRecord | None:
         """Return the state of a call, or None if it is unknown, was cancelled, or its record has expired."""
         job = await find_job(Queue(self._client, self._queue)._store, job_id)
         record = await self._read(job_id)  # second, because a worker writes it before it settles the job
@@ -108,7 +108,9 @@ class ResultStore:
             return record if record is not None and record.finished_at is not None else None
         status = job.status(0)
         if record is None:
-            record = Record.model_validate(json.loads(job.item.value) | {"enqueued_at": enqueued_at(job.to_item())})
+            record = TaskResultRecord.model_validate(
+                json.loads(job.item.value) | {"enqueued_at": enqueued_at(job.to_item())}
+            )
         if record.status == "SUCCESSFUL" or status.state == "running":
             return record
         if status.state != "dead":
@@ -118,11 +120,11 @@ class ResultStore:
             record.finished_at = datetime.fromtimestamp(job.tries.dead_at, UTC)
         return record
 
-    async def previous(self, job_id: str, is_lost: Callable[[], bool]) -> Record | None:
+    async def previous(self, job_id: str, is_lost: Callable[[], bool]) -> TaskResultRecord | None:
         """Return what earlier attempts have recorded. Retries during an outage, until the job is lost."""
         return await self._retry(job_id, is_lost).call(lambda: self._read(job_id))
 
-    async def write(self, job_id: str, record: Record, guard: Compare, is_lost: Callable[[], bool]) -> bool:
+    async def write(self, job_id: str, record: TaskResultRecord, guard: Compare, is_lost: Callable[[], bool]) -> bool:
         """Store a record, and return whether the worker still holds the job.
 
         A rejection is only logged: a full store must not keep its queues from draining.
@@ -151,3 +153,6 @@ class ResultStore:
 
     def _retry(self, job_id: str, is_lost: Callable[[], bool]) -> Retry:
         return Retry(logger, f"the result of job {job_id}", on=lambda error: is_outage(error) and not is_lost())
+
+
+Record = TaskResultRecord  # Its name up to 0.10.0.

@@ -182,7 +182,7 @@ class Exchange:
         return placeholder
 
 
-class _Connection(_HTTPConnection):
+class _ExchangeConnection(_HTTPConnection):
     def __init__(self, client: object, request: Any, *arguments: Any) -> None:
         super().__init__(request.exchange, request, *arguments)
         self.tcp_client = request.exchange  # the constructor has only scheduled the request
@@ -213,4 +213,4 @@ class ExchangeClient(SimpleAsyncHTTPClient):
         super().fetch_impl(request, partial(request.exchange.complete, callback))
 
     def _connection_class(self) -> type:
-        return _Connection
+        return _ExchangeConnection

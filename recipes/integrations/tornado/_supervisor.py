@@ -34,7 +34,7 @@ class _Slot:
     fork_at: float = 0.0
 
 
-class Supervisor:
+class ForkSupervisor:
     """Keeps a number of processes running a worker."""
 
     def __init__(self, service: str, worker: Worker, processes: int) -> None:

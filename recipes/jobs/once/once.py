@@ -50,7 +50,7 @@ STATES = ("begun", "failed", "done")
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class OnceRecord:
     """The stored state of the operation.
 
     Attributes:
@@ -71,7 +71,7 @@ class Record:
         return json.dumps({"state": self.state, "owner": self.owner, "attempt": self.attempt, "text": self.text})
 
     @classmethod
-    def decode(cls, item: KeyValue | None) -> Record:
+    def decode(cls, item: KeyValue | None) -> OnceRecord:
         if item is None:
             return cls()
         try:
@@ -128,7 +128,7 @@ class Once:
         self._lock = Lock(client, f"{ONCE}{name}{LOCK}", ttl=ttl, timeout=timeout)
         self._retry = retry
         self._done = Expiry(client, keep, recipe="jobs")
-        self._record = Record()
+        self._record = OnceRecord()
         self._before: KeyValue | None = None
 
     @property
@@ -153,15 +153,15 @@ class Once:
 
     async def is_done(self, *, timeout: float | timedelta | None = None) -> bool:
         """Return whether the operation has completed."""
-        return Record.decode(await self._client.get(self._key, timeout=timeout)).state == "done"
+        return OnceRecord.decode(await self._client.get(self._key, timeout=timeout)).state == "done"
 
     async def reset(self, *, timeout: float | timedelta | None = None) -> None:
         """Delete the operation's record, so that it can run again."""
         await self._client.delete(self._key, timeout=timeout)
 
-    def _next(self, state: str, text: str) -> Record:
+    def _next(self, state: str, text: str) -> OnceRecord:
         record = self._record
-        return Record(state, record.owner, record.attempt, text, record.mod_revision)
+        return OnceRecord(state, record.owner, record.attempt, text, record.mod_revision)
 
     async def _try_to_begin(self) -> bool:
         try:
@@ -173,7 +173,7 @@ class Once:
     async def _begin(self) -> bool:
         """Return whether this process must run the operation now. Called with the lock held."""
         item = await self._client.get(self._key)
-        record = Record.decode(item)
+        record = OnceRecord.decode(item)
         if record.state == "done":
             self._record = record
             return False
@@ -184,11 +184,11 @@ class Once:
                 "results, then call reset(), or allow reruns with retry=True"
             )
         self._before = item
-        self._record = Record("begun", default_owner(), secrets.token_hex(6), "", record.mod_revision)
+        self._record = OnceRecord("begun", default_owner(), secrets.token_hex(6), "", record.mod_revision)
         await shielded(self._write(self._record))  # shielded, so that it can be rolled back
         return True
 
-    async def _write(self, record: Record) -> None:
+    async def _write(self, record: OnceRecord) -> None:
         """Store the record exactly once. Called with the lock held."""
         held = self._lock.held
         assert held is not None, "only the holder writes"
@@ -202,7 +202,7 @@ class Once:
         if not await fits(self._write(self._next("failed", error))):
             await self._write(self._next("failed", error[:SHORT_ERROR_CHARS]))
 
-    async def _commit(self, held: HeldLock, record: Record, then: Sequence[Put]) -> None:
+    async def _commit(self, held: HeldLock, record: OnceRecord, then: Sequence[Put]) -> None:
         attempts = Attempts(held.session, repr(self.name))
         while True:
             held.check()
@@ -222,7 +222,7 @@ class Once:
                     rejection = error
                     revision = 0
                 if not revision:
-                    stored = Record.decode(await self._client.get(self._key, timeout=attempts.timeout))
+                    stored = OnceRecord.decode(await self._client.get(self._key, timeout=attempts.timeout))
                     if (stored.attempt, stored.state) == (record.attempt, record.state):
                         revision = stored.mod_revision  # written by an earlier attempt
                     elif stored.mod_revision != record.mod_revision:
@@ -234,7 +234,7 @@ class Once:
                     raise
                 failure = error
             if revision:
-                self._record = Record(record.state, record.owner, record.attempt, record.text, revision)
+                self._record = OnceRecord(record.state, record.owner, record.attempt, record.text, revision)
                 return
             await attempts.backoff(failure)
 
@@ -244,7 +244,7 @@ class Once:
         if not attempt:
             return
         try:
-            stored = Record.decode(await self._client.get(self._key))
+            stored = OnceRecord.decode(await self._client.get(self._key))
             if stored.attempt == attempt:
                 before = Delete(self._key) if self._before is None else Put(self._key, self._before.value)
                 await self._client.txn(when=[ModRevision(self._key) == stored.mod_revision], then=[before])
@@ -253,10 +253,10 @@ class Once:
 
     @undone_by(lambda self, _: self.__aexit__(NotBegunError, NotBegunError(), None))
     async def __aenter__(self) -> Once:
-        self._record = Record.decode(await self._client.get(self._key))
+        self._record = OnceRecord.decode(await self._client.get(self._key))
         if self._record.state == "done":
             return self
-        self._record = Record()
+        self._record = OnceRecord()
         await self._lock.__aenter__()
         try:
             self.mine = await opening(self._client, self._try_to_begin(), lambda _: self._roll_back())
@@ -289,3 +289,6 @@ class Once:
 
     def __repr__(self) -> str:
         return f"Once({self.name!r})"
+
+
+Record = OnceRecord  # Its name up to 0.10.0.

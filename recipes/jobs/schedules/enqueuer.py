@@ -35,7 +35,7 @@ from recipes.client.watcher import Watcher
 from recipes.errors import ClientError, CompactedError, QueueFullError, is_outage
 from recipes.jobs.cron.cron import SLEEP_SECONDS_MAX
 from recipes.jobs.cron.schedule import NEVER, is_premature, time_text
-from recipes.jobs.schedules.record import Record
+from recipes.jobs.schedules.record import ScheduleRecord
 from recipes.jobs.schedules.store import ScheduleStore
 
 logger = get_logger("recipes.schedules")
@@ -246,7 +246,7 @@ class Enqueuer:
         is_unchanged = ModRevision(store.record_key(name)) == (0 if stored is None else stored.mod_revision)
         if stored is None:
             return _Step(name, None, Txn([is_unchanged], [Delete(key) for key in due_keys]))
-        record = Record.decode(stored.value)
+        record = ScheduleRecord.decode(stored.value)
         due_key = store.due_key(name, record)
         if (resumed := record.without_repeats(now)) != record:
             return _Step(name, stored, Txn([is_unchanged], store.replacing(name, resumed, [due_key, *due_keys])))

@@ -57,7 +57,7 @@ class Definition:
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class ScheduleRecord:
     """A schedule and its progress.
 
     Attributes:
@@ -81,11 +81,11 @@ class Record:
         recent = times.next(horizon)
         return recent if recent <= now else times.latest(self.next_time, now) or self.next_time
 
-    def advanced(self, time: datetime, job_id: str) -> Record:
+    def advanced(self, time: datetime, job_id: str) -> ScheduleRecord:
         """Return the record after the call for ``time`` was enqueued."""
         return replace(self, next_time=self.definition.times.next(time), last_time=time, last_job=job_id)
 
-    def rewound(self, now: datetime) -> Record:
+    def rewound(self, now: datetime) -> ScheduleRecord:
         """Return the record without the progress that a clock set ahead has made. Usually there is none."""
         times = self.definition.times
         passed = times.latest(now, self.next_time - _SECOND)
@@ -95,7 +95,7 @@ class Record:
             return self
         return replace(self, next_time=times.next(now))
 
-    def without_repeats(self, now: datetime) -> Record:
+    def without_repeats(self, now: datetime) -> ScheduleRecord:
         """Return the record without late times that were enqueued before it was rewound.
 
         If the clock that rewound it was the wrong one, this undoes the mistake.
@@ -105,7 +105,7 @@ class Record:
             return replace(self, next_time=self.definition.times.next(self.last_time))
         return self
 
-    def redefined(self, definition: Definition, now: datetime) -> Record:
+    def redefined(self, definition: Definition, now: datetime) -> ScheduleRecord:
         """Return the record after an edit. A changed schedule starts now, but keeps a due time that both share."""
         if (definition.schedule, definition.zone) == (self.definition.schedule, self.definition.zone):
             return replace(self.rewound(now), definition=definition)
@@ -132,7 +132,7 @@ class Record:
         return json.dumps(stored)
 
     @classmethod
-    def decode(cls, value: bytes) -> Record:
+    def decode(cls, value: bytes) -> ScheduleRecord:
         """Parse a record. Its schedule is parsed only when it is needed.
 
         Raises:
@@ -161,3 +161,6 @@ def parse_time(text: str) -> datetime:
     if time.tzinfo is not UTC or time_text(time) != text:
         raise ValueError(f"{text!r} is not a time in UTC")
     return time
+
+
+Record = ScheduleRecord  # Its name up to 0.10.0.

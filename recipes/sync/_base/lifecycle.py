@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes._base import lifecycle as source
 from recipes._core.blocking.with_statement import watched
-from recipes.sync.bridge import BlockingProxy, Call, call, entering, finish, leave
+from recipes.sync.bridge import BlockingProxy, UndoableCall, call, entering, finish, leave
 
 if TYPE_CHECKING:
     from types import TracebackType
@@ -20,7 +20,7 @@ class Openable(BlockingProxy):
 
     def open(self) -> Self:
         """Open the object and return it."""
-        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        undoable = UndoableCall(self._inner.open(), lambda _: self._inner.close())
         try:
             return cast("Self", self._wrap(undoable.run()))
         except BaseException:

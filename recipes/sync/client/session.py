@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.client import session as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import Call, Event, as_listener, call, finish, inner_client
+from recipes.sync.bridge import Event, UndoableCall, as_listener, call, finish, inner_client
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -110,7 +110,7 @@ class Session(Openable):
         Raises:
             ClientError: the lease could not be granted.
         """
-        undoable = Call(self._inner.open(timeout=timeout), lambda _: self._inner.close())
+        undoable = UndoableCall(self._inner.open(timeout=timeout), lambda _: self._inner.close())
         try:
             return cast("Self", self._wrap(undoable.run()))
         except BaseException:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Generic, cast
 from recipes.config import reloader as source
 from recipes.config.model.binding import Model
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import Call, finish
+from recipes.sync.bridge import UndoableCall, finish
 
 if TYPE_CHECKING:
     from typing import Self
@@ -44,7 +44,7 @@ class Reloader(Openable, Generic[Model]):
             ConfigInvalidError: No valid configuration is stored or cached, and there is no default.
             ClientError: The initial read failed, and there is no cache or default.
         """
-        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        undoable = UndoableCall(self._inner.open(), lambda _: self._inner.close())
         try:
             return cast("Self", self._wrap(undoable.run()))
         except BaseException:

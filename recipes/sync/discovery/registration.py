@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 from recipes.discovery import registration as source
 from recipes.discovery.health_check import CHECK_FAILURES
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import Call, as_handler, call, finish, inner_client, run
+from recipes.sync.bridge import UndoableCall, as_handler, call, finish, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Mapping, Sequence
@@ -143,7 +143,7 @@ class Registration(Openable):
             TimeoutError: The record was not stored in time. Nothing is left registered.
             ClientError: The cluster rejected the request or is unreachable.
         """
-        undoable = Call(self._inner.open(timeout=timeout), lambda _: self._inner.close())
+        undoable = UndoableCall(self._inner.open(timeout=timeout), lambda _: self._inner.close())
         try:
             return cast("Self", self._wrap(undoable.run()))
         except BaseException:

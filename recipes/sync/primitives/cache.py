@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.primitives import cache as source
 from recipes.sync._base.lifecycle import Openable, Reader
-from recipes.sync.bridge import Call, advance, as_inline, call, finish, inner_client, run
+from recipes.sync.bridge import UndoableCall, advance, as_inline, call, finish, inner_client, run
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -138,7 +138,7 @@ class Cache(Openable):
         Raises:
             ClientError: the request was rejected or the cluster is unreachable.
         """
-        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        undoable = UndoableCall(self._inner.open(), lambda _: self._inner.close())
         try:
             return cast("Self", self._wrap(undoable.run()))
         except BaseException:
@@ -184,7 +184,7 @@ class CacheView(Openable):
         Raises:
             ClientError: the request was rejected or the cluster is unreachable.
         """
-        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        undoable = UndoableCall(self._inner.open(), lambda _: self._inner.close())
         try:
             return cast("Self", self._wrap(undoable.run()))
         except BaseException:

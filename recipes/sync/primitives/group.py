@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.primitives import group as source
 from recipes.sync._base.lifecycle import Openable, Reader
-from recipes.sync.bridge import BlockingProxy, Call, advance, call, finish, inner_client, run
+from recipes.sync.bridge import BlockingProxy, UndoableCall, advance, call, finish, inner_client, run
 from recipes.sync.primitives.cache import CacheView
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ class Membership(Openable):
             TimeoutError: the timeout expired; the member is not registered.
             ClientError: the server rejected a request.
         """
-        undoable = Call(self._inner.open(timeout=timeout), lambda _: self._inner.close())
+        undoable = UndoableCall(self._inner.open(timeout=timeout), lambda _: self._inner.close())
         try:
             return cast("Self", self._wrap(undoable.run()))
         except BaseException:

@@ -16,7 +16,7 @@ from recipes import Client, ClientError, Discovery, Registry, Service, Status, U
 from recipes._base.error_classification import LOGIN_FAILED_TEXT
 from recipes._base.lifecycle import first_of
 from recipes._tools.ctl.core.invocation import Invocation
-from recipes._tools.ctl.process.supervisor import Supervisor
+from recipes._tools.ctl.process.supervisor import ProgramSupervisor
 from recipes._tools.ctl.sidecar.register import _Registrar
 from recipes._tools.ctl.tree import build
 from recipes._tools.operations.instance_status import set_status
@@ -209,7 +209,7 @@ async def test_kvctl_register_moves_its_record_and_its_check(
     command, rest = build().find(["register", "web", "--port=80", "--check=tcp", "--check-interval=200ms", "--ttl=600"])
     flags = command.flag_set()
     invocation = Invocation(command, flags, flags.parse(rest), rest, (BytesIO(), BytesIO(), BytesIO()), {})
-    async with aclosing(_Registrar(invocation, kv, Supervisor(invocation), "", {"PORT": "80"})) as registrar:
+    async with aclosing(_Registrar(invocation, kv, ProgramSupervisor(invocation), "", {"PORT": "80"})) as registrar:
 
         async def observe() -> None:
             await listed(view, OLD)

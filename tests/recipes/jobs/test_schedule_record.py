@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from recipes.jobs.schedules.record import Definition, Record
+from recipes.jobs.schedules.record import Definition, ScheduleRecord
 
 HOURLY = Definition("0 * * * *", "UTC", "{}")
 
@@ -16,7 +16,7 @@ def at(time: str, day: str = "2030-01-01") -> datetime:
     return datetime.fromisoformat(f"{day}T{time}").replace(tzinfo=UTC)
 
 
-def enqueue_until(record: Record, now: datetime) -> tuple[Record, list[str]]:
+def enqueue_until(record: ScheduleRecord, now: datetime) -> tuple[ScheduleRecord, list[str]]:
     times = []
     while record.next_time <= now:
         time = record.time_to_enqueue(now)
@@ -37,7 +37,7 @@ def enqueue_until(record: Record, now: datetime) -> tuple[Record, list[str]]:
     ],
 )
 def test_task_schedule_skips_times_over_a_minute_late_except_the_latest(schedule, now, expected):
-    record = Record(Definition(schedule, "UTC", "{}"), at("01:00:00"))
+    record = ScheduleRecord(Definition(schedule, "UTC", "{}"), at("01:00:00"))
     assert enqueue_until(record, at(now))[1] == expected
 
 
@@ -52,13 +52,13 @@ def test_task_schedule_skips_times_over_a_minute_late_except_the_latest(schedule
 )
 def test_task_schedule_neither_repeats_nor_drops_a_time_across_dst(expression, day, expected):
     definition = Definition(expression, "Europe/Berlin", "{}")
-    record = Record(definition, definition.times.next(at("00:00", day)))
+    record = ScheduleRecord(definition, definition.times.next(at("00:00", day)))
     enqueued = []
     for minute in range(0, 180, 10):
         now = at(f"{minute // 60:02}:{minute % 60:02}", day)
         # Equivalent edits in between, as by an application that stores its schedules again and again.
         edit = Definition(expression + " " * (minute // 10), "Europe/Berlin", "{}")
-        record, times = enqueue_until(Record.decode(record.redefined(edit, now).encode().encode()), now)
+        record, times = enqueue_until(ScheduleRecord.decode(record.redefined(edit, now).encode().encode()), now)
         enqueued += times
     assert enqueued == expected
 
@@ -76,7 +76,7 @@ def test_task_schedule_neither_repeats_nor_drops_a_time_across_dst(expression, d
     ids=["arguments", "shared due time", "earlier", "no catch-up", "editor's clock behind", "clock corrected"],
 )
 def test_editing_a_task_schedule_neither_repeats_nor_loses_a_time(edit, now, next_time):
-    record = Record(HOURLY, at("02:00"), at("01:00"), "job").redefined(edit, at(now))
+    record = ScheduleRecord(HOURLY, at("02:00"), at("01:00"), "job").redefined(edit, at(now))
     assert (record.definition, record.next_time) == (edit, at(next_time))
 
 
@@ -85,19 +85,19 @@ def test_editing_a_task_schedule_neither_repeats_nor_loses_a_time(edit, now, nex
     [{"next": "2030-01-01"}, {"next": 7}, {"priority": -1}, {"headers": {"a": 1}}, {"item": "\ud800"}, {"zone": []}],
 )
 def test_decoding_a_damaged_schedule_record_raises_value_error(damage):
-    stored = json.loads(Record(HOURLY, at("02:00")).encode()) | damage
+    stored = json.loads(ScheduleRecord(HOURLY, at("02:00")).encode()) | damage
     with pytest.raises(ValueError, match="its record is invalid"):
-        Record.decode(json.dumps(stored).encode())
+        ScheduleRecord.decode(json.dumps(stored).encode())
 
 
 @pytest.mark.parametrize(
     ("record", "next_time"),
     [
-        (Record(HOURLY, at("09:00"), at("08:00")), "02:00"),
-        (Record(HOURLY, at("03:00")), "02:00"),
-        (Record(HOURLY, at("02:00"), at("01:00")), "02:00"),
-        (Record(HOURLY, at("00:00")), "00:00"),
-        (Record(HOURLY, at("02:30"), at("01:00")), "02:30"),
+        (ScheduleRecord(HOURLY, at("09:00"), at("08:00")), "02:00"),
+        (ScheduleRecord(HOURLY, at("03:00")), "02:00"),
+        (ScheduleRecord(HOURLY, at("02:00"), at("01:00")), "02:00"),
+        (ScheduleRecord(HOURLY, at("00:00")), "00:00"),
+        (ScheduleRecord(HOURLY, at("02:30"), at("01:00")), "02:30"),
     ],
     ids=["enqueued early", "stored by a wrong clock", "right", "overdue", "other time zone database"],
 )
@@ -106,15 +106,15 @@ def test_only_a_schedule_that_a_wrong_clock_advanced_is_rewound(record, next_tim
 
 
 def test_a_schedule_is_not_rewound_for_the_accepted_clock_skew():
-    record = Record(HOURLY, at("02:00"), at("01:00"))
+    record = ScheduleRecord(HOURLY, at("02:00"), at("01:00"))
     assert record.rewound(at("00:59:56")) == record
 
 
 def test_a_time_that_was_enqueued_early_comes_again_at_its_real_time():
-    rewound = Record(HOURLY, at("03:00"), at("02:00")).rewound(at("01:10"))
+    rewound = ScheduleRecord(HOURLY, at("03:00"), at("02:00")).rewound(at("01:10"))
     assert enqueue_until(rewound.without_repeats(at("02:00:01")), at("02:00:01"))[1] == ["02:00:00"]
 
 
 def test_a_clock_that_was_briefly_behind_repeats_no_time():
-    record = Record(HOURLY, at("09:00"), at("08:00"))
+    record = ScheduleRecord(HOURLY, at("09:00"), at("08:00"))
     assert record.rewound(at("01:10")).without_repeats(at("08:10")) == record

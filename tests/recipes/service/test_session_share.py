@@ -14,7 +14,7 @@ from recipes._core.handlers.dispatcher import Dispatcher
 from recipes._core.handlers.host import Host
 from recipes._core.leases.session_source import SharedSession
 from recipes.jobs.cron.keys import CRON_WORKERS
-from recipes.service.supervisor import Supervisor
+from recipes.service.supervisor import LoopSupervisor
 from recipes.service.worker_record import WorkerRecord
 from recipes.testing import FaultProxy
 from tests.recipes.leases import revoke_unannounced
@@ -358,7 +358,7 @@ async def test_write_that_is_denied_for_another_handlers_key_succeeds_on_a_new_l
                 stack.callback(election.stop)
             else:
                 record = WorkerRecord(kv, "shop", shared, list, [])
-                record.start(Supervisor(kv, "shop"))
+                record.start(LoopSupervisor(kv, "shop"))
                 stack.push_async_callback(record.close)
             await until_count(root, "leaders/" if writer == "leader" else "services.processes/", 1)
 

@@ -21,7 +21,7 @@ from recipes.jobs.queue.store import Origin
 from recipes.jobs.schedules import enqueuer
 from recipes.jobs.schedules import store as store_module
 from recipes.jobs.schedules.enqueuer import BATCH_SCHEDULES, Enqueuer
-from recipes.jobs.schedules.record import Definition, Record
+from recipes.jobs.schedules.record import Definition, ScheduleRecord
 from recipes.jobs.schedules.store import ITEM_BYTES_MAX, ScheduleStore
 from recipes.testing.plugin import kv_env, kv_service
 from tests.recipes.jobs.test_cron import Clock
@@ -60,7 +60,7 @@ def make(kv, endpoint, namespace, monkeypatch) -> Callable[..., tuple[Service, A
 async def store_overdue(kv: Client, *users: int, zone: str = "UTC", note: str = "") -> None:
     store = ScheduleStore(kv, "sync")
     for user in users:
-        record = Record(Definition(LEAP_DAY, zone, json.dumps({"user": user, "note": note})), LONG_AGO)
+        record = ScheduleRecord(Definition(LEAP_DAY, zone, json.dumps({"user": user, "note": note})), LONG_AGO)
         await kv.txn(then=store.replacing(f"user-{user}", record, []))
 
 

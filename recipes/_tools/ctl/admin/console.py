@@ -19,7 +19,7 @@ from recipes._tools.console.server import Console
 from recipes._tools.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes._tools.ctl.core.invocation import Invocation
 from recipes._tools.ctl.core.settings import http_tls_context
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 
 
 def run(invocation: Invocation) -> None:
@@ -70,11 +70,11 @@ def cannot_listen(host: str, port: int, error: OSError) -> CommandError:
     return CommandError(EXIT_ERROR, text)
 
 
-def connection_of(invocation: Invocation) -> Connection:
+def connection_of(invocation: Invocation) -> ClusterAccess:
     """Return the cluster connection settings from the flags."""
     settings = invocation.settings()
     config = settings.channel_config()
-    return Connection(
+    return ClusterAccess(
         tuple(settings.endpoints),
         timeout=config.timeout_seconds,
         dial_timeout=config.dial_timeout_seconds,
@@ -109,7 +109,7 @@ def _check_certificate(cert_file: str, key_file: str) -> None:
         raise bad_args(f"{error.filename}: {(error.strerror or str(error)).lower()}") from None
 
 
-async def _serve(invocation: Invocation, connection: Connection, options: Options) -> None:
+async def _serve(invocation: Invocation, connection: ClusterAccess, options: Options) -> None:
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     on_stop_signals(lambda _: stop.set(), sigquit=True)
@@ -131,7 +131,7 @@ def _stop_at_eof(source: int, loop: asyncio.AbstractEventLoop, stop: asyncio.Eve
         loop.call_soon_threadsafe(stop.set)
 
 
-async def _started(connection: Connection, options: Options, *, is_fixed: bool) -> Console:
+async def _started(connection: ClusterAccess, options: Options, *, is_fixed: bool) -> Console:
     """Start the console. If the default port is in use and none was specified, fall back to a free port."""
     try:
         return await Console(connection, options).start()

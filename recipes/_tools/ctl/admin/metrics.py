@@ -20,7 +20,7 @@ from kvserver.system.tcp import configure_tcp
 from recipes._tools.ctl.admin.console import cannot_listen, connection_of, listen_address
 from recipes._tools.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
 from recipes._tools.ctl.core.invocation import Invocation
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes._tools.inventory.live_catalog import LiveCatalog
 from recipes._tools.inventory.metrics import RecipeCollector
 from recipes.client.key_ranges import to_bytes
@@ -57,7 +57,7 @@ def run(invocation: Invocation) -> None:
             invocation.write(text)
 
 
-async def _export(invocation: Invocation, connection: Connection, sockets: list[socket.socket]) -> bytes:
+async def _export(invocation: Invocation, connection: ClusterAccess, sockets: list[socket.socket]) -> bytes:
     """Serve the metrics on the sockets, or return them if there are no sockets."""
     async with connection.client() as client, asyncio.TaskGroup() as tasks:
         survey = LiveCatalog(client, prefix=to_bytes(invocation.flags.text("namespace")))

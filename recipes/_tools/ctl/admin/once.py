@@ -11,7 +11,7 @@ from recipes._tools.inventory.leases import lease_ttls
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.jobs.once.keys import ONCE, RECORD
-from recipes.jobs.once.once import Record as Work
+from recipes.jobs.once.once import OnceRecord as Work
 
 Record = dict[str, Json]
 

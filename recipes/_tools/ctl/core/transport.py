@@ -249,7 +249,7 @@ class Target:
         return self.text.partition("://")[2] or self.text
 
 
-class Connection:
+class SocketConnection:
     """One connection: the protocol state machine and its socket."""
 
     def __init__(
@@ -408,7 +408,7 @@ class Client:
         self._explained: set[str] = set()  # the endpoints whose failure has been reported
         self._next = 0
         self._embedded: EmbeddedUser | None = None
-        self._connection: Connection | None = None
+        self._connection: SocketConnection | None = None
         self._selector = selectors.DefaultSelector()
         self._wake_pair: tuple[socket.socket, ...] = ()
 
@@ -600,7 +600,7 @@ class Client:
                 times.append(now + 1.0)
             self._select(max(0.0, min(times) - now) if times else None, connection)
 
-    def _select(self, timeout: float | None, connection: Connection | None) -> None:
+    def _select(self, timeout: float | None, connection: SocketConnection | None) -> None:
         if sys.platform == "win32":  # select() needs at least one socket, and Ctrl-C does not interrupt it
             self._wake_socket()
             timeout = _CTRL_C_SECONDS if timeout is None else min(timeout, _CTRL_C_SECONDS)
@@ -662,7 +662,7 @@ class Client:
         """The time spent on starting an embedded server, which does not count against a call's timeout."""
         return 0.0 if self._embedded is None else self._embedded.start_seconds
 
-    def _connect(self, deadline: float | None) -> Connection:
+    def _connect(self, deadline: float | None) -> SocketConnection:
         failed: set[str] = set()
         while True:
             connection = self._connection
@@ -687,7 +687,7 @@ class Client:
                     failed.add(target.text)
             self.backoff(deadline)
 
-    def _dial(self, target: Target, timeout: float, deadline: float | None, *, is_last: bool) -> Connection:
+    def _dial(self, target: Target, timeout: float, deadline: float | None, *, is_last: bool) -> SocketConnection:
         """Connect to the first of a target's addresses that responds. All but the last share one ``timeout``.
 
         Args:
@@ -698,7 +698,7 @@ class Client:
         """
         if not isinstance(target.address, tuple):
             connected = None if target.data_dir is None else self._dial_embedded(target.data_dir, deadline)
-            return Connection(
+            return SocketConnection(
                 target, self.tls, timeout, self._response_bytes_max, connected, has_alternative=not is_last
             )
         found = self._resolve(target.address[0], timeout)
@@ -709,7 +709,7 @@ class Client:
             if deadline is not None:
                 seconds = min(seconds, max(0.001, deadline - time.monotonic()))
             try:
-                return Connection(
+                return SocketConnection(
                     target,
                     self.tls,
                     seconds,
@@ -781,7 +781,7 @@ class Client:
         if self.interrupted:
             raise CallError(Code.CANCELLED, CANCELLED_TEXT)
 
-    def _disconnect(self, connection: Connection) -> None:
+    def _disconnect(self, connection: SocketConnection) -> None:
         if self._connection is connection:
             self._connection = None
             self._next += 1
@@ -826,3 +826,6 @@ class Client:
         self._wake_pair = ()
         for end in ends:
             end.close()
+
+
+Connection = SocketConnection  # Its name up to 0.10.0.

@@ -20,7 +20,7 @@ from recipes._tools.ctl.core.exit_codes import EXIT_ERROR, EXIT_NOT_FREE, Comman
 from recipes._tools.ctl.core.invocation import Invocation
 from recipes._tools.ctl.core.transport import CANCELLED_TEXT, CallError
 from recipes._tools.ctl.process.child import ProgramStartError
-from recipes._tools.ctl.process.supervisor import TOKEN_VARIABLE, StoppedBySignalError, Supervisor
+from recipes._tools.ctl.process.supervisor import TOKEN_VARIABLE, ProgramSupervisor, StoppedBySignalError
 from recipes._tools.ctl.process.system import WatchdogLink
 from recipes.client.client import Client, client_for
 from recipes.client.session import TTL_SECONDS_MIN, Session
@@ -81,7 +81,7 @@ class Acquisition:
 
     async def _take(self, config: ChannelConfig) -> None:
         async with (
-            Supervisor(self._invocation, link=self._link) as programs,
+            ProgramSupervisor(self._invocation, link=self._link) as programs,
             client_for(config) as client,
         ):
             session = Session(client, ttl=max(self._invocation.flags.number("ttl"), TTL_SECONDS_MIN), tied_to_loop=True)
@@ -133,7 +133,7 @@ class Acquisition:
         holder = "another client" if first is None else first.value.decode(errors="replace") or first.key
         return CommandError(EXIT_NOT_FREE, f"{self._invocation.words[0]} is held by {holder}")
 
-    async def _hold(self, programs: Supervisor, held: Held, found: rpc_pb2.RangeResponse) -> None:
+    async def _hold(self, programs: ProgramSupervisor, held: Held, found: rpc_pb2.RangeResponse) -> None:
         invocation = self._invocation
         session = held.session
         if self._value is None:
@@ -150,7 +150,7 @@ class Acquisition:
                 raise CommandError(EXIT_ERROR, str(held.lost_error()))
         raise CommandError(EXIT_ERROR, LOST_TEXT if self._what == "lock" else f"elect: {LOST_TEXT}")
 
-    async def _run(self, programs: Supervisor, held: Held, environ: dict[str, str]) -> None:
+    async def _run(self, programs: ProgramSupervisor, held: Held, environ: dict[str, str]) -> None:
         """Run the program, and report its result with etcdctl's messages and exit codes."""
         name = self._program[0]
         try:

@@ -9,7 +9,7 @@ from recipes._tools.ctl.core.application import connected
 from recipes._tools.ctl.core.exit_codes import CommandError
 from recipes._tools.ctl.core.invocation import Invocation
 from recipes._tools.ctl.process.child import EXIT_KVCTL_FAILED
-from recipes._tools.ctl.process.supervisor import Supervisor
+from recipes._tools.ctl.process.supervisor import ProgramSupervisor
 from recipes.client.client import Client
 from recipes.errors import RecipeError
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 def supervised(
-    invocation: Invocation, work: Callable[[Client, Supervisor], Awaitable[T]], *, drains: bool = False
+    invocation: Invocation, work: Callable[[Client, ProgramSupervisor], Awaitable[T]], *, drains: bool = False
 ) -> T:
     """Return the result of ``work(client, programs)``. ``drains`` is passed to the supervisor.
 
@@ -27,7 +27,7 @@ def supervised(
 
     async def run(client: Client) -> T:
         try:
-            async with Supervisor(invocation, drains=drains) as programs:
+            async with ProgramSupervisor(invocation, drains=drains) as programs:
                 return await work(client, programs)
         except RecipeError as error:
             raise CommandError(EXIT_KVCTL_FAILED, str(error)) from None

@@ -69,7 +69,7 @@ class StoppedBySignalError(CommandError):
         super().__init__(EXIT_BY_SIGNAL + number, None)
 
 
-class Supervisor:
+class ProgramSupervisor:
     """Runs programs and forwards kvctl's signals to them. All programs have exited when the context exits.
 
     Args:
@@ -293,3 +293,6 @@ class Supervisor:
 
 def _encoded(environ: Mapping[str, str]) -> dict[bytes, bytes]:
     return {os.fsencode(name): os.fsencode(value) for name, value in environ.items() if name}
+
+
+Supervisor = ProgramSupervisor  # Its name up to 0.10.0.

@@ -30,7 +30,7 @@ from recipes._tools.ctl.core.exit_codes import CommandError, bad_args
 from recipes._tools.ctl.core.invocation import Invocation
 from recipes._tools.ctl.process.child import EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, ProgramExit, ProgramStartError
 from recipes._tools.ctl.process.command import supervised
-from recipes._tools.ctl.process.supervisor import SIGHUP, SIGQUIT, Supervisor
+from recipes._tools.ctl.process.supervisor import SIGHUP, SIGQUIT, ProgramSupervisor
 from recipes.client.client import Client
 from recipes.errors import ClientError
 from recipes.jobs.queue import internals
@@ -79,7 +79,7 @@ def consume(invocation: Invocation) -> None:
 
 
 def _serve(invocation: Invocation, loop: Callable[[_ProgramWorker, Client], Awaitable[None]]) -> None:
-    async def serve(client: Client, programs: Supervisor) -> int:
+    async def serve(client: Client, programs: ProgramSupervisor) -> int:
         worker = _ProgramWorker(invocation, programs)
         programs.stop_at(SIGHUP, SIGQUIT)
         await loop(worker, client)
@@ -98,7 +98,7 @@ class _ProgramWorker:
         failure: The error that stopped the worker, if the program cannot run on this machine.
     """
 
-    def __init__(self, invocation: Invocation, programs: Supervisor) -> None:
+    def __init__(self, invocation: Invocation, programs: ProgramSupervisor) -> None:
         names, self._words = split_program(invocation)
         if len(names) != 1 or not self._words:
             raise bad_args(f"expected one name, and a program after --: {invocation.command.use_line}")

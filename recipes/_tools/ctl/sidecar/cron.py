@@ -18,7 +18,7 @@ from recipes._tools.ctl.core.exit_codes import CommandError, bad_args
 from recipes._tools.ctl.core.invocation import Invocation
 from recipes._tools.ctl.process.child import Child
 from recipes._tools.ctl.process.command import supervised
-from recipes._tools.ctl.process.supervisor import SIGQUIT, Supervisor
+from recipes._tools.ctl.process.supervisor import SIGQUIT, ProgramSupervisor
 from recipes._tools.ctl.process.system import through_shell
 from recipes._tools.ctl.sidecar.crontab import Crontab, CrontabEntry
 from recipes._tools.ctl.sidecar.serving import on_hangup
@@ -93,12 +93,12 @@ class CrontabRunner:
         self._entries: dict[str, CrontabEntry] = {}
         self._crons: dict[str, ProgramCron] = {}
 
-    async def run(self, entries: list[CrontabEntry], client: Client, programs: Supervisor) -> None:
+    async def run(self, entries: list[CrontabEntry], client: Client, programs: ProgramSupervisor) -> None:
         """Run the jobs until shutdown, then wait for the runs in progress. SIGHUP reloads the file."""
         programs.stop_at(SIGQUIT)
         await first_of(programs.stopping.wait(), self._serve(entries, client, programs))
 
-    async def _serve(self, entries: list[CrontabEntry], client: Client, programs: Supervisor) -> None:
+    async def _serve(self, entries: list[CrontabEntry], client: Client, programs: ProgramSupervisor) -> None:
         hangup = asyncio.Event()
         on_hangup(hangup.set)
         try:
@@ -143,7 +143,7 @@ class CrontabRunner:
                     )
                 yield self._crons[name]
 
-    async def _keep(self, cron: ProgramCron, first: CrontabEntry, programs: Supervisor) -> None:
+    async def _keep(self, cron: ProgramCron, first: CrontabEntry, programs: ProgramSupervisor) -> None:
         async def one_run(held: HeldRun) -> None:
             entry = self._entries.get(cron.name, first)  # a reload may have changed the command
             began = cron.time_text()
@@ -157,7 +157,7 @@ class CrontabRunner:
         self._say(f"job {cron.name!r} is scheduled")
         await cron.run_programs(one_run, overlap=self._overlap, retry_delay=self._retry_delay, drain=self._drain)
 
-    async def _start(self, entry: CrontabEntry, held: HeldRun, programs: Supervisor) -> Child:
+    async def _start(self, entry: CrontabEntry, held: HeldRun, programs: ProgramSupervisor) -> Child:
         shell = entry.variables.get("SHELL")
         about = {"KVCTL_JOB": entry.name, "KVCTL_TIME": held.run.time, "KVCTL_TRY": str(held.run.tries)}
         return await programs.start(

@@ -25,7 +25,7 @@ from recipes._tools.ctl.core.exit_codes import bad_args
 from recipes._tools.ctl.core.invocation import Invocation
 from recipes._tools.ctl.process.child import Child, ProgramExit, ProgramStartError
 from recipes._tools.ctl.process.command import supervised
-from recipes._tools.ctl.process.supervisor import Supervisor
+from recipes._tools.ctl.process.supervisor import ProgramSupervisor
 from recipes._tools.ctl.sidecar.health_checks import external_check
 from recipes._tools.ctl.sidecar.readiness import ReadinessListener
 from recipes._tools.ctl.sidecar.serving import when_reachable
@@ -63,7 +63,7 @@ def run(invocation: Invocation) -> None:
         for name, value in sorted(config.current.root.items()):
             invocation.line(f"export {name}={shlex.quote(value)}")
 
-    async def serve(client: Client, programs: Supervisor) -> ProgramExit:
+    async def serve(client: Client, programs: ProgramSupervisor) -> ProgramExit:
         restarter = Restarter(invocation, client, programs, program)
         config = await programs.unless_stopped(when_reachable(lambda: _open(invocation, client)))
         try:
@@ -117,7 +117,7 @@ async def _open(invocation: Invocation, client: Client) -> HotConfig[Variables]:
 class Restarter:
     """Keeps one program running with the newest settings that work."""
 
-    def __init__(self, invocation: Invocation, client: Client, programs: Supervisor, program: list[str]) -> None:
+    def __init__(self, invocation: Invocation, client: Client, programs: ProgramSupervisor, program: list[str]) -> None:
         flags = invocation.flags
         self._programs = programs
         self._program = program

@@ -9,7 +9,7 @@ from functools import partial
 from recipes._base.loggers import get_logger
 from recipes._base.url_passwords import hide_url_passwords
 from recipes._tools.ctl.core.exit_codes import bad_args
-from recipes._tools.ctl.process.supervisor import Supervisor
+from recipes._tools.ctl.process.supervisor import ProgramSupervisor
 from recipes._tools.ctl.process.system import through_shell
 from recipes.discovery.network_check import NetworkCheck, Probe
 
@@ -19,7 +19,9 @@ OUTPUT_BYTES = 300
 """How much of a failed command's output is shown."""
 
 
-def external_check(text: str, address: str, seconds: float, programs: Supervisor, environ: Mapping[str, str]) -> Probe:
+def external_check(
+    text: str, address: str, seconds: float, programs: ProgramSupervisor, environ: Mapping[str, str]
+) -> Probe:
     """Return the health check that ``--check`` specifies.
 
     Args:
@@ -40,6 +42,6 @@ def external_check(text: str, address: str, seconds: float, programs: Supervisor
         raise bad_args(f"--check {hide_url_passwords(text)}: {error}, or a command") from None
 
 
-async def _run(programs: Supervisor, line: str, environ: Mapping[str, str]) -> str:
+async def _run(programs: ProgramSupervisor, line: str, environ: Mapping[str, str]) -> str:
     ended = await programs.run(through_shell(line), environ=environ, quiet=True, tail_bytes=OUTPUT_BYTES, kill_after=0)
     return " ".join((f"exit code {ended.code}", *ended.tail.decode(errors="replace").split())) if ended.code else ""

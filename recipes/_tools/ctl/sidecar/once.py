@@ -12,7 +12,7 @@ from recipes._tools.ctl.core.exit_codes import EXIT_NOT_FREE, CommandError, bad_
 from recipes._tools.ctl.core.invocation import Invocation
 from recipes._tools.ctl.process.child import EXIT_KVCTL_FAILED, ProgramExit, ProgramStartError
 from recipes._tools.ctl.process.command import supervised
-from recipes._tools.ctl.process.supervisor import StoppedBySignalError, Supervisor
+from recipes._tools.ctl.process.supervisor import ProgramSupervisor, StoppedBySignalError
 from recipes.client.client import Client
 from recipes.errors import AcquireTimeoutError, AcquireUnavailableError, UnfinishedError
 from recipes.jobs.once.once import NotBegunError, Once
@@ -38,7 +38,7 @@ class ProgramOnce:
         self._once = once
         self._has_begun = False
 
-    async def run(self, programs: Supervisor, program: list[str], kill_after: float) -> bool:
+    async def run(self, programs: ProgramSupervisor, program: list[str], kill_after: float) -> bool:
         """Return True if the program ran here, or False if the work was already done.
 
         Raises:
@@ -48,7 +48,7 @@ class ProgramOnce:
         await first_of(self._work(programs, program, kill_after), self._end_waiting(programs))
         return self._has_begun
 
-    async def _work(self, programs: Supervisor, program: list[str], kill_after: float) -> None:
+    async def _work(self, programs: ProgramSupervisor, program: list[str], kill_after: float) -> None:
         with suppress(NotBegunError):
             async with self._once as once:
                 if not once.mine:
@@ -64,7 +64,7 @@ class ProgramOnce:
                 return
         raise failure
 
-    async def _end_waiting(self, programs: Supervisor) -> None:
+    async def _end_waiting(self, programs: ProgramSupervisor) -> None:
         await programs.stopping.wait()
         if self._has_begun:  # the signal goes to the program, whose exit must still be recorded
             await asyncio.Event().wait()
@@ -82,7 +82,7 @@ def run(invocation: Invocation) -> None:
     kill_after = seconds_of(invocation, "kill-after")
     timeout = seconds_of(invocation, "timeout", zero=False) if "timeout" in flags.given else None
 
-    async def work(client: Client, programs: Supervisor) -> bool:
+    async def work(client: Client, programs: ProgramSupervisor) -> bool:
         once = Once(client, name, ttl=flags.number("ttl"), retry=flags.on("retry"), timeout=timeout, keep=keep)
         try:
             return await ProgramOnce(once).run(programs, program, kill_after)

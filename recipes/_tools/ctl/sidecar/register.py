@@ -19,7 +19,7 @@ from recipes._tools.ctl.core.exit_codes import bad_args
 from recipes._tools.ctl.core.invocation import Invocation
 from recipes._tools.ctl.process.child import ProgramExit
 from recipes._tools.ctl.process.command import supervised
-from recipes._tools.ctl.process.supervisor import Supervisor
+from recipes._tools.ctl.process.supervisor import ProgramSupervisor
 from recipes._tools.ctl.sidecar.health_checks import external_check
 from recipes._tools.ctl.sidecar.readiness import notify
 from recipes.client.client import Client
@@ -49,7 +49,7 @@ def run(invocation: Invocation) -> None:
     kill_after = seconds_of(invocation, "kill-after")
     words = [_with_port(word, environ) for word in program]
 
-    async def serve(client: Client, programs: Supervisor) -> ProgramExit:
+    async def serve(client: Client, programs: ProgramSupervisor) -> ProgramExit:
         async with aclosing(_Registrar(invocation, client, programs, address, environ)) as registrar:
             notify(invocation.environ, "starting")
             child = await programs.start(words, environ=environ, kill_after=kill_after)
@@ -73,7 +73,7 @@ def register(invocation: Invocation) -> None:
     address, environ = _address(invocation)
     drain = seconds_of(invocation, "drain")
 
-    async def keep(client: Client, programs: Supervisor) -> None:
+    async def keep(client: Client, programs: ProgramSupervisor) -> None:
         async with aclosing(_Registrar(invocation, client, programs, address, environ)) as registrar:
             await first_of(registrar.run(), programs.stopping.wait())
             if programs.stop_signal != signal.SIGINT:
@@ -90,7 +90,12 @@ class _Registrar:
     """
 
     def __init__(
-        self, invocation: Invocation, client: Client, programs: Supervisor, address: str, environ: Mapping[str, str]
+        self,
+        invocation: Invocation,
+        client: Client,
+        programs: ProgramSupervisor,
+        address: str,
+        environ: Mapping[str, str],
     ) -> None:
         self._invocation = invocation
         self._client = client
@@ -144,7 +149,9 @@ class _Registrar:
         await self._registration.close()
 
 
-def _probe(invocation: Invocation, programs: Supervisor, address: str, environ: Mapping[str, str]) -> Probe | None:
+def _probe(
+    invocation: Invocation, programs: ProgramSupervisor, address: str, environ: Mapping[str, str]
+) -> Probe | None:
     """Return the health check of the flags, if they have one."""
     text = _with_port(invocation.flags.text("check"), environ)
     if not text:

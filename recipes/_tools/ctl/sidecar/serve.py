@@ -19,7 +19,7 @@ from recipes._tools.ctl.core.invocation import Invocation
 from recipes.client.transport.tls import ReloadingContext
 from recipes.errors import RecipeError
 from recipes.service.base import BaseService
-from recipes.service.connection import Connection
+from recipes.service.connection import ServiceConnection
 from recipes.service.handlers.workload import Workload
 from recipes.service.service import Service
 from recipes.service.shutdown import coordinator
@@ -63,7 +63,7 @@ def run(invocation: Invocation) -> None:
     sys.exit()  # kvctl otherwise skips the exit handlers, which flush the application's logs and traces
 
 
-def connect_as_command(invocation: Invocation, connection: Connection) -> None:
+def connect_as_command(invocation: Invocation, connection: ServiceConnection) -> None:
     """Make a service connect with the command's flags. Its own ``endpoints=`` takes precedence."""
     connection.override(invocation.settings().channel_config(split_endpoints(connection.endpoints or "")))
 

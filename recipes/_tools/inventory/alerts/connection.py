@@ -19,7 +19,7 @@ then require a sign-in; other clusters ignore the token, except etcd 3.5.
 
 
 @dataclass(frozen=True, slots=True)
-class Connection:
+class ClusterAccess:
     """Settings for connecting to the cluster.
 
     Attributes:
@@ -44,7 +44,7 @@ class Connection:
     must_sign_in: bool = False
     base: ChannelConfig | None = None
 
-    def as_user(self, user: str, password: str) -> Connection:
+    def as_user(self, user: str, password: str) -> ClusterAccess:
         """Return a copy with another user's credentials."""
         return replace(self, user=user, password=password, must_sign_in=False)
 
@@ -78,3 +78,6 @@ class Connection:
         endpoint = parse_address(address, tls=self.tls is not None)
         tls_always = self.tls is not None if self.base is None else self.base.tls_always
         return replace(endpoint, tls=True) if tls_always and not isinstance(endpoint, EmbeddedEndpoint) else endpoint
+
+
+Connection = ClusterAccess  # Its name up to 0.10.0.

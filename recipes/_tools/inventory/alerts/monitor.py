@@ -20,7 +20,7 @@ from tornado.simple_httpclient import HTTPTimeoutError
 from kvserver.proto.healing_pb2 import ReportRequest, ReportResponse
 from recipes._base.environment import member_endpoints
 from recipes._base.loggers import get_logger
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes._tools.inventory.alerts.member_metrics import MemberMetrics, read_member_metrics
 from recipes._tools.inventory.timeline import Timeline
 from recipes.client.client import Client
@@ -124,7 +124,7 @@ class Monitor:
         outage: Set while no member responds.
     """
 
-    def __init__(self, connection: Connection) -> None:
+    def __init__(self, connection: ClusterAccess) -> None:
         self._connection = connection
         self._client = connection.client()
         self._clients: dict[str, Client] = {}

@@ -29,7 +29,7 @@ Admit: TypeAlias = Callable[[Message, Suspicion], bool]
 """Returns whether the call that begins with a suspect may start. If so, it is delivered after the next commit."""
 
 
-class _Call(NamedTuple):
+class _CountedCall(NamedTuple):
     """A call that is counted in advance. Its first message holds the consent for all."""
 
     first_id: str
@@ -67,9 +67,9 @@ class CrashSuspects:
         self._ahead = progress.ahead
         self._named_in_record = {*attempts.tries, *progress.split} if has_died else set()
         self._split = dict(progress.split)
-        self._counted: dict[str, _Call] = {}
-        self._written: dict[str, _Call] = {}
-        self._stored: dict[str, _Call] = {}
+        self._counted: dict[str, _CountedCall] = {}
+        self._written: dict[str, _CountedCall] = {}
+        self._stored: dict[str, _CountedCall] = {}
 
     # finding the suspects
 
@@ -124,7 +124,7 @@ class CrashSuspects:
         """Count a call in the next record."""
         self.isolated = messages
         self.has_probe = is_probe
-        call = _Call(messages[0].id, len(messages), is_batch)
+        call = _CountedCall(messages[0].id, len(messages), is_batch)
         self._counted |= {message.id: call for message in messages}
 
     @property

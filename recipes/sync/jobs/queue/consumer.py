@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.jobs.queue import consumer as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import Call, acquiring, finish
+from recipes.sync.bridge import UndoableCall, acquiring, finish
 from recipes.sync.jobs.queue.job import Job
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ class Consumer(Openable):
         Raises:
             ClientError: the lease could not be granted.
         """
-        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        undoable = UndoableCall(self._inner.open(), lambda _: self._inner.close())
         try:
             return cast("Self", self._wrap(undoable.run()))
         except BaseException:

@@ -8,7 +8,7 @@ from recipes._base.serialization import Model, to_value
 from recipes.jobs.queue.queue import RETRY_DELAY_SECONDS
 from recipes.jobs.work import work as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import BlockingProxy, Call, acquiring, as_handler, call, finish, inner_client, run
+from recipes.sync.bridge import BlockingProxy, UndoableCall, acquiring, as_handler, call, finish, inner_client, run
 from recipes.sync.jobs.queue.job import Job
 from recipes.sync.primitives.cache import CacheView
 
@@ -330,7 +330,7 @@ class Worker(Openable):
         Raises:
             ClientError: the server rejected a request.
         """
-        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        undoable = UndoableCall(self._inner.open(), lambda _: self._inner.close())
         try:
             return cast("Self", self._wrap(undoable.run()))
         except BaseException:

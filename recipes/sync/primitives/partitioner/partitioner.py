@@ -8,8 +8,8 @@ from recipes._core.blocking.with_statement import watched
 from recipes.primitives.partitioner import partitioner as source
 from recipes.sync._base.lifecycle import Openable
 from recipes.sync.bridge import (
-    Call,
     Event,
+    UndoableCall,
     acquiring,
     as_handler,
     call,
@@ -214,7 +214,7 @@ class Partitioner(Openable):
             SizeConflictError: the group has a different number of partitions.
             ClientError: the server rejected a request.
         """
-        undoable = Call(self._inner.open(timeout=timeout), lambda _: self._inner.close())
+        undoable = UndoableCall(self._inner.open(timeout=timeout), lambda _: self._inner.close())
         try:
             return cast("Self", self._wrap(undoable.run()))
         except BaseException:

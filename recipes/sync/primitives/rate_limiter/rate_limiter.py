@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from recipes.primitives.rate_limiter import rate_limiter as source
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import Call, call, finish, inner_client, run
+from recipes.sync.bridge import UndoableCall, call, finish, inner_client, run
 
 if TYPE_CHECKING:
     from datetime import timedelta
@@ -105,7 +105,7 @@ class RateLimiter(Openable):
             ClientError: the cluster is unreachable.
             RuntimeError: the limiter is closed.
         """
-        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        undoable = UndoableCall(self._inner.open(), lambda _: self._inner.close())
         try:
             return cast("Self", self._wrap(undoable.run()))
         except BaseException:

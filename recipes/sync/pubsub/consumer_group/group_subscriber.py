@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 from recipes.pubsub.consumer_group import group_subscriber as source
 from recipes.pubsub.consumer_group.group_subscriber import DRAIN_SECONDS
 from recipes.sync._base.lifecycle import Openable
-from recipes.sync.bridge import Call, acquiring, as_handler, call, finish, run
+from recipes.sync.bridge import UndoableCall, acquiring, as_handler, call, finish, run
 from recipes.sync.pubsub.consumer_group.delivery.delivery import Delivery
 
 if TYPE_CHECKING:
@@ -143,7 +143,7 @@ class GroupSubscriber(Openable):
             SizeConflictError: the other members use a different number of shards.
             ClientError: a request was rejected or the cluster is unreachable.
         """
-        undoable = Call(self._inner.open(), lambda _: self._inner.close())
+        undoable = UndoableCall(self._inner.open(), lambda _: self._inner.close())
         try:
             return cast("Self", self._wrap(undoable.run()))
         except BaseException:

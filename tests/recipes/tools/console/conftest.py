@@ -11,7 +11,7 @@ from recipes._tools.console import on_demand_catalog
 from recipes._tools.console.options import Options
 from recipes._tools.console.server import Console
 from recipes._tools.inventory.alerts import cluster_alerts, monitor
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes._tools.operations import instance_status
 from tests.recipes.tools.console.form_client import FormClient
 
@@ -27,7 +27,7 @@ def _whole_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest_asyncio.fixture
 async def console(endpoint: str) -> AsyncIterator[Console]:
-    async with Console(Connection((endpoint,), timeout=30), Options(port=0)) as served:
+    async with Console(ClusterAccess((endpoint,), timeout=30), Options(port=0)) as served:
         yield served
 
 

@@ -8,7 +8,7 @@ from recipes import Client
 from recipes._tools.console.options import Options
 from recipes._tools.console.pages import ROUTES
 from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from tests.recipes.tools.console.form_client import Form, FormClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
@@ -64,7 +64,7 @@ async def test_read_only_console_rejects_writes(
     kv: Client, endpoint: str, namespace: str, options: Options, reason: str | None
 ) -> None:
     await kv.put("k", "one")
-    async with Console(Connection((endpoint,), timeout=30), options) as console:
+    async with Console(ClusterAccess((endpoint,), timeout=30), options) as console:
         ann = FormClient(console.url)
         await ann.get(f"/keys?key={namespace}k")
         assert ("Edit" in ann.text) == (reason is None)

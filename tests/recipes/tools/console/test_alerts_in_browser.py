@@ -19,7 +19,7 @@ from recipes._tools.console.options import Options
 from recipes._tools.console.server import Console
 from recipes._tools.inventory import backlog, group_state, queue_state, space
 from recipes._tools.inventory.alerts import cluster_alerts
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes._tools.inventory.alerts.member_metrics import BackupState, MemberMetrics
 from recipes._tools.inventory.alerts.monitor import MemberAlarm, Monitor
 from recipes._tools.inventory.problems import read_problems
@@ -184,7 +184,7 @@ async def test_cluster_alerts_are_in_both_lists(browser, monkeypatch):  # noqa: 
                 expected.append(cluster_alerts.Alert("warn", space.NEVER_COMPACTED, "", kind="never_compacted"))
             output, _, notes = (await on_terminal(node.endpoint, "problems")).partition("Note: ")
             assert [one for one in expected if one.what not in (notes if one.level == "info" else output)] == []
-            async with Console(Connection((node.endpoint,), timeout=60), Options(port=0)) as served:
+            async with Console(ClusterAccess((node.endpoint,), timeout=60), Options(port=0)) as served:
                 await see(browser, served.url, [one.what for one in expected])
             kinds.update(one.kind for one in expected)
     assert kinds == {"never_compacted", *re.findall(r'kind="(\w+)"', inspect.getsource(cluster_alerts))}

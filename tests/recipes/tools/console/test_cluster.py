@@ -11,7 +11,7 @@ import pytest_asyncio
 from recipes import Client, Put
 from recipes._tools.console.options import Options
 from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes.client.maintenance import DIGEST_BYTES
 from recipes.errors import CompactedError
 from tests.recipes.tools.console.form_client import FormClient
@@ -31,7 +31,7 @@ def server(request: pytest.FixtureRequest) -> Iterator[ServerProcess]:
 
 @pytest_asyncio.fixture
 async def root(server: ServerProcess) -> AsyncIterator[FormClient]:
-    async with Console(Connection((server.endpoint,), timeout=30), Options(port=0)) as console:
+    async with Console(ClusterAccess((server.endpoint,), timeout=30), Options(port=0)) as console:
         yield FormClient(console.url)
 
 

@@ -8,7 +8,7 @@ from recipes import Client
 from recipes._tools.console.options import Options
 from recipes._tools.console.pages import deleted
 from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from tests.recipes.conftest import not_through_proxy
 from tests.recipes.tools.console.form_client import FormClient
 from tests.recipes.tools.console.test_keys import HOSTILE
@@ -65,7 +65,7 @@ async def test_console_paginates_older_deletions(
 async def test_read_only_console_has_no_undelete_form(endpoint: str, kv: Client, namespace: str) -> None:
     await kv.put("apple", "")
     revision = (await kv.delete("apple")).revision
-    async with Console(Connection((endpoint,), timeout=30), Options(port=0, read_only=True)) as console:
+    async with Console(ClusterAccess((endpoint,), timeout=30), Options(port=0, read_only=True)) as console:
         bob = FormClient(console.url)
         assert "apple" in await bob.get(f"/keys/undelete?below={namespace}&revision={revision}")
         assert not bob.forms("/keys/undelete")

@@ -13,7 +13,7 @@ from recipes import Client, ClientError, Topic
 from recipes._tools.console.options import Options
 from recipes._tools.console.server import Console
 from recipes._tools.inventory import backlog, growth, space
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes._tools.inventory.consumer_lag import Lag
 from recipes._tools.inventory.space import NEVER_COMPACTED, SpaceReport, overdue_revision
 from tests.recipes.tools.console.form_client import FormClient
@@ -138,7 +138,7 @@ async def looking_at(server: ServerProcess) -> AsyncIterator[tuple[Client, FormC
     with server:
         async with (
             Client(server.endpoint, timeout=60) as kv,
-            Console(Connection((server.endpoint,), timeout=60), Options(port=0)) as console,
+            Console(ClusterAccess((server.endpoint,), timeout=60), Options(port=0)) as console,
         ):
             yield kv, FormClient(console.url)
 

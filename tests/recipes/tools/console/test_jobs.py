@@ -7,7 +7,7 @@ import pytest
 from recipes import Client, Queue, Topic
 from recipes._tools.console.options import Options
 from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from tests.recipes.leases import revoke_all
 from tests.recipes.tools.console.form_client import Form, FormClient
 
@@ -52,7 +52,7 @@ async def test_job_page_escapes_the_traceback_and_cancels_after_confirmation(
         await fail(await jobs.claim())
     path = f"/queues/jobs?in={namespace}&queue=mail&id=7"
 
-    async with Console(Connection((endpoint,), timeout=30), Options(port=0, read_only=True)) as console:
+    async with Console(ClusterAccess((endpoint,), timeout=30), Options(port=0, read_only=True)) as console:
         reader = FormClient(console.url)
         await reader.get(path)
         assert "Next retry" in reader.text

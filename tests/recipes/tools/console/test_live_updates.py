@@ -16,7 +16,7 @@ from recipes._tools.console.request_context import Page, RequestContext
 from recipes._tools.console.server import Console
 from recipes._tools.console.sessions import SessionStore
 from recipes._tools.console.urls import Query
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes.testing import EmbeddedNode
 from tests.recipes.tools.console.form_client import FormClient
 
@@ -35,7 +35,7 @@ async def test_change_during_page_rendering_triggers_a_live_update(kv: Client, e
             await kv.put("k", "quince")
         return Page(page.template, page.title, page.values, page.follows, every=3600)
 
-    visitors = SessionStore(Connection((endpoint,), timeout=30), Options(port=0))
+    visitors = SessionStore(ClusterAccess((endpoint,), timeout=30), Options(port=0))
     try:
         visit = RequestContext("/keys", Query(f"key={namespace}k"), visitors.anonymous, visitors.anonymous.monitor)
         async with asyncio.timeout(60), aclosing(follow(show, visit, "")) as changes:
@@ -49,7 +49,7 @@ async def test_change_during_page_rendering_triggers_a_live_update(kv: Client, e
 async def test_live_updating_console_page_reports_a_cluster_outage_immediately(
     kv: Client, endpoint: str, namespace: str
 ) -> None:
-    visitors = SessionStore(Connection((endpoint,), timeout=30), Options(port=0))
+    visitors = SessionStore(ClusterAccess((endpoint,), timeout=30), Options(port=0))
     try:
         monitor = visitors.anonymous.monitor
         visit = RequestContext("/keys", Query(f"key={namespace}k"), visitors.anonymous, monitor)
@@ -65,7 +65,10 @@ async def test_live_updating_console_page_reports_a_cluster_outage_immediately(
 async def test_console_overview_headline_reports_an_unreachable_cluster(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    async with EmbeddedNode() as node, Console(Connection((node.endpoint,), timeout=600), Options(port=0)) as console:
+    async with (
+        EmbeddedNode() as node,
+        Console(ClusterAccess((node.endpoint,), timeout=600), Options(port=0)) as console,
+    ):
         assert "unreachable" not in await FormClient(console.url).get("/")
         host, port = urlsplit(console.url).netloc.split(":")
         reader, writer = await asyncio.open_connection(host, int(port))

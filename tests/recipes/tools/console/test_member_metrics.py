@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from recipes._tools.inventory.alerts.cluster_alerts import alerts
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes._tools.inventory.alerts.member_metrics import BackupState, MemberMetrics
 from recipes._tools.inventory.alerts.monitor import MemberState, Monitor
 from recipes.client.cluster import Member
@@ -53,7 +53,7 @@ async def test_member_metrics_report_backups_and_certificate_expiry(
     authority = TestAuthority(tmp_path)
     node = NodeProcess(args=[*authority.server(days=3).flags(), f"--backup-dir={tmp_path / 'backups'}"])
     node.context = authority.context()
-    connection = Connection((node.client_url,), 60, 60, tls=authority.context(), http_tls=authority.context())
+    connection = ClusterAccess((node.client_url,), 60, 60, tls=authority.context(), http_tls=authority.context())
     monitor = Monitor(connection)
 
     async def upkeep() -> MemberMetrics:

@@ -9,7 +9,7 @@ from tornado.httpserver import HTTPServer
 
 from recipes._tools.console import server
 from recipes._tools.console.options import Options
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes._tools.inventory.alerts.monitor import Monitor
 from recipes.client.cluster import Cluster
 from recipes.errors import DeadlineExceededError
@@ -24,7 +24,7 @@ async def test_console_identifies_the_leader_even_if_the_member_list_request_tim
         raise DeadlineExceededError("too slow")
 
     monkeypatch.setattr(Cluster, "members", members)
-    monitor = Monitor(Connection((endpoint,), timeout=30))
+    monitor = Monitor(ClusterAccess((endpoint,), timeout=30))
     try:
         await monitor.start()
         (reading,) = monitor.readings
@@ -51,5 +51,5 @@ async def test_console_accepts_connections_only_after_its_first_member_poll(
 
     monkeypatch.setattr(Monitor, "start", poll)
     monkeypatch.setattr(server, "HTTPServer", Server)
-    async with server.Console(Connection((endpoint,), timeout=30), Options(port=0)):
+    async with server.Console(ClusterAccess((endpoint,), timeout=30), Options(port=0)):
         assert steps == ["polled", "accepting"]

@@ -13,7 +13,7 @@ from recipes import Client, Lock, Queue, Registry
 from recipes._tools.console.on_demand_catalog import OnDemandCatalog
 from recipes._tools.console.options import Options
 from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes._tools.inventory.key_classifier import RecipeKind
 from tests.recipes.tools.console.form_client import FormClient
 from tests.support.etcd import GenuineEtcd, newest
@@ -50,7 +50,7 @@ async def url(guarded: ServerProcess) -> AsyncIterator[str]:
         await asyncio.to_thread(guarded.start)
     async with Client(guarded.endpoint, user="ann", password="ann's", timeout=30) as kv:
         await kv.put("app/greeting", "hello")
-    async with Console(Connection((guarded.endpoint,), timeout=30), Options("0.0.0.0", 0)) as console:
+    async with Console(ClusterAccess((guarded.endpoint,), timeout=30), Options("0.0.0.0", 0)) as console:
         yield console.url
 
 

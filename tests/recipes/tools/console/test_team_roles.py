@@ -10,7 +10,7 @@ import pytest
 
 from recipes._tools.console.options import Options
 from recipes._tools.console.server import Console
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes.sync import Client, ConfigStore, Cron, Lock, Once, Queue, Registry, Topic, Work
 from tests.recipes.tools.console.form_client import Form, FormClient
 from tests.recipes.tools.inventory.guarded_cluster import GuardedCluster, cluster  # noqa: F401
@@ -72,7 +72,7 @@ def test_kvctl_lists_only_the_recipes_that_the_role_may_read(team: GuardedCluste
 
 @pytest.mark.asyncio
 async def test_console_lists_only_the_recipes_that_the_role_may_read(team: GuardedCluster) -> None:
-    async with Console(Connection((team.endpoint,), timeout=60), Options(port=0)) as console:
+    async with Console(ClusterAccess((team.endpoint,), timeout=60), Options(port=0)) as console:
         ann = FormClient(console.url)
         await ann.get("/")
         await ann.send(ann.form("/sign-in"), user="team", password="pw")

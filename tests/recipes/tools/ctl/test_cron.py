@@ -16,7 +16,7 @@ from recipes import Client, Cron, Fire, Job, Service
 from recipes._tools.inventory.cron_jobs import runs
 from recipes._tools.operations.cron_trigger import NotTriggeredError, trigger
 from recipes.jobs.cron.schedule import time_text
-from recipes.jobs.schedules.record import Definition, Record
+from recipes.jobs.schedules.record import Definition, ScheduleRecord
 from recipes.jobs.schedules.store import ScheduleStore
 from tests.recipes.leases import revoke_all
 from tests.recipes.tools.ctl.test_admin import Kvctl, kvctl
@@ -246,7 +246,7 @@ async def test_kvctl_cron_lists_triggers_and_deletes_stored_schedules(kv: Client
         raise OSError("the feed is down")
 
     due = datetime.now(UTC).replace(microsecond=0) - timedelta(minutes=10)
-    record = Record(Definition(LEAP_DAY, "UTC", '{"user": 7}'), due)
+    record = ScheduleRecord(Definition(LEAP_DAY, "UTC", '{"user": 7}'), due)
     await kv.txn(then=ScheduleStore(kv, "sync").replacing("user-7", record, []))
     await kv.put("queues.schedules/sync/named/zz", "{")
     assert [(one["job"], one["task"], one["state"], one["next"]) for one in await listed(kvctl)] == [

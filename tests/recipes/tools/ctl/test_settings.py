@@ -20,7 +20,7 @@ from recipes._tools.ctl.cli import main
 from recipes._tools.ctl.core import transport
 from recipes._tools.ctl.core.commands import Command
 from recipes._tools.ctl.tree import GLOBAL_FLAGS, build
-from recipes._tools.inventory.alerts.connection import Connection
+from recipes._tools.inventory.alerts.connection import ClusterAccess
 from recipes.client.core import Core
 from recipes.client.transport.settings import ChannelConfig, SocketFile
 from tests.support.processes import NodeProcess, free_port
@@ -218,7 +218,7 @@ def test_sidecars_use_the_librarys_pings_unless_a_flag_is_given() -> None:
 
 def test_console_connection_for_a_logged_in_user_does_not_inherit_the_default_auth_token(intercepted: None) -> None:
     base = ChannelConfig((SocketFile("localhost", 0, path="kv.sock"),), token=b"root")
-    connection = Connection(("unix://kv.sock",), base=base)
+    connection = ClusterAccess(("unix://kv.sock",), base=base)
     tokens = []
     for each in (connection, connection.as_user("ada", "secret")):
         with pytest.raises(Connecting) as raised:

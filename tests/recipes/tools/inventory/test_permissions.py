@@ -17,12 +17,12 @@ from pydantic import BaseModel
 from examples import consumergroup
 from kvserver.errors import Code
 from recipes import Cache, Client, ConfigStore, Cron, Fire, HotConfig, Limit, Queue, RateLimiter, Registry, Topic, Work
-from recipes._core.leases.session_source import PrivateSession
+from recipes._core.leases.session_source import ExclusiveSessionSource
 from recipes._tools.ctl.cli import main as kvctl
 from recipes._tools.inventory import permissions
 from recipes.client.auth import Permission
 from recipes.errors import ClientError
-from recipes.service.supervisor import Supervisor
+from recipes.service.supervisor import LoopSupervisor
 from recipes.service.worker_record import WorkerRecord
 from tests.support.processes import NodeProcess
 from tests.support.waiting import eventually
@@ -216,9 +216,9 @@ async def use_service(kv: Client, root: Client) -> None:
 
 
 async def use_worker_record(kv: Client, root: Client) -> None:
-    session = PrivateSession(kv, 60)
+    session = ExclusiveSessionSource(kv, 60)
     record = WorkerRecord(kv, "payments", session, list, [])
-    record.start(Supervisor(kv, "payments"))
+    record.start(LoopSupervisor(kv, "payments"))
     await eventually(lambda: root.range("services.processes/payments/", prefix=True))
     await record.close()
     await session.close()

@@ -12,7 +12,7 @@ from recipes.client.client import Client
 from recipes.client.types import KeyValue
 from recipes.jobs.queue.keys import DELAYED, READY, queue_base
 from recipes.jobs.schedules.keys import NAMED, schedules_base
-from recipes.jobs.schedules.record import Record
+from recipes.jobs.schedules.record import ScheduleRecord
 
 _ACCEPT = "Keep accepting the old calls, for example with a default for each new parameter"
 
@@ -33,7 +33,7 @@ async def check_schedules(plan: Plan, client: Client, task: str, decode: Callabl
     """Add the stored schedules whose calls a worker could not pass to the task."""
 
     def validate(item: KeyValue) -> None:
-        decode(Record.decode(item.value).definition.item.encode())
+        decode(ScheduleRecord.decode(item.value).definition.item.encode())
 
     schedules = live_scan(client, schedules_base(task) + NAMED, None, keys_only=True)
     sample = await check_sample(plan, client, f"the schedules of task {task!r}", schedules, validate)

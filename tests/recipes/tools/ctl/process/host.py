@@ -10,15 +10,15 @@ from typing import BinaryIO
 
 from recipes._tools.ctl.core.commands import Command
 from recipes._tools.ctl.core.invocation import Invocation, system_streams
-from recipes._tools.ctl.process.supervisor import Supervisor
+from recipes._tools.ctl.process.supervisor import ProgramSupervisor
 
 HOST = (sys.executable, "-m", "tests.recipes.tools.ctl.process.host")
 
 
-def supervisor_on(streams: tuple[BinaryIO, BinaryIO, BinaryIO]) -> Supervisor:
+def supervisor_on(streams: tuple[BinaryIO, BinaryIO, BinaryIO]) -> ProgramSupervisor:
     """Return a supervisor whose programs have these streams."""
     command = Command("host", "")
-    return Supervisor(Invocation(command, command.flag_set(), [], [], streams, os.environ))
+    return ProgramSupervisor(Invocation(command, command.flag_set(), [], [], streams, os.environ))
 
 
 async def main() -> int:

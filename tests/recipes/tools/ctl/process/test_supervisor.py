@@ -18,7 +18,7 @@ import pytest_asyncio
 
 from recipes._tools.ctl.core.exit_codes import CommandError
 from recipes._tools.ctl.process.child import ProgramStartError
-from recipes._tools.ctl.process.supervisor import Supervisor
+from recipes._tools.ctl.process.supervisor import ProgramSupervisor
 from recipes.client.session import LostEvent
 from tests.recipes.tools.ctl.process.host import HOST, supervisor_on
 from tests.recipes.tools.ctl.process.launching import end_of, launched, line_of
@@ -40,7 +40,7 @@ def out() -> Output:
 
 
 @pytest_asyncio.fixture
-async def programs(out: Output) -> AsyncIterator[Supervisor]:
+async def programs(out: Output) -> AsyncIterator[ProgramSupervisor]:
     async with supervisor_on((io.BytesIO(), out, io.BytesIO())) as supervisor:
         yield supervisor
 
@@ -54,7 +54,7 @@ def hold(remaining: float) -> SimpleNamespace:
     return SimpleNamespace(session=session, lost=LostEvent(lambda: False), fencing_token=7)
 
 
-async def test_supervisor_gives_concurrent_programs_separate_stdin_and_exit_codes(programs: Supervisor) -> None:
+async def test_supervisor_gives_concurrent_programs_separate_stdin_and_exit_codes(programs: ProgramSupervisor) -> None:
     runs = [
         programs.run(["sh", "-c", "cat; exit $N"], stdin=b"%d" % n, environ={"N": str(n)}, tail_bytes=9)
         for n in range(100)
@@ -63,20 +63,22 @@ async def test_supervisor_gives_concurrent_programs_separate_stdin_and_exit_code
 
 
 async def test_supervisor_delivers_large_binary_stdin_and_tolerates_unread_input(
-    programs: Supervisor, out: Output
+    programs: ProgramSupervisor, out: Output
 ) -> None:
     item = os.urandom(1 << 20)
     assert [(await programs.run([name], stdin=item)).code for name in ("cat", "true")] == [0, 0]
     assert out.getvalue() == item
 
 
-async def test_supervisor_keeps_only_the_tail_of_large_output(programs: Supervisor, out: Output) -> None:
+async def test_supervisor_keeps_only_the_tail_of_large_output(programs: ProgramSupervisor, out: Output) -> None:
     ended = await programs.run(["sh", "-c", "yes | head -c 50000000; echo end >&2"], tail_bytes=6, quiet=True)
     assert (ended.code, ended.tail, out.getvalue()) == (0, b"y\nend\n", b"")
 
 
 @needs_linux("/proc")
-async def test_supervised_program_inherits_no_blocked_signals_or_descriptors(programs: Supervisor, out: Output) -> None:
+async def test_supervised_program_inherits_no_blocked_signals_or_descriptors(
+    programs: ProgramSupervisor, out: Output
+) -> None:
     await programs.run(["grep", "SigBlk", "/proc/self/status"])
     assert int(out.getvalue().split()[1], 16) == 0
     listed = await programs.run(["ls", "-l", "/proc/self/fd/"], tail_bytes=9999)
@@ -94,7 +96,7 @@ async def test_supervised_program_inherits_no_blocked_signals_or_descriptors(pro
     ],
 )
 async def test_supervisor_reports_a_start_failure_with_the_shell_exit_code(
-    programs: Supervisor, tmp_path: Path, text: bytes | None, mode: int, code: int, said: str
+    programs: ProgramSupervisor, tmp_path: Path, text: bytes | None, mode: int, code: int, said: str
 ) -> None:
     script = tmp_path / "script"
     if text is not None:
@@ -107,7 +109,7 @@ async def test_supervisor_reports_a_start_failure_with_the_shell_exit_code(
 
 @pytest.mark.parametrize("environ", [{"A": "\0"}, {"A=B": ""}, {"A": "x" * 3_000_000}, {"PATH": "/nowhere"}])
 async def test_supervisor_fails_only_the_program_with_an_invalid_environment(
-    programs: Supervisor, environ: dict[str, str]
+    programs: ProgramSupervisor, environ: dict[str, str]
 ) -> None:
     with pytest.raises(ProgramStartError):
         await programs.run(["true"], environ=environ)
@@ -117,7 +119,7 @@ async def test_supervisor_fails_only_the_program_with_an_invalid_environment(
 @pytest.mark.parametrize(("child", "alone"), [("{} &", False), ("setsid {} &", False), ("(setsid {} &);", True)])
 @needs_linux("setsid and /proc")
 async def test_cancelled_supervisor_run_kills_descendants_that_ignore_sigterm(
-    programs: Supervisor, out: Output, child: str, alone: bool
+    programs: ProgramSupervisor, out: Output, child: str, alone: bool
 ) -> None:
     other = None if alone else await programs.start(["sleep", "200"])
     script = child.format("""sh -c 'trap "" TERM; echo $$; exec sleep 200'""") + " echo $$; sleep 200"
@@ -132,7 +134,7 @@ async def test_cancelled_supervisor_run_kills_descendants_that_ignore_sigterm(
 @pytest.mark.parametrize("leaves", [False, True])
 @needs_linux("/proc")
 async def test_process_supervisor_kills_leftover_child_processes_unless_told_to_leave_them(
-    programs: Supervisor, out: Output, leaves: bool
+    programs: ProgramSupervisor, out: Output, leaves: bool
 ) -> None:
     await programs.run(["sh", "-c", "sleep 200 >&- 2>&- & echo $!"], leaves_children=leaves)
     left = alive(await out.pids(1))
@@ -143,7 +145,7 @@ async def test_process_supervisor_kills_leftover_child_processes_unless_told_to_
 
 @pytest.mark.parametrize("how", ["lost", "not renewed"])
 async def test_process_supervisor_stops_a_program_whose_lock_is_lost_and_reports_the_loss(
-    programs: Supervisor, out: Output, how: str
+    programs: ProgramSupervisor, out: Output, how: str
 ) -> None:
     held = hold(200)
     script = 'trap "exit 0" TERM; echo $KVCTL_FENCING_TOKEN; while :; do sleep 0.05; done'
@@ -156,7 +158,7 @@ async def test_process_supervisor_stops_a_program_whose_lock_is_lost_and_reports
     assert (await child.wait()).lost
 
 
-async def test_supervisor_starts_no_program_after_lock_loss_or_stop(programs: Supervisor, out: Output) -> None:
+async def test_supervisor_starts_no_program_after_lock_loss_or_stop(programs: ProgramSupervisor, out: Output) -> None:
     held = hold(0.1)
     asyncio.get_running_loop().call_soon(held.lost.set)
     assert (await programs.run(["echo", "ran"], held=held)).lost
@@ -165,14 +167,18 @@ async def test_supervisor_starts_no_program_after_lock_loss_or_stop(programs: Su
     assert out.getvalue() == b""
 
 
-async def test_supervisor_delays_a_start_until_an_overdue_lease_is_renewed(programs: Supervisor, out: Output) -> None:
+async def test_supervisor_delays_a_start_until_an_overdue_lease_is_renewed(
+    programs: ProgramSupervisor, out: Output
+) -> None:
     held = hold(0.1)
     asyncio.get_running_loop().call_soon(setattr, held.session, "remaining", 200)
     assert not (await programs.run(["echo", "ran"], held=held)).lost
     assert out.getvalue() == b"ran\n"
 
 
-async def test_finished_child_process_is_garbage_collected_while_its_lock_is_still_held(programs: Supervisor) -> None:
+async def test_finished_child_process_is_garbage_collected_while_its_lock_is_still_held(
+    programs: ProgramSupervisor,
+) -> None:
     held = hold(200)
     child = await programs.start(["true"], held=held)
     await child.wait()
