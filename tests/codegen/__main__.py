@@ -8,7 +8,7 @@ Each public class with an asynchronous API gets a class with the same name and p
 asynchronous                   blocking                                 through
 =============================  =======================================  ==========================================
 ``async def f() -> T``         ``def f() -> T``                         ``run``
-``@undone_by``, ``open``       the same, undone after an interrupt      ``acquiring``, ``Call``
+``@undone_by``, ``open``       the same, undone after an interrupt      ``acquiring``, ``UndoableCall``
 ``def f() -> T``, properties   the same                                 ``call``
 ``async with``, ``async for``  ``with``, ``for``                        ``entering``, ``Within``, ``Stream``
 ``asyncio.Event``              :class:`~recipes.sync.bridge.Event`      ``wrap``

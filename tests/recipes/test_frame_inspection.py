@@ -19,12 +19,12 @@ ROOT = Path(recipes.__file__).parent
 
 ALLOWED = {
     "_base/callables.py": "recognizes a signal handler's exception, and removes the library's frames from a traceback",
-    "_core/pooled_caller.py": "AnyIO has no API for the task that a pooled thread serves",
-    "_core/with_statement.py": "an interrupt can skip __exit__, and only the statement's end shows that",
+    "_core/blocking/pooled_caller.py": "AnyIO has no API for the task that a pooled thread serves",
+    "_core/blocking/with_statement.py": "an interrupt can skip __exit__, and only the statement's end shows that",
     "client/event_loops/loop_shutdown.py": "tells the library's tasks from the application's when a loop shuts down",
-    "routing/http_call.py": "HTTP libraries raise the same exception before and after a request was sent",
-    "routing/httpx_transports.py": "httpx does not tell a transport whether it may read the body",
-    "service/_loop_watchdog.py": "the report of a blocked event loop names the blocking line",
+    "discovery/routing/http_call.py": "HTTP libraries raise the same exception before and after a request was sent",
+    "discovery/routing/httpx_transports.py": "httpx does not tell a transport whether it may read the body",
+    "service/loop_watchdog.py": "the report of a blocked event loop names the blocking line",
     "service/handlers/declaration_site.py": "recognizes a module that is imported twice",
     "service/process/application_server.py": "web servers have no API through which an application finds them",
     "service/shutdown.py": "a signal handler that is called on behalf of a signal needs a frame argument",

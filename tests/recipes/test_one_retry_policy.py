@@ -19,7 +19,7 @@ TRANSPORT = {
     "client/transport/keepalive.py",
     "client/transport/watch.py",
     "integrations/tornado/_supervisor.py",
-    "routing/grpc_call.py",
+    "discovery/routing/grpc_call.py",
 }
 """They recover from failures of gRPC or of a process, outside the error tree, and take only the policy's delays."""
 

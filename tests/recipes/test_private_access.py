@@ -48,6 +48,12 @@ FOREIGN = {
 """Attributes of the standard library, httpx, SQLAlchemy and Tornado whose names a class of ours happens to use too."""
 
 
+def package_of(path: str) -> str:
+    """Return the package of a file. Each tool counts as one, and so does routing."""
+    parts = path.split("/")
+    return parts[1] if path.startswith(("_tools/", "discovery/routing/")) else parts[0]
+
+
 def is_own(access: ast.Attribute) -> bool:
     return isinstance(access.value, ast.Name) and access.value.id in ("self", "cls")
 
@@ -76,7 +82,7 @@ def violations(sources: Mapping[str, str]) -> list[str]:
     owners: dict[str, set[str]] = defaultdict(set)
     accesses: list[tuple[str, ast.Attribute]] = []
     for path, source in sources.items():
-        package = path.partition("/")[0]
+        package = package_of(path)
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.ClassDef):
                 for name in class_members(node):
@@ -91,7 +97,7 @@ def violations(sources: Mapping[str, str]) -> list[str]:
     found = []
     for path, access in accesses:
         packages = owners[access.attr]  # empty for the standard library and dependencies
-        if packages and path.partition("/")[0] not in packages:
+        if packages and package_of(path) not in packages:
             found.append(f"{path}:{access.lineno}: {ast.unparse(access)}")
     return found
 
@@ -105,15 +111,15 @@ def test_no_package_accesses_unlisted_private_attributes_of_another() -> None:
 @pytest.mark.parametrize(
     ("path", "source", "is_reported"),
     [
-        ("ctl/show.py", "queue._store", True),
-        ("ctl/show.py", "queue._hook()", True),
-        ("routing/resolver.py", "self._core = client._core", False),
-        ("routing/resolver.py", "client._core = None", True),
+        ("_tools/ctl/show.py", "queue._store", True),
+        ("_tools/ctl/show.py", "queue._hook()", True),
+        ("discovery/routing/resolver.py", "self._core = client._core", False),
+        ("discovery/routing/resolver.py", "client._core = None", True),
         ("service/task.py", "queue._store", False),
         ("service/task.py", "queue._store = None", True),
         ("service/task.py", "queue._store._hook()", True),
         ("jobs/work.py", "queue._store", False),
-        ("ctl/show.py", "sys._getframe()", False),
+        ("_tools/ctl/show.py", "sys._getframe()", False),
     ],
 )
 def test_private_attribute_lint_reports_only_access_across_packages(path: str, source: str, is_reported: bool) -> None:

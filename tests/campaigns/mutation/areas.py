@@ -37,19 +37,19 @@ AREAS = {
         (
             *_in("recipes/discovery", "registration shared_registration discovery instance_set"),
             *_in("recipes/discovery", "removal_grace outlier_ejection"),
-            *_in("recipes/_core", "prefix_mirror _mirror_proof leased_key"),
+            *_in("recipes/_core", "mirror/prefix_mirror mirror/mirror_proof leases/leased_key"),
         ),
         ("tests/recipes/discovery/", "tests/recipes/core/"),
     ),
     "groups": Area(
         (
-            *_in("recipes/pubsub/consumer_group", "_backlog/* committer offsets shard"),
+            *_in("recipes/pubsub/consumer_group", "shard_state/* committer offsets shard"),
             *_in("recipes/pubsub/consumer_group/delivery", "delivery batch batch_pacing series"),
         ),
         ("tests/recipes/pubsub/",),
     ),
     "settings": Area(
-        _in("recipes/config", "_reading/* reloader _schema/bases _schema/field_type"), ("tests/recipes/config/",)
+        _in("recipes/config", "reading/* reloader json_schema/bases json_schema/field_type"), ("tests/recipes/config/",)
     ),
     "outbox": Area(("recipes/integrations/_outbox/*",), ("tests/recipes/outbox/",)),
     "client": Area(

@@ -29,7 +29,7 @@ NOT_RUN = {
     "environments#use-a-namespace",  # these two have walkthroughs too
     "fastapi-with-a-database",
     "use-with-tornado",  # as does this one
-    "trace-and-monitor-services#let-prometheus-discover-your-instances",  # tests/recipes/tools/ctl/sidecar runs it with Prometheus
+    "trace-and-monitor-services#let-prometheus-discover-your-instances",  # The sidecars' tests run it with Prometheus.
     # These need a container engine. The shop_steps.py files in tests/foreign run them, except for the push.
     "deploy-your-application#build-the-image",
     "deploy-your-application#run-the-application-with-docker-compose",

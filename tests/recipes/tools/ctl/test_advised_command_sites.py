@@ -29,23 +29,23 @@ VARIABLE = "*"
 RUN_ELSEWHERE = {
     "permission_advice: role grant-recipe": "client/test_permission_advice.py",
     "permission_advice: role grant-permission": "client/test_permission_advice.py",
-    "_lock_grant: role grant-recipe": "client/test_permission_advice.py",
-    "_lock_grant: role grant-permission": "client/test_permission_advice.py",
-    "undelete: undelete": "ctl/test_undelete.py",
-    "job_attempt: queue cancel": "ctl/test_problems.py",
-    "delivery: topics skip": "ctl/test_problems.py",
-    "loss_report: topics resume": "ctl/test_problems.py",
-    "problems: problems": "ctl/test_problems.py",
-    "recipe_alerts: *": "console/test_alerts_in_browser.py",
-    "recipe_alerts: config history": "ctl/test_problems.py",
-    "recipe_alerts: del": "console/test_alerts_in_browser.py",
-    "_replay: topics seek": "ctl/plan/test_topics.py",
-    "stranded: topics delete": "ctl/plan/test_topics.py",
-    "settings: config get": "ctl/plan/test_settings.py",
-    "prerequisites: *": "ctl/plan/test_service.py",
-    "prerequisites: role grant-service": "ctl/plan/test_service.py",
-    "tasks: queue jobs": "ctl/plan/test_service.py",
-    "tasks: cron": "ctl/plan/test_service.py",
+    "lock_grant: role grant-recipe": "client/test_permission_advice.py",
+    "lock_grant: role grant-permission": "client/test_permission_advice.py",
+    "undelete: undelete": "tools/ctl/test_undelete.py",
+    "job_attempt: queue cancel": "tools/ctl/test_problems.py",
+    "delivery: topics skip": "tools/ctl/test_problems.py",
+    "loss_report: topics resume": "tools/ctl/test_problems.py",
+    "problems: problems": "tools/ctl/test_problems.py",
+    "recipe_alerts: *": "tools/console/test_alerts_in_browser.py",
+    "recipe_alerts: config history": "tools/ctl/test_problems.py",
+    "recipe_alerts: del": "tools/console/test_alerts_in_browser.py",
+    "replay: topics seek": "tools/ctl/plan/test_topics.py",
+    "stranded: topics delete": "tools/ctl/plan/test_topics.py",
+    "settings: config get": "tools/ctl/plan/test_settings.py",
+    "prerequisites: *": "tools/ctl/plan/test_service.py",
+    "prerequisites: role grant-service": "tools/ctl/plan/test_service.py",
+    "tasks: queue jobs": "tools/ctl/plan/test_service.py",
+    "tasks: cron": "tools/ctl/plan/test_service.py",
 }
 """The commands that need a setup of their own, and the file that runs each."""
 
@@ -79,7 +79,7 @@ def nodes() -> list[tuple[str, ast.AST]]:
     found = []
     for path in ROOT.rglob("*.py"):
         source = path.read_text("utf-8")
-        if "kvctl" in source and not (path.is_relative_to(ROOT / "ctl") and path.stem.endswith("tree")):
+        if "kvctl" in source and not (path.is_relative_to(ROOT / "_tools/ctl") and path.stem.endswith("tree")):
             walked = list(ast.walk(ast.parse(source)))
             statements = {node.value for node in walked if isinstance(node, ast.Expr)}
             for node in walked:

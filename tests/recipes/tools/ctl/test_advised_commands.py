@@ -107,7 +107,7 @@ def latest_remedy(kv: Client) -> str:
     return kv._problems.current(0)[-1].problem.remedy
 
 
-@covers("_failure_report: topics skip", "seek: topics skip", "growth: topics retry", "growth: topics delete")
+@covers("failure_report: topics skip", "seek: topics skip", "growth: topics retry", "growth: topics delete")
 async def stuck_messages(kv: Client, operator: Operator) -> None:
     topic = Topic(kv, NAME)
     async with topic.consume(GROUP, shards=1, ttl=600) as member:
@@ -234,7 +234,7 @@ async def unlisted_processes(kv: Client, operator: Operator) -> None:
         assert set(await kv.auth.permissions(role)) == set(permissions(recipe, NAME, namespace=kv.namespace))
 
 
-@covers("_limit_check: role grant-service", "held_rows: role grant-service")
+@covers("limit_check: role grant-service", "held_rows: role grant-service")
 async def denied_topic(kv: Client, operator: Operator) -> None:
     LimitProblems(kv, "a topic").note_trim(NAME, is_denied=True)
     held = HeldRows()

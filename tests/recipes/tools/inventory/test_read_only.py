@@ -1,4 +1,4 @@
-"""``recipes.inventory`` only reads, so that a viewer's role is enough. Writes belong in ``recipes._tools.operations``."""
+"""``inventory`` only reads, so that a viewer's role is enough. Writes belong in ``operations``."""
 
 import ast
 from pathlib import Path

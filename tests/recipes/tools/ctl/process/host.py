@@ -1,4 +1,4 @@
-"""The least command that runs a program, without a server: ``python -m tests.recipes.tools.ctl.process.host PROGRAM...``."""
+"""Runs a program, without a server: ``python -m tests.recipes.tools.ctl.process.host PROGRAM...``."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``python -m tests.recipes.tools.ctl.sidecar.outage``: the store is away for a minute, then wiped, then restored from a backup.
+"""``python -m tests.recipes.tools.ctl.sidecar.outage``: the store is down for a minute, then wiped, then restored.
 
 ``kvctl template`` and ``kvctl dns`` run with their defaults. It prints how soon each is current again.
 """

@@ -1,4 +1,4 @@
-"""``python -m tests.recipes.tools.ctl.sidecar.traffic``: 50 clients call PHP through nginx while instances stop, die and hang.
+"""``python -m tests.recipes.tools.ctl.sidecar.traffic``: 50 clients call PHP through nginx while instances fail.
 
 nginx repeats a failed GET elsewhere, which would hide an instance that ends too early. So its log is read too, which
 has every attempt. This command leaves all times at their defaults; the test suite waits for none of them.
