@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Collection
 from importlib import import_module
+from typing import TypeVar
+
+Class = TypeVar("Class", bound=type)
 
 MOVED: dict[str, str] = {
     "recipes._base.functions": "recipes._base.callables",
@@ -352,7 +356,7 @@ MOVED: dict[str, str] = {
 def forward_released(package: str) -> Callable[[str], object]:
     """Return a module ``__getattr__`` for the attributes that a package had in earlier releases.
 
-    Those are its public submodules, which importing ``Service`` used to load, and the classes of a module that used to
+    Those are its submodules, which importing ``Service`` used to load, and the classes of a module that used to
     have the package's name.
     """
 
@@ -361,8 +365,7 @@ def forward_released(package: str) -> Callable[[str], object]:
             return getattr(import_module(MOVED[package]), name)
         module = f"{package}.{name}"
         missing = f"module {package!r} has no attribute {name!r}"
-        is_public = name.isidentifier() and not name.startswith("_")
-        if not is_public and module not in MOVED:
+        if not name.isidentifier() or name.startswith("__"):
             raise AttributeError(missing)
         try:
             return import_module(module)
@@ -381,3 +384,15 @@ def forward_names(module: str, target: str, names: Collection[str]) -> Callable[
         return getattr(import_module(target), name)
 
     return forward
+
+
+def pickled_as(module: str) -> Callable[[Class], Class]:
+    """Return a decorator that keeps a public class's released module name, so that the release can load its pickles."""
+
+    def keep(cls: Class) -> Class:
+        # Annotations are resolved in sys.modules[cls.__module__], without an import.
+        sys.modules.setdefault(module, sys.modules[cls.__module__])
+        cls.__module__ = module
+        return cls
+
+    return keep

@@ -1,0 +1,56 @@
+"""Pickles of public classes load in both directions between 0.10.0 and this version, wherever the classes are now."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.released.checkout import ROOT, V0_10, checkout
+
+pytestmark = pytest.mark.slow
+
+VALUES = """
+import datetime, typing, recipes
+from recipes import *
+
+when = datetime.datetime(2027, 1, 1, tzinfo=datetime.UTC)
+values = [
+    ConfigVersion(7, Action.ROLLBACK, "{}", when=when),
+    StagedRelease(8, 7, "{}", Audience(10, {"zone": "a"}), "ops", when, "a canary"),
+    ConfigRefusal("web-1", 8, "invalid", when),
+    SchemaReport(True, ("size: not a number",), {}),
+]
+assert all(typing.get_type_hints(type(value)) for value in values)
+"""
+
+DUMP = f"""
+import pickle, sys
+{VALUES}
+connected = ("Delivery", "RegistrationHandle")  # Their objects belong to a running client, and cannot be pickled.
+classes = {{name: getattr(recipes, name) for name in recipes.__all__ if name not in connected}}
+pickle.dump((values, {{name: one for name, one in classes.items() if isinstance(one, type)}}), sys.stdout.buffer)
+"""
+
+LOAD = f"""
+import pickle, sys
+loaded, classes = pickle.load(sys.stdin.buffer)
+{VALUES}
+assert loaded == values
+assert len(classes) > 100 and all(getattr(recipes, name) is one for name, one in classes.items())
+"""
+
+
+def run(program, code, given=b""):
+    environment = os.environ | {"PYTHONPATH": str(code)}
+    return subprocess.check_output([sys.executable, "-P", "-c", program], input=given, env=environment, timeout=120)
+
+
+def test_release_loads_the_pickles_of_this_version():
+    run(LOAD, checkout(V0_10), run(DUMP, ROOT))
+
+
+def test_this_version_loads_the_pickles_of_the_release():
+    run(LOAD, ROOT, run(DUMP, checkout(V0_10)))
