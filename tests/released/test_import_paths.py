@@ -1,13 +1,17 @@
 """The import paths and logger names of the releases keep working, wherever the modules are now.
 
-Up to 0.7.0, that is a promise for every module. A later module is private, and may move, unless it is listed here.
+That covers every module up to 0.7.0, and those without an underscore up to 0.10.0. A later module may move, unless
+docs/versions.md lists it.
 """
 
 from __future__ import annotations
 
 import ast
 import logging
+import os
 import pickle
+import re
+import shutil
 import subprocess
 import sys
 from importlib import import_module
@@ -20,7 +24,7 @@ import recipes
 import recipes.sync
 from kvserver import _moved_modules
 from recipes._base import moved_modules
-from tests.released.checkout import RELEASES, ROOT, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, checkout
+from tests.released.checkout import RELEASES, ROOT, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, checkout
 
 pytestmark = pytest.mark.slow
 
@@ -31,20 +35,6 @@ DISSOLVED = {"recipes.service.scheduler_loop"}
 
 NOT_IMPORTED = ("__main__", "windows", "windows_fs", "_build")
 """These run a program, or load only on Windows or under setuptools."""
-
-NEW_PUBLIC_MODULES = {
-    "recipes.integrations.django.channels",
-    "recipes.integrations.django.outbox",
-    "recipes.integrations.django.outbox.apps",
-    "recipes.integrations.django.outbox.migrations",
-    "recipes.integrations.django.outbox.migrations.0001_initial",
-    "recipes.integrations.django.outbox.models",
-    "recipes.integrations.socketio",
-    "recipes.integrations.sqlalchemy",
-    "recipes.integrations.tornado",
-    "recipes.testing.tornado",
-}
-"""The modules since 0.7.0 that users import, or that Django finds by name."""
 
 
 def modules(commit: str) -> dict[str, Path]:
@@ -61,14 +51,9 @@ def modules_in(root: Path) -> dict[str, Path]:
     }
 
 
-@pytest.mark.parametrize("commit", [V0_3, V0_4, V0_5, V0_6, V0_7])  # later releases promise no further paths
+@pytest.mark.parametrize("commit", [V0_3, V0_4, V0_5, V0_6, V0_7])
 def test_every_module_of_a_recent_release_imports(commit: str) -> None:
     assert len([import_module(name) for name in modules(commit)]) > 550
-
-
-def test_new_modules_are_private() -> None:
-    added = modules_in(ROOT).keys() - modules(V0_7).keys()
-    assert {name for name in added if "._" not in name} == NEW_PUBLIC_MODULES, "begin a new module's name with _"
 
 
 @pytest.mark.parametrize("commit", RELEASES)
@@ -140,11 +125,63 @@ def test_pickle_with_an_old_import_path_still_loads() -> None:
     assert pickle.loads(b"crecipes.instance\nStatus\n(Vup\ntR.") is recipes.Status.UP
 
 
-@pytest.mark.parametrize("commit", [V0_3, V0_5, V0_7, V0_8, V0_9])
+@pytest.mark.parametrize("commit", [V0_3, V0_5, V0_7, V0_8, V0_9, V0_10])
 def test_moved_modules_keep_the_logger_names_of_earlier_releases(commit: str) -> None:
     changed = []
     for name, path in modules(commit).items():
-        if name in MOVED.keys() - DISSOLVED and "logger(__name__)" in path.read_text().lower():
-            loggers = [one for one in vars(import_module(MOVED[name])).values() if isinstance(one, logging.Logger)]
-            changed += [(name, one.name) for one in loggers if one.name != name]
+        if name not in DISSOLVED and "logger(__name__)" in path.read_text().lower():
+            try:
+                module = import_module(MOVED.get(name, name))
+            except ModuleNotFoundError:
+                assert "._" in name  # A private module may have been deleted.
+                continue
+            loggers = {one.name for one in vars(module).values() if isinstance(one, logging.Logger)}
+            changed += [(name, logger) for logger in loggers - {name}]
     assert changed == []
+
+
+def test_classes_of_0_10_are_found_under_their_released_names() -> None:
+    missing = []
+    for name, path in modules(V0_10).items():
+        if "._" not in name and ".django" not in name:  # Django's modules need its settings.
+            module = import_module(name)
+            classes = re.findall(r"^class ([A-Z]\w*)", path.read_text(), re.MULTILINE)
+            missing += [f"{name}.{one}" for one in classes if not hasattr(module, one)]
+    assert missing == []
+
+
+def test_patching_a_module_of_a_moved_package_patches_the_current_module() -> None:
+    module = import_module("recipes._tools.ctl.cli")
+    original = module.main
+    with mock.patch("recipes.ctl.cli.main") as patched:
+        assert module.main is patched
+    assert module.main is original
+
+
+def test_no_file_hides_an_alias() -> None:
+    hidden = MOVED.keys() & modules_in(ROOT).keys()
+    assert hidden <= modules(V0_10).keys()  # Those few packages forward the classes of the module that they replaced.
+
+
+def test_running_an_old_path_as_a_module_puts_its_file_into_argv() -> None:
+    program = """
+import runpy, sys, recipes.ctl.cli
+recipes.ctl.cli.main = lambda: print(sys.argv[0])
+runpy.run_module("recipes.ctl", run_name="__main__", alter_sys=True)
+"""
+    output = subprocess.check_output([sys.executable, "-W", "error", "-c", program], text=True, timeout=60)
+    assert Path(output.strip()) == ROOT / "recipes/_tools/ctl/__main__.py"
+
+
+def test_old_paths_work_beside_the_leftover_folders_of_an_updated_checkout(tmp_path: Path) -> None:
+    shutil.copytree(ROOT / "recipes", tmp_path / "recipes", ignore=shutil.ignore_patterns("__pycache__"))
+    for package in (checkout(V0_10) / "recipes").rglob("__init__.py"):
+        (tmp_path / package.parent.relative_to(checkout(V0_10)) / "__pycache__").mkdir(parents=True)
+    program = """
+import recipes.routing.failures, recipes.config._schema.bases, recipes.config._documents.syntax
+from recipes.ctl.cli import main
+print(main.__code__.co_filename)
+"""
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    output = subprocess.check_output([sys.executable, "-P", "-c", program], env=environment, text=True, timeout=60)
+    assert Path(output.strip()) == tmp_path / "recipes/_tools/ctl/cli.py"
