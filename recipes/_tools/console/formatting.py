@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
 from datetime import UTC, datetime
 
 from kvserver.system.textfile import readable as readable
@@ -11,17 +9,8 @@ from recipes._base.quantities import count as count
 from recipes._base.quantities import length as length
 from recipes._base.quantities import many as many
 from recipes._base.quantities import size as size
+from recipes._tools.inventory.summaries import handler_counts as handler_counts
 from recipes._tools.inventory.timeline import Span
-
-
-def handler_counts(kinds: Iterable[str]) -> str:
-    """Format how many handlers of each kind there are, most frequent first.
-
-    >>> handler_counts(["cron", "task", "task"])
-    '2 tasks, 1 cron job'
-    """
-    counts = Counter("cron job" if kind == "cron" else kind for kind in kinds)
-    return ", ".join(many(number, kind) for kind, number in counts.most_common())
 
 
 def left(seconds: int, granted: int) -> str:

@@ -12,6 +12,8 @@ from tornado.escape import xhtml_escape
 
 from recipes._tools.console.formatting import readable
 from recipes._tools.console.jsontext import pretty_print
+from recipes._tools.inventory.summaries import as_text
+from recipes._tools.inventory.summaries import brief as brief
 from recipes.config.documents.document import DocumentFormat, read_document
 
 Kind: TypeAlias = Literal["nothing", "JSON", "YAML", "TOML", "text", "protobuf", "bytes"]
@@ -22,15 +24,8 @@ GUESS_BYTES_MAX = 200_000
 SHOWN_CHARS_MAX = 200_000
 """Values are truncated to this length on a page."""
 
-BRIEF_CHARS_MAX = 400
-BRIEF_BYTES_MAX = 32
-"""The truncation limits in lists."""
-
 HEX_BYTES_MAX = 4096
 LINE_BYTES = 16
-
-_CONTROL = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
-"""Control characters, which mark a value as binary."""
 
 KUBERNETES = b"k8s\0"
 """The magic prefix of protobuf messages stored by Kubernetes."""
@@ -72,7 +67,7 @@ def show(value: bytes, key: bytes = b"") -> FormattedValue:
     """
     if not value:
         return FormattedValue("nothing", "", can_edit=True)
-    text = _text(value)
+    text = as_text(value)
     if text is None:
         fields = _fields_of(value)
         if fields:
@@ -87,28 +82,8 @@ def show(value: bytes, key: bytes = b"") -> FormattedValue:
     return _cut(kind, text, can_edit=can_edit)
 
 
-def brief(value: bytes) -> str:
-    r"""Return a value in one line, for lists.
-
-    >>> brief(b'{"a": 1,\n "b": 2}'), brief(b"\xff\x00")
-    ('{"a": 1, "b": 2}', 'ff 00')
-    """
-    text = _text(value[:BRIEF_CHARS_MAX])
-    short = value[:BRIEF_BYTES_MAX].hex(" ") if text is None else readable(" ".join(text.split()))
-    return short + (" …" if len(value) > (BRIEF_CHARS_MAX if text is not None else BRIEF_BYTES_MAX) else "")
-
-
 def _cut(kind: Kind, text: str, *, can_edit: bool = False) -> FormattedValue:
     return FormattedValue(kind, readable(text[:SHOWN_CHARS_MAX], keep="\n\t"), len(text) > SHOWN_CHARS_MAX, can_edit)
-
-
-def _text(value: bytes) -> str | None:
-    """Decode a value as text, or return None if it is binary."""
-    try:
-        text = value.decode()
-    except UnicodeDecodeError:
-        return None
-    return None if _CONTROL.search(text) else text
 
 
 def _kind_of(text: str, key: bytes) -> Kind:
@@ -215,7 +190,7 @@ def _lines(message: bytes, depth: int) -> Iterator[str]:
 
 def _inner(inner: bytes, number: int, depth: int) -> Iterator[str]:
     indent = "  " * depth
-    text = _text(inner)
+    text = as_text(inner)
     if text is not None:
         yield f"{indent}{number}: {json.dumps(text, ensure_ascii=False)}"
         return

@@ -9,7 +9,6 @@ from datetime import UTC, datetime
 
 from kvserver.system.textfile import readable
 from recipes._base.quantities import length
-from recipes._tools.console.values import brief
 from recipes._tools.ctl.admin.namespaces import listed
 from recipes._tools.ctl.core.application import connected, print_json, show
 from recipes._tools.ctl.core.exit_codes import EXIT_ERROR, CommandError, bad_args
@@ -25,6 +24,7 @@ from recipes._tools.inventory.jobs import (
     running_jobs,
 )
 from recipes._tools.inventory.key_classifier import RecipeKind
+from recipes._tools.inventory.summaries import brief
 from recipes.client.client import Client
 from recipes.client.types import Json
 from recipes.jobs.queue.cancel import cancel_job

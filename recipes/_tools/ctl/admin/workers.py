@@ -7,11 +7,11 @@ from dataclasses import asdict
 from functools import cache
 
 from recipes._base.quantities import length
-from recipes._tools.console.formatting import handler_counts
 from recipes._tools.ctl.admin.namespaces import listed
 from recipes._tools.ctl.core.application import one_name, show
 from recipes._tools.ctl.core.invocation import Invocation
 from recipes._tools.inventory.key_classifier import RecipeKind
+from recipes._tools.inventory.summaries import handler_counts
 from recipes._tools.inventory.workers import WorkerInfo, list_workers
 from recipes.client.types import Json
 
