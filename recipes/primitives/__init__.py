@@ -1,1 +1,5 @@
 """Smaller building blocks: barriers, counters, STM, cache, group membership, partitioning and rate limiting."""
+
+from recipes._base.moved_modules import forward_released
+
+__getattr__ = forward_released(__name__)

@@ -9,6 +9,9 @@ RATE_LIMITS = "limits/"
 LIMIT_WINDOWS = "limits.windows/"
 PARTITIONS = "partitions/"
 
+PARTITIONS_MAX = 4096
+"""Maximum partitions per group. Each costs its owner one key and two watches."""
+
 # Under a partitioner's prefix:
 COUNT = "count"
 ASSIGNMENT = "assignment"

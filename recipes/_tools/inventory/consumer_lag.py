@@ -17,7 +17,7 @@ from recipes._core.live_scan import live_scan
 from recipes._tools.inventory.scanning import PAGE_KEYS, KeyScan
 from recipes.client.client import Client
 from recipes.client.key_ranges import to_bytes
-from recipes.primitives.partitioner.partitioner import PARTITIONS_MAX
+from recipes.primitives.keys import PARTITIONS_MAX
 from recipes.pubsub.consumer_group.layout import shard_finder
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import TopicKeys

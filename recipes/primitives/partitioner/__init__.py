@@ -1,1 +1,5 @@
 """Partition assignment and rebalancing within a group."""
+
+from recipes._base.moved_modules import forward_released
+
+__getattr__ = forward_released(__name__)

@@ -16,8 +16,7 @@ from recipes.client.client import Client
 from recipes.client.txn import Compare, CreateRevision, Delete, Get, ModRevision, Operation, Put, Txn
 from recipes.client.types import KeyValue
 from recipes.errors import RecipeError
-from recipes.primitives.keys import PARTITION_CLAIMS
-from recipes.primitives.partitioner.partitioner import PARTITIONS_MAX
+from recipes.primitives.keys import PARTITION_CLAIMS, PARTITIONS_MAX
 from recipes.pubsub.consumer_group.offsets import ShardProgress
 from recipes.pubsub.keys import BEGIN, SHARDS, TopicKeys
 
