@@ -1,4 +1,7 @@
-"""kvserver: a distributed key-value store that implements the etcd v3 protocol."""
+"""kvserver: a distributed key-value store that implements the etcd v3 protocol.
+
+Start with ``server.py``.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,8 @@ object with these methods can drive it. As in etcd, stateless validation happens
 Checks that depend on the state belong to the state machine.
 
 Not in this package: state that outlives a call (except open streams), Raft, disks and HTTP/2.
+
+Start with ``kv.py``.
 """
 
 from kvserver.api.methods import build_methods

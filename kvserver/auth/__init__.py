@@ -10,4 +10,6 @@
 ==============  ====================================================================================================
 
 This package sees only password hashes and token digests, never a password or a token.
+
+Start with ``store.py``.
 """

@@ -5,4 +5,6 @@ the page layout; ``history`` and ``buckets`` define etcd's schema. Both directio
 nor a copy of the store is ever held in memory.
 
 This package must not depend on the node, its log or its data directory.
+
+Start with ``buckets.py``.
 """

@@ -1,1 +1,4 @@
-"""Subcommands of ``kvserver`` and the helper processes that it starts."""
+"""Subcommands of ``kvserver`` and the helper processes that it starts.
+
+Start with ``cert.py``.
+"""

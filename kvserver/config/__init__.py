@@ -7,6 +7,8 @@ in etcd. Embedders construct :class:`Config` directly and get the same validatio
 Every :class:`Config` instance is valid. Invalid input raises a :class:`~kvserver.errors.ConfigError` that names the
 flag, the value and what was expected. This package does not open sockets or data directories, and does not log:
 warnings for the operator are collected in :attr:`Config.notices`.
+
+Start with ``options.py``.
 """
 
 from __future__ import annotations

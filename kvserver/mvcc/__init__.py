@@ -2,6 +2,8 @@
 
 ``Store`` holds the versions, ``requests`` and ``txn`` execute KV requests and return serialized responses, and
 ``WatchableStore`` notifies watchers. This package does not depend on Raft, storage or the node.
+
+Start with ``store.py``.
 """
 
 from kvserver.mvcc.ranges import RangeOptions, RangeResult

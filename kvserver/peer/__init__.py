@@ -1,4 +1,7 @@
-"""The peer transport: the peer port, the connections between members, and their wire protocol."""
+"""The peer transport: the peer port, the connections between members, and their wire protocol.
+
+Start with ``network.py``.
+"""
 
 from __future__ import annotations
 

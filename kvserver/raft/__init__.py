@@ -3,6 +3,8 @@ output.
 
 This package uses no clocks, sockets, disks, threads or event loops, and the random source and logger are injected. Its
 output depends only on its input, so every run is reproducible.
+
+Start with ``core.py``.
 """
 
 from __future__ import annotations

@@ -11,4 +11,6 @@ snapshot transfers then get a :class:`SecureSocket` and are unaware of TLS.
 This package re-exports nothing, so that ``kvctl`` can import the settings without loading asyncio.
 
 Not here: which ports use TLS (``config``) and protocol detection (``web.listener``).
+
+Start with ``credentials.py``.
 """

@@ -1,6 +1,8 @@
 """On-disk storage: the write-ahead log, snapshot files and the file system abstraction under them.
 
 Records and chunks are opaque bytes. This package does not depend on Raft or the store.
+
+Start with ``wal.py``.
 """
 
 from __future__ import annotations

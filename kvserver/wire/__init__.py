@@ -9,4 +9,6 @@ that import no asyncio, socket or clock.
 * ``server`` and ``client``: the thin asyncio shells that other packages import.
 
 Nothing is re-exported here, so that importing a state machine does not import asyncio.
+
+Start with ``server.py``.
 """

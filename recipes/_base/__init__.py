@@ -1,1 +1,4 @@
-"""Internal helpers shared by the client and the recipes. Nothing here depends on a client."""
+"""Internal helpers shared by the client and the recipes. Nothing here depends on a client.
+
+Start with ``lifecycle.py``.
+"""

@@ -1,18 +1,18 @@
 """Hot-reloaded configuration with validation, history and canary rollouts.
 
 - ``hot_config``: :class:`~recipes.config.hot_config.HotConfig`, the application's API. ``reloader`` keeps it current,
-  with the parts in ``_reading``, and ``reader_record`` reports the version in use;
+  with the parts in ``reading``, and ``reader_record`` reports the version in use;
 - ``store``: :class:`~recipes.config.store.ConfigStore`, the editing API: publish, history, diff, rollback and canary
-  rollouts, with the parts in ``_editing``. It needs no model, so ``kvctl config`` uses it too; ``reader`` holds its
-  read operations, and ``_tools`` what only ``kvctl`` and the console need;
+  rollouts, with the parts in ``writing``. It needs no model, so ``kvctl config`` uses it too; ``reader`` holds its
+  read operations, and ``tools`` what only ``kvctl`` and the console need;
 - ``flags``: :class:`~recipes.config.flags.Flag`, per-user feature flags.
 
-They are built on four private packages:
+They are built on four packages:
 
-- ``_documents``: the formats of documents, and the stored history and rollouts;
-- ``_schema``: what a model's JSON schema tells a caller without the model: fields, types, bases and secrets;
-- ``_model``: everything that asks the model itself, which alone interprets a document;
-- ``_reports``: the schema, status and rejections that readers store.
+- ``documents``: the formats of documents, and the stored history and rollouts;
+- ``json_schema``: what a model's JSON schema tells a caller without the model: fields, types, bases and secrets;
+- ``model``: everything that asks the model itself, which alone interprets a document;
+- ``reporting``: the schema, status and rejections that readers store.
 
 Keys, under the client's namespace:
 
@@ -35,6 +35,8 @@ A base has the same keys. Each process reports to its bases as it does to its ow
 
 A *version* is the revision at which a document was written. Versions only grow: a rollback stores an old document as a
 new version. A document written with a plain put has no entry; it is saved in the entry of the change that replaces it.
+
+Start with ``hot_config.py``.
 """
 
 from recipes._base.moved_modules import forward_released

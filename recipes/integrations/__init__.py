@@ -4,4 +4,6 @@
 over :mod:`recipes.discovery.routing`. ``celery`` is a beat scheduler, and ``django`` a backend for ``django.tasks``.
 ``tornado`` needs no extra: it has such a client too, and serves an application together with its service.
 ``django.channels`` and ``socketio`` carry WebSocket messages between web processes.
+
+Start with ``httpx.py``.
 """

@@ -1,4 +1,7 @@
-"""Background jobs: queues, worker pools, cron jobs and run-once tasks."""
+"""Background jobs: queues, worker pools, cron jobs and run-once tasks.
+
+Start with ``queue/queue.py``.
+"""
 
 from recipes._base.moved_modules import forward_released
 

@@ -1,4 +1,7 @@
-"""Smaller building blocks: barriers, counters, STM, cache, group membership, partitioning and rate limiting."""
+"""Smaller building blocks: barriers, counters, STM, cache, group membership, partitioning and rate limiting.
+
+Start with ``counter.py``.
+"""
 
 from recipes._base.moved_modules import forward_released
 

@@ -2,6 +2,8 @@
 
 With pytest, ``pytest_plugins = ["recipes.testing.plugin"]`` provides fixtures such as ``kv`` and ``sync_kv``. Injected
 faults are real (a revoked lease, a dropped connection, a killed member) and take effect immediately.
+
+To read the source, start with ``plugin.py``.
 """
 
 from recipes.testing.cluster import ClusterMember, EmbeddedCluster

@@ -1,1 +1,4 @@
-"""Self-healing: the leader admits, promotes and replaces members."""
+"""Self-healing: the leader admits, promotes and replaces members.
+
+Start with ``policy.py``.
+"""

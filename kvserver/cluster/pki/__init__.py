@@ -1,1 +1,4 @@
-"""The cluster's own PKI: certificate signing, renewal and revocation."""
+"""The cluster's own PKI: certificate signing, renewal and revocation.
+
+Start with ``signer.py``.
+"""

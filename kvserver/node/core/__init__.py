@@ -1,1 +1,4 @@
-"""The sans-I/O core of a member: no event loop, sockets, clocks, threads, files or randomness. Start at ``engine``."""
+"""The sans-I/O core of a member: no event loop, sockets, clocks, threads, files or randomness.
+
+Start with ``engine.py``.
+"""

@@ -1,1 +1,4 @@
-"""Member startup: opening the data directory, bootstrapping or joining a cluster, and assembling the engine."""
+"""Member startup: opening the data directory, bootstrapping or joining a cluster, and assembling the engine.
+
+Start with ``assembly.py``.
+"""

@@ -15,4 +15,6 @@ so rendering a page never delays the cluster.
 
 Pages are rendered on the server. Regions marked with ``{% apply region("name") %}`` are pushed again when they change,
 and ``static/morph.js`` patches them in. Each page is therefore written once and also works without JavaScript.
+
+Start with ``server.py``.
 """

@@ -1,1 +1,4 @@
-"""The changes that operators make through ``kvctl`` and the console. What they only read is in ``inventory``."""
+"""The changes that operators make through ``kvctl`` and the console. What they only read is in ``inventory``.
+
+Start with ``jobs.py``.
+"""

@@ -1,1 +1,4 @@
-"""Stored documents: their syntax, merging, history and rollouts."""
+"""Stored documents: their syntax, merging, history and rollouts.
+
+Start with ``document.py``.
+"""

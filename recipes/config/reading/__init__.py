@@ -9,4 +9,6 @@
 - ``fallback``: finds a version to start with when the active one is invalid;
 - ``callbacks``: runs the application's change callbacks;
 - ``reload_problems``: describes what keeps a version from loading.
+
+Start with ``layer.py``.
 """

@@ -1,1 +1,4 @@
-"""What only ``kvctl`` and the console need of a configuration."""
+"""What only ``kvctl`` and the console need of a configuration.
+
+Start with ``command_store.py``.
+"""

@@ -2,4 +2,6 @@
 
 A writer inserts a row in the application's transaction (:mod:`.rows`), and notifies the relay at the commit
 (:mod:`.outbox`). The elected relay (:mod:`.relay`) moves the rows to the store in batches (:mod:`.transfer`).
+
+Start with ``outbox.py``.
 """

@@ -1,4 +1,7 @@
-"""A transactional outbox and inbox for SQLAlchemy, on PostgreSQL, MariaDB and SQLite."""
+"""A transactional outbox and inbox for SQLAlchemy, on PostgreSQL, MariaDB and SQLite.
+
+Start with ``_outbox.py``.
+"""
 
 from recipes.discovery.routing.extras import requires_extra
 

@@ -1,4 +1,7 @@
-"""Distributed cron: each scheduled time runs in one process."""
+"""Distributed cron: each scheduled time runs in one process.
+
+Start with ``cron.py``.
+"""
 
 from recipes._base.moved_modules import forward_released
 

@@ -1,1 +1,4 @@
-"""Tasks that run once per cluster."""
+"""Tasks that run once per cluster.
+
+Start with ``once.py``.
+"""

@@ -1,4 +1,7 @@
-"""The work queue: priorities, delays, leased claims, retries and dead letters."""
+"""The work queue: priorities, delays, leased claims, retries and dead letters.
+
+Start with ``queue.py``.
+"""
 
 from recipes._base.moved_modules import forward_released
 

@@ -1,4 +1,7 @@
-"""Stored schedules: data in the cluster that enqueues a call of a task at each scheduled time."""
+"""Stored schedules: data in the cluster that enqueues a call of a task at each scheduled time.
+
+Start with ``scheduler.py``.
+"""
 
 from recipes._base.moved_modules import forward_released
 

@@ -1,1 +1,4 @@
-"""Worker pools: a queue with progress reports and results."""
+"""Worker pools: a queue with progress reports and results.
+
+Start with ``work.py``.
+"""

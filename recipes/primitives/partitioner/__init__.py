@@ -1,4 +1,7 @@
-"""Partition assignment and rebalancing within a group."""
+"""Partition assignment and rebalancing within a group.
+
+Start with ``partitioner.py``.
+"""
 
 from recipes._base.moved_modules import forward_released
 

@@ -1,6 +1,6 @@
 """Consumer groups: shards, committed offsets and dead letters.
 
-Start reading at ``Shard._serve`` in :mod:`recipes.pubsub.consumer_group.shard`.
+Start with ``shard.py``, at ``Shard._serve``.
 
 Shards are assigned to members by :mod:`recipes.primitives.partitioner.rebalancing`.
 """

@@ -1,4 +1,7 @@
-"""The process around a service: its signals, its exit and its application server."""
+"""The process around a service: its signals, its exit and its application server.
+
+Start with ``stop_signals.py``.
+"""
 
 from recipes._base.moved_modules import forward_released
 

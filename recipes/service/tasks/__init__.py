@@ -1,4 +1,7 @@
-"""The ``Task`` that ``@svc.task`` returns: enqueueing, arguments, stored schedules and warnings."""
+"""The ``Task`` that ``@svc.task`` returns: enqueueing, arguments, stored schedules and warnings.
+
+Start with ``task.py``.
+"""
 
 from recipes._base.moved_modules import forward_released
 

@@ -1,4 +1,7 @@
-"""A service's topics, and its subscriptions to them."""
+"""A service's topics, and its subscriptions to them.
+
+Start with ``subscription.py``.
+"""
 
 from recipes._base.moved_modules import forward_released
 

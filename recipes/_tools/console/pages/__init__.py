@@ -1,4 +1,7 @@
-"""The console's pages: view functions, form actions and their routes."""
+"""The console's pages: view functions, form actions and their routes.
+
+Start with ``overview.py``.
+"""
 
 from __future__ import annotations
 

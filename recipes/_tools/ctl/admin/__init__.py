@@ -1,1 +1,4 @@
-"""Commands that inspect and manage recipe state."""
+"""Commands that inspect and manage recipe state.
+
+Start with ``tree.py``.
+"""

@@ -1,1 +1,4 @@
-"""The CLI framework: flags, settings, transport, printers and exit codes."""
+"""The CLI framework: flags, settings, transport, printers and exit codes.
+
+Start with ``invocation.py``.
+"""

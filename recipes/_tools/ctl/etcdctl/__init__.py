@@ -1,1 +1,4 @@
-"""The commands that are compatible with etcdctl and etcdutl, one module each."""
+"""The commands that are compatible with etcdctl and etcdutl, one module each.
+
+Start with ``get.py``.
+"""

@@ -7,4 +7,6 @@ runs unsupervised, and is stopped in time even if kvctl is partitioned, paused o
 
 Commands use ``supervisor`` and ``child``. Platform-specific code is in ``system`` (processes) and ``job_control``
 (kvctl's own signals and terminal).
+
+Start with ``supervisor.py``.
 """

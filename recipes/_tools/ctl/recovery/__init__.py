@@ -1,1 +1,4 @@
-"""Recovery commands: show what has changed, and restore keys."""
+"""Recovery commands: show what has changed, and restore keys.
+
+Start with ``undelete.py``.
+"""

@@ -1,4 +1,7 @@
-"""A transactional outbox and inbox for Django. Add this package to ``INSTALLED_APPS``, and run ``migrate``."""
+"""A transactional outbox and inbox for Django. Add this package to ``INSTALLED_APPS``, and run ``migrate``.
+
+Start with ``_outbox.py``.
+"""
 
 from recipes.discovery.routing.extras import requires_extra
 

@@ -1,1 +1,4 @@
-"""What an operator does to a group: pause, skip, seek, and retry its dead letters."""
+"""What an operator does to a group: pause, skip, seek, and retry its dead letters.
+
+Start with ``group_admin.py``.
+"""

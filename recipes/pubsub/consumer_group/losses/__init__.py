@@ -1,1 +1,4 @@
-"""Counts and reports the messages that retention deleted before a group had handled them."""
+"""Counts and reports the messages that retention deleted before a group had handled them.
+
+Start with ``loss_report.py``.
+"""

@@ -1,1 +1,4 @@
-"""The state of a shard's messages at its owner. No module here uses the event loop, the clock or the store."""
+"""The state of a shard's messages at its owner. No module here uses the event loop, the clock or the store.
+
+Start with ``backlog.py``.
+"""

@@ -1,4 +1,7 @@
-"""Output formats: one module each, imported lazily."""
+"""Output formats: one module each, imported lazily.
+
+Start with ``base.py``.
+"""
 
 from __future__ import annotations
 

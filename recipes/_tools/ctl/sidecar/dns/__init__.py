@@ -1,6 +1,8 @@
 """``dns``: a name server for the registered services.
 
 ``zone`` maps names to records, ``responder`` turns queries into responses, and ``listener`` owns the sockets.
+
+Start with ``zone.py``.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """``template``: renders files from the store and keeps them up to date.
 
 ``targets`` lists the files, ``rendering`` generates them, ``installing`` replaces them, ``updater`` decides when.
+
+Start with ``updater.py``.
 """
 
 from __future__ import annotations
