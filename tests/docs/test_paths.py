@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-PLACES = [ROOT, ROOT / "kvserver"]
+PLACES = [ROOT, ROOT / "kvserver", ROOT / "recipes"]
 SOURCES = ("kvserver", "recipes", "examples", "tests")
 NAMED = re.compile(r"(?<![\w/.<*-])((?:\w+/)*\w+\.py|(?:\w+/)+)(?![\w<*])")
 
