@@ -44,7 +44,7 @@ class Figures(NamedTuple):
 
 PUTS = Quote("puts from 100 connections", "calls", "put to every member, 100 connections")
 LOCK = Quote("lock and release", "cluster", "lock and release")
-SETTING = Quote("hot reload, with a plain put", "cluster", "a setting to its reader")
+SETTING = Quote("hot reload, with a single put", "cluster", "a setting to its reader")
 DISCOVERY = Quote("a new instance to its reader", "coordination", "discovery: new instance to reader", ZOOKEEPER)
 ELECTION = Quote("handovers of leadership", "coordination", "election: handovers", ZOOKEEPER)
 PUBLISH = Quote("messages from one publisher", "coordination", "pub/sub: one publisher", NATS)
@@ -68,7 +68,7 @@ ONE_MEMBER = (
     Quote("locks from one thread", "coordination", "locks: one thread", ZOOKEEPER),
     Quote("one lock, held for 2 ms by four processes", "peers", "one lock, four processes, held 2 ms", "redis-py"),
     ELECTION,
-    Quote("hot reload, with a plain put", "coordination", "hot reload: plain put", ZOOKEEPER),
+    Quote("hot reload, with a single put", "coordination", "hot reload: plain put", ZOOKEEPER),
     Quote("hot reload, with validation and history", "coordination", "hot reload: validation and history", ZOOKEEPER),
     PUBLISH,
     PUBLISH._replace(peer="Redis Streams"),

@@ -47,7 +47,7 @@ def test_the_manual_omits_a_row_until_it_is_measured_and_names_each_rows_version
     validated = "| hot reload, with validation and history | 2.00 ms | ZooKeeper | 4.00 ms | 2.00 | 1.0 |"
     assert places["one-member"].splitlines()[2:] == [validated]
     places = write(places, "2.0", coordination={"hot reload: plain put": row}, scope='"hot reload: plain put"')
-    plain = "| hot reload, with a plain put | 2.00 ms | ZooKeeper | 4.00 ms | 2.00 | 2.0 |"
+    plain = "| hot reload, with a single put | 2.00 ms | ZooKeeper | 4.00 ms | 2.00 | 2.0 |"
     assert places["one-member"].splitlines()[2:] == [plain, validated]
 
 
