@@ -8,7 +8,7 @@ import pydantic
 import pytest
 
 from recipes import Client, ConfigInvalidError, ConfigStore, HotConfig
-from tests.recipes.tools.ctl.test_admin import SECONDS, Kvctl, kvctl
+from tests.recipes.tools.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
 
 __all__ = ["kvctl"]
 

@@ -12,8 +12,8 @@ from recipes import Client, ConfigStore, HotConfig
 from recipes._tools.inventory.configurations import Configuration, locate
 from recipes.client.txn import Put
 from tests.recipes.config.commands import config
-from tests.recipes.tools.ctl.test_admin import SECONDS, Kvctl
-from tests.recipes.tools.ctl.test_config import schema_of
+from tests.recipes.tools.ctl.admin.test_admin import SECONDS, Kvctl
+from tests.recipes.tools.ctl.admin.test_config import schema_of
 
 __all__ = ["config"]
 

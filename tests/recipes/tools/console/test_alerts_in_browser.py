@@ -33,7 +33,7 @@ from recipes.testing import EmbeddedNode
 from tests.recipes.service.test_problems import reporter_of
 from tests.recipes.tools.console.test_browser import _shared_browser, browser  # noqa: F401
 from tests.recipes.tools.console.test_cluster_alerts import reading
-from tests.recipes.tools.ctl.test_problems import listed, on_terminal, run
+from tests.recipes.tools.ctl.admin.test_problems import listed, on_terminal, run
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.asyncio, pytest.mark.release]

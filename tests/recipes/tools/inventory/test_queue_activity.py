@@ -15,7 +15,7 @@ from recipes._tools.inventory.alerts.queue_causes import retrying
 from recipes._tools.inventory.alerts.recipe_alerts import recipe_alerts
 from recipes._tools.inventory.queue_activity import read_states, states_in
 from recipes.client.txn import Put
-from tests.recipes.tools.ctl.test_admin import Kvctl, kvctl  # noqa: F401
+from tests.recipes.tools.ctl.admin.test_admin import Kvctl, kvctl  # noqa: F401
 from tests.recipes.tools.inventory.test_metrics import HOUR, Exported, exported, exporting  # noqa: F401
 from tests.support.waiting import SECONDS_MAX, eventually
 

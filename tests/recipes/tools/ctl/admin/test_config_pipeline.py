@@ -17,7 +17,7 @@ from recipes.config.reporting.status import Progress, encode_record
 from tests.recipes.config.commands import config
 from tests.recipes.config.test_callbacks import resize
 from tests.recipes.config.test_status import Declare, Settings, Strict, _short_delays, declare, shows
-from tests.recipes.tools.ctl.test_admin import SECONDS, Kvctl, kvctl
+from tests.recipes.tools.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
 from tests.support.waiting import eventually
 
 __all__ = ["_short_delays", "config", "declare", "kvctl"]

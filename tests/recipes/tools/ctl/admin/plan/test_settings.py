@@ -10,7 +10,7 @@ from pydantic import AliasChoices, BaseModel, Field, SecretStr, create_model, mo
 from recipes import Client
 from recipes.config.keys import readers_prefix
 from recipes.errors import UnavailableError
-from tests.recipes.tools.ctl.plan.deployment import TARGET, Site
+from tests.recipes.tools.ctl.admin.plan.deployment import TARGET, Site
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]
 

@@ -19,7 +19,7 @@ from recipes.jobs.cron.schedule import time_text
 from recipes.jobs.schedules.record import Definition, ScheduleRecord
 from recipes.jobs.schedules.store import ScheduleStore
 from tests.recipes.leases import revoke_all
-from tests.recipes.tools.ctl.test_admin import Kvctl, kvctl
+from tests.recipes.tools.ctl.admin.test_admin import Kvctl, kvctl
 from tests.recipes.tools.inventory.test_metrics import exporting
 from tests.recipes.unreliable import lose_response
 from tests.support.waiting import eventually

@@ -14,7 +14,7 @@ from recipes.client.transport.channel import Channel
 from recipes.jobs.queue.listing import read_page
 from recipes.jobs.queue.store import QueueStore
 from tests.recipes.leases import revoke_all
-from tests.recipes.tools.ctl.test_admin import Kvctl, kvctl
+from tests.recipes.tools.ctl.admin.test_admin import Kvctl, kvctl
 from tests.support.waiting import eventually
 
 __all__ = ["kvctl"]

@@ -13,7 +13,7 @@ import pytest
 from recipes import Client, ConfigStore, Flag, HotConfig
 from recipes._tools.ctl.cli import main
 from tests.recipes.conftest import Connect
-from tests.recipes.tools.ctl.test_admin import SECONDS, Kvctl, kvctl
+from tests.recipes.tools.ctl.admin.test_admin import SECONDS, Kvctl, kvctl
 
 __all__ = ["kvctl"]
 

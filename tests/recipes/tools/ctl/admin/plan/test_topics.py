@@ -16,7 +16,7 @@ from recipes.pubsub.consumer_group.layout import read_layout
 from recipes.pubsub.consumer_group.replay import earlier_groups
 from recipes.pubsub.keys import TopicKeys
 from recipes.service.keys import handler_lists_prefix
-from tests.recipes.tools.ctl.plan.deployment import TARGET
+from tests.recipes.tools.ctl.admin.plan.deployment import TARGET
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio, pytest.mark.one_server_suffices]

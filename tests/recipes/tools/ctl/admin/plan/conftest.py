@@ -9,7 +9,7 @@ from textwrap import dedent
 import pytest
 
 from recipes import Client
-from tests.recipes.tools.ctl.plan.deployment import Site
+from tests.recipes.tools.ctl.admin.plan.deployment import Site
 
 
 @pytest.fixture(autouse=True)

@@ -15,7 +15,7 @@ from pydantic import BaseModel
 from recipes import Client, ConfigStore, Queue, Registry, Service, Topic
 from recipes.errors import ConfigInvalidError
 from recipes.service.worker_info import read_workers
-from tests.recipes.tools.ctl.plan.deployment import TARGET, Site
+from tests.recipes.tools.ctl.admin.plan.deployment import TARGET, Site
 from tests.recipes.tools.inventory.guarded_cluster import cluster  # noqa: F401
 from tests.support.processes import refusing_port
 from tests.support.waiting import SECONDS_MAX, eventually

@@ -17,7 +17,7 @@ import pytest
 import recipes
 from recipes._base.kvctl_command import kvctl_command
 from recipes._tools.ctl.tree import build
-from tests.recipes.tools.ctl.test_advised_commands import SCENARIOS
+from tests.recipes.tools.ctl.admin.test_advised_commands import SCENARIOS
 
 pytestmark = pytest.mark.slow
 
@@ -31,21 +31,21 @@ RUN_ELSEWHERE = {
     "permission_advice: role grant-permission": "client/test_permission_advice.py",
     "lock_grant: role grant-recipe": "client/test_permission_advice.py",
     "lock_grant: role grant-permission": "client/test_permission_advice.py",
-    "undelete: undelete": "tools/ctl/test_undelete.py",
-    "job_attempt: queue cancel": "tools/ctl/test_problems.py",
-    "delivery: topics skip": "tools/ctl/test_problems.py",
-    "loss_report: topics resume": "tools/ctl/test_problems.py",
-    "problems: problems": "tools/ctl/test_problems.py",
+    "undelete: undelete": "tools/ctl/admin/test_undelete.py",
+    "job_attempt: queue cancel": "tools/ctl/admin/test_problems.py",
+    "delivery: topics skip": "tools/ctl/admin/test_problems.py",
+    "loss_report: topics resume": "tools/ctl/admin/test_problems.py",
+    "problems: problems": "tools/ctl/admin/test_problems.py",
     "recipe_alerts: *": "tools/console/test_alerts_in_browser.py",
-    "recipe_alerts: config history": "tools/ctl/test_problems.py",
+    "recipe_alerts: config history": "tools/ctl/admin/test_problems.py",
     "recipe_alerts: del": "tools/console/test_alerts_in_browser.py",
-    "replay: topics seek": "tools/ctl/plan/test_topics.py",
-    "stranded: topics delete": "tools/ctl/plan/test_topics.py",
-    "settings: config get": "tools/ctl/plan/test_settings.py",
-    "prerequisites: *": "tools/ctl/plan/test_service.py",
-    "prerequisites: role grant-service": "tools/ctl/plan/test_service.py",
-    "tasks: queue jobs": "tools/ctl/plan/test_service.py",
-    "tasks: cron": "tools/ctl/plan/test_service.py",
+    "replay: topics seek": "tools/ctl/admin/plan/test_topics.py",
+    "stranded: topics delete": "tools/ctl/admin/plan/test_topics.py",
+    "settings: config get": "tools/ctl/admin/plan/test_settings.py",
+    "prerequisites: *": "tools/ctl/admin/plan/test_service.py",
+    "prerequisites: role grant-service": "tools/ctl/admin/plan/test_service.py",
+    "tasks: queue jobs": "tools/ctl/admin/plan/test_service.py",
+    "tasks: cron": "tools/ctl/admin/plan/test_service.py",
 }
 """The commands that need a setup of their own, and the file that runs each."""
 

@@ -13,7 +13,7 @@ from recipes import Client, ConfigStore, Lock, Queue, Service
 from recipes._tools.ctl.cli import main
 from recipes._tools.ctl.core.commands import Command
 from recipes._tools.ctl.tree import build
-from tests.recipes.tools.ctl.test_admin import Kvctl, kvctl  # noqa: F401
+from tests.recipes.tools.ctl.admin.test_admin import Kvctl, kvctl  # noqa: F401
 from tests.support.processes import refusing_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
