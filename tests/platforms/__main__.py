@@ -51,13 +51,19 @@ _INTERPRETER = [
 ]
 """Interrupts, shutdown, child processes and gevent, which depend on details that change with each Python version."""
 
+_LIBRARY = [
+    "tests/recipes",
+    *(f"--ignore-glob=tests/recipes/tools/ctl/{name}" for name in ("test_*.py", "process", "sidecar")),
+]
+"""The library's tests. Of kvctl's, this has only those of the admin commands."""
+
 WHOLE = {
     **dict.fromkeys(pythons.LATER_VERSIONS, _INTERPRETER),
     "oldest": [*_PARALLEL, "--suite=main", *(f"--ignore={path}" for path in _NEEDS_NEW_PROTOBUF)],
     "protobuf5": _PROTOBUF,
     "protobuf-newest": _PROTOBUF,
-    "newest": [*_PARALLEL, "tests/embedded", "tests/platforms", "tests/recipes", "tests/storage", "tests/wire"],
-    "windows": [*_PARALLEL, "tests/embedded", "tests/platforms", "tests/recipes", "tests/storage"],
+    "newest": [*_PARALLEL, "tests/embedded", "tests/platforms", *_LIBRARY, "tests/storage", "tests/wire"],
+    "windows": [*_PARALLEL, "tests/embedded", "tests/platforms", *_LIBRARY, "tests/storage"],
 }
 
 _SQLALCHEMY_INTERNALS = "tests/recipes/outbox/test_expired_fields.py"
@@ -78,7 +84,7 @@ SECOND_RUN = {
 _LONG = [
     "recipes/client/test_cancellation_safe.py",
     "recipes/config/test_update.py",
-    "recipes/_tools/ctl",
+    "recipes/tools/ctl",
     "recipes/jobs/test_queue_order.py",
     "recipes/locks/test_acquirable.py",
     "recipes/locks/test_countdown.py",
