@@ -1,7 +1,7 @@
 """Keeps the import paths of earlier releases working after a module has moved.
 
-Importing an old path gives a module that forwards to the new one, so both yield the same objects. ``recipes`` has its
-own table and uses the same finder.
+Importing the old path of a module gives the current module. That of a package gives a forwarder, which yields the same
+objects. ``recipes`` has its own table and uses the same finder.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ MOVED: dict[str, str] = {
 
 
 class ForwardingModule(ModuleType):
-    """A module under its old path. Writes are forwarded too, so ``mock.patch`` works with either path."""
+    """A package under its old path. Writes are forwarded too, so ``mock.patch`` works with either path."""
 
     __target__: ModuleType
 
@@ -109,7 +109,12 @@ class ForwardingModule(ModuleType):
         return getattr(self.__target__, name)
 
     def __setattr__(self, name: str, value: object) -> None:
-        if name.startswith("__") or isinstance(value, ForwardingModule):  # set by the import system
+        is_old_submodule = (
+            isinstance(value, ModuleType)
+            and value is sys.modules.get(f"{self.__name__}.{name}")
+            and value.__name__ != f"{self.__target__.__name__}.{name}"
+        )
+        if name.startswith("__") or is_old_submodule:  # set by the import system
             super().__setattr__(name, value)
         else:
             setattr(self.__target__, name, value)
@@ -173,7 +178,10 @@ class MovedModuleFinder:
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        """Do nothing: a forwarder has no code of its own."""
+        """Replace the forwarder with the current module, unless it has submodules to forward."""
+        prefix = f"{module.__name__}."
+        if not hasattr(module.__target__, "__path__") and not any(name.startswith(prefix) for name in self._moved):
+            sys.modules[module.__name__] = module.__target__
 
     def get_code(self, name: str) -> CodeType | None:
         """Return the current module's code, for ``python -m`` with an old path."""

@@ -158,6 +158,24 @@ def test_patching_a_module_of_a_moved_package_patches_the_current_module() -> No
     assert module.main is original
 
 
+def test_old_path_of_a_module_is_the_current_module() -> None:
+    module = import_module("recipes.discovery.routing.failures")
+    assert import_module("recipes.routing.failures") is module
+    assert recipes.routing.failures is module
+
+
+def test_whole_module_of_a_moved_package_can_be_patched() -> None:
+    module = import_module("recipes.routing.failures")
+    with mock.patch("recipes.routing.failures") as patched:
+        assert recipes.routing.failures is patched
+    assert recipes.routing.failures is recipes.discovery.routing.failures is module
+
+
+def test_importing_an_old_submodule_adds_no_name_to_the_current_module() -> None:
+    assert import_module("recipes.queue.head") is recipes.queue.head
+    assert "head" not in vars(import_module("recipes.jobs.queue.queue"))
+
+
 def test_no_file_hides_an_alias() -> None:
     hidden = MOVED.keys() & modules_in(ROOT).keys()
     assert hidden <= modules(V0_10).keys()  # Those few packages forward the classes of the module that they replaced.
