@@ -54,3 +54,15 @@ def test_release_loads_the_pickles_of_this_version():
 
 def test_this_version_loads_the_pickles_of_the_release():
     run(LOAD, ROOT, run(DUMP, checkout(V0_10)))
+
+
+def test_release_loads_the_errors_of_a_grpc_channel():
+    dump = """
+import grpc, pickle, sys
+from recipes.discovery.routing.grpc_call import UnsentError
+
+kinds = [UnsentError, *UnsentError.__subclasses__()]
+pickle.dump([kind.of(grpc.StatusCode.UNAVAILABLE, "down") for kind in kinds], sys.stdout.buffer)
+"""
+    load = "import pickle, sys; print(*(error.details() for error in pickle.load(sys.stdin.buffer)))"
+    assert run(load, checkout(V0_10), run(dump, ROOT)).split() == [b"down"] * 3

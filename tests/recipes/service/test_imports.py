@@ -123,7 +123,6 @@ def test_script_that_takes_a_lock_imports_no_other_declared_recipe(node, namespa
         "recipes.config",
         "recipes.discovery",
         "recipes.jobs",
-        "recipes.routing",
         "recipes.pubsub.consumer_group.group_subscriber",
     )
     assert "recipes.locks.lock" in loaded
