@@ -31,6 +31,8 @@ NOT_RUN = {
     "use-with-tornado",  # as does this one
     "channels-and-socketio",  # It installs the extras. Its walkthrough runs the chats.
     "channels-and-socketio#permissions-and-privacy",  # tests/recipes/fanout uses these grants.
+    "short-answers",  # tests/docs/test_short_answers.py runs its answers.
+    "short-answers#change-the-log-level-in-all-processes",
     "trace-and-monitor-services#let-prometheus-discover-your-instances",  # The sidecars' tests run it with Prometheus.
     # These need a container engine. The shop_steps.py files in tests/foreign run them, except for the push.
     "deploy-your-application#build-the-image",
