@@ -141,10 +141,10 @@ def grant_roles_of(release: str, kv: Client, environ: dict[str, str]) -> None:
         kv.auth.add_user(name, "secret")
         kv.auth.add_role(name)
         kv.auth.grant_role(name, name)
-    kvctl = [sys.executable, "-P", "-m", "recipes.ctl"]
+    kvctl = Path(sys.executable).with_name("kvctl")
     released = {**environ, "PYTHONPATH": str(checkout(release))}
     for recipe, name in GRANTS:
-        subprocess.run([*kvctl, "role", "grant-recipe", "shop", recipe, name], env=released, check=True)
+        subprocess.run([kvctl, "role", "grant-recipe", "shop", recipe, name], env=released, check=True)
     kv.auth.grant_permission("shop", "readwrite", "journal", prefix=True)
     kv.auth.enable()
 

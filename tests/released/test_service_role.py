@@ -42,8 +42,8 @@ async def test_service_works_with_its_role_of_0_8_0(tmp_path: Path, monkeypatch:
     with EmbeddedNode() as node:
         monkeypatch.setenv("KVCTL_ENDPOINTS", node.endpoint)
         monkeypatch.setenv("KVCTL_COMMAND_TIMEOUT", "60s")
-        kvctl = [sys.executable, "-P", "-m", "recipes.ctl"]
-        grant = [*kvctl, "role", "grant-service", "shop", "shop:svc", "--publish=orders", "--write=own/"]
+        kvctl = Path(sys.executable).with_name("kvctl")
+        grant = [kvctl, "role", "grant-service", "shop", "shop:svc", "--publish=orders", "--write=own/"]
         environment = {**os.environ, "PYTHONPATH": str(checkout(V0_8))}
         await asyncio.to_thread(subprocess.run, grant, cwd=tmp_path, env=environment, check=True)
         async with Client(node.endpoint, timeout=SECONDS_MAX) as root:
