@@ -107,7 +107,7 @@ def test_celery_beat_that_loses_the_race_for_a_run_skips_it_and_still_sends_othe
 
     async def lose(send: Callable[[], Any]) -> Any:
         tomorrow = NOON + timedelta(days=1)
-        record = integration._Record(last_run=tomorrow, next_run=tomorrow + timedelta(days=1), claim="other")
+        record = integration._BeatRecord(last_run=tomorrow, next_run=tomorrow + timedelta(days=1), claim="other")
         await loser._client.put("beats/shop/daily", record.model_dump_json())
         return await send()
 

@@ -58,6 +58,7 @@ MENTIONS = {
     "register: register",
     "register: run",
     # These name a command, and do not advise a command line.
+    "installing: template",
     "readiness: env",
     "readiness: run",
     "reader_record: config status",
