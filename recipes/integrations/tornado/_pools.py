@@ -12,13 +12,19 @@ from __future__ import annotations
 import mmap
 import os
 import signal
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from multiprocessing import context, popen_fork
+from multiprocessing import context
 from typing import Any
 
 from recipes.service.handlers.handler_scope import is_in_handler
+
+if sys.platform == "win32":  # It has no fork, and cannot import that module.
+    Popen = object
+else:
+    from multiprocessing.popen_fork import Popen
 
 _POOL_MODULES = {"concurrent.futures.process", "multiprocessing.pool", "multiprocessing.managers"}
 """The modules whose processes serve their parent, and are shut down when it exits."""
@@ -45,7 +51,7 @@ def protecting_pools() -> Iterator[None]:
         process_class._Popen = staticmethod(start_ordinary)
 
 
-class _PoolWorker(popen_fork.Popen):
+class _PoolWorker(Popen):
     """Forks a pool's worker, and is the parent's handle on it."""
 
     def __init__(self, process: Any) -> None:
