@@ -49,7 +49,7 @@ class Machine:
         self.polls += 1
         return host in self.addresses
 
-    async def source_host(self, _: Sequence[object]) -> str:
+    async def detect_source_host(self, _: Sequence[object]) -> str:
         if self.route is None:
             raise OSError("no route")
         return self.route
@@ -74,7 +74,7 @@ def machine(monkeypatch: pytest.MonkeyPatch) -> Machine:
     machine = Machine()
     monkeypatch.setattr(own_address, "ADDRESS_POLL_SECONDS", 0.005)
     monkeypatch.setattr(own_address, "is_local", machine.is_local)
-    monkeypatch.setattr(own_address, "source_host", machine.source_host)
+    monkeypatch.setattr(own_address, "detect_source_host", machine.detect_source_host)
     return machine
 
 
@@ -144,6 +144,10 @@ async def test_address_changes_for_a_user_who_may_not_list_the_members(
     assert await asyncio.wait_for(own_address.next_host(kv, OLD), 60) == NEW
 
 
+async def test_released_source_host_still_returns_its_result_without_await(kv: Client) -> None:
+    assert own_address.source_host(kv.endpoints) == "127.0.0.1"
+
+
 async def test_explicit_address_is_not_followed(machine: Machine, svc: Service, view: Discovery) -> None:
     svc.register(address=OLD, port=80, check=None, drain=0)
     machine.use(NEW)
@@ -192,7 +196,7 @@ async def test_failed_login_does_not_make_the_detected_address_loopback(
 
     routes = {"127.0.0.1": "127.0.0.1", "far.example": NEW}
     monkeypatch.setattr(Cluster, "members", members)
-    monkeypatch.setattr(own_address, "source_host", AsyncMock(side_effect=lambda peers: routes[peers[0].host]))
+    monkeypatch.setattr(own_address, "detect_source_host", AsyncMock(side_effect=lambda peers: routes[peers[0].host]))
     assert await own_address.routable_host(kv) == NEW
 
 

@@ -296,7 +296,9 @@ async def test_routable_host_uses_the_route_to_peers_when_the_endpoint_is_local(
     async with node.client() as client:
         assert await own_address.routable_host(client) == "127.0.0.1"
         monkeypatch.setattr(Cluster, "members", members)
-        monkeypatch.setattr(own_address, "source_host", AsyncMock(side_effect=lambda peers: routes[peers[0].host]))
+        monkeypatch.setattr(
+            own_address, "detect_source_host", AsyncMock(side_effect=lambda peers: routes[peers[0].host])
+        )
         assert await own_address.routable_host(client) == "10.0.0.5"
 
 
