@@ -36,17 +36,21 @@ def mapped_objects(payload: object) -> Iterator[tuple[object, Any, tuple[str, ..
     waiting: list[Any] = [payload]
     for value in waiting:
         kind: type = type(value)
-        if kind in _SCALARS or id(value) in seen:
+        if kind in _SCALARS or (identity := id(value)) in seen:
             continue
-        seen[id(value)] = value
+        seen[identity] = value
         if (fields := _serialized_fields(kind)) is not None:
             attributes = getattr(value, "__dict__", {})  # Pydantic warns when a deprecated field is read.
             if "_sa_instance_state" in attributes:
                 yield value, attributes["_sa_instance_state"], fields
                 waiting += map(attributes.get, fields)
             else:
-                waiting += [attributes[name] if name in attributes else getattr(value, name, None) for name in fields]
-            waiting.append(getattr(value, "__pydantic_extra__", None))
+                for name in fields:
+                    field = attributes[name] if name in attributes else getattr(value, name, None)
+                    if type(field) not in _SCALARS:
+                        waiting.append(field)
+            if extra := getattr(value, "__pydantic_extra__", None):
+                waiting.append(extra)
         elif isinstance(value, list | tuple | set | frozenset | deque):
             waiting += value
         elif isinstance(value, Mapping):
