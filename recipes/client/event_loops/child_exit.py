@@ -37,15 +37,16 @@ def add_finalizer(hook: Hook, *, priority: int, if_postponed: Hook = lambda: Non
 
 
 def _finalize(hook: Hook, if_postponed: Hook) -> None:
-    if not _postponed and not _will_wait_for_threads():
-        hook()
-        return
-    shut_down = partial(_run_hooks_after, threading._shutdown)  # type: ignore[attr-defined]
-    threading._shutdown = shut_down  # type: ignore[attr-defined]
+    if not _postponed:
+        if not _will_wait_for_threads():
+            hook()
+            return
+        threading._shutdown = partial(_run_hooks_after, threading._shutdown)  # type: ignore[attr-defined]
     _postponed.append(hook)
     if_postponed()
     if not all(child.daemon for child in import_module("multiprocessing").active_children()):
-        shut_down()  # Step 2 would wait forever for a process that only an executor's shutdown or the hook ends.
+        # Step 2 would wait forever for a process that only an executor's shutdown or the hook ends.
+        threading._shutdown()  # type: ignore[attr-defined]
 
 
 def _will_wait_for_threads() -> bool:
