@@ -25,6 +25,19 @@ REINSTALL_SECONDS = 0.25
 """How often to check that an event loop has not taken its wakeup descriptor back; nothing reports that."""
 
 
+class ConditionalDefault:
+    """A signal handler that kills the process if ``applies()`` is true, and otherwise ignores the signal."""
+
+    def __init__(self, applies: Callable[[], bool]) -> None:
+        self.applies = applies
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        # A later handler that calls its predecessor ends the process in its own way.
+        if signal.getsignal(number) is self and self.applies():
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+
+
 class Interception:
     """A signal handler that reports the signal and holds it back from the handler that it replaced.
 
@@ -66,6 +79,13 @@ class Interception:
     def is_loop_handler(self) -> bool:
         """Whether the previous handler is the placeholder of ``add_signal_handler()``, in asyncio or uvloop."""
         return "sighandler" in getattr(self._previous, "__name__", "")
+
+    def resolve_default(self) -> bool:
+        """If the previous handler is a :class:`ConditionalDefault` that applies, become fatal and return True."""
+        if isinstance(self._previous, ConditionalDefault) and self._previous.applies():
+            self._previous = signal.SIG_DFL
+            return True
+        return False
 
     def install(self) -> None:
         """Become the signal's handler.

@@ -204,6 +204,29 @@ def test_process_that_a_request_forks_can_be_terminated_immediately(start: Start
 
 
 @with_processes
+@pytest.mark.parametrize("processes", [pytest.param(1, marks=pytest.mark.release), 2])
+def test_processes_that_a_request_forks_survive_sigterm_to_the_group(start: Start, processes: int) -> None:
+    server = start(processes, "pool", DELAY="0")
+    server.wait_until_up()
+    request = server.request("/children")
+    until(lambda: len(list(server.directory.glob("waiting-*"))) == 3, server.log)
+    os.killpg(server.parent.pid, signal.SIGTERM)
+    until(server.is_port_closed, server.log)
+    (server.directory / "released").touch()
+    assert request.getresponse().read() == b"[0, 0]"
+    assert (server.parent.wait(SECONDS_MAX), server.log()) == (0, "")
+
+
+@with_processes
+def test_terminate_lets_a_child_finish_its_own_signal_handler_or_stop_its_own_service(start: Start) -> None:
+    server = start(1, "pool", DELAY="0")
+    server.wait_until_up()
+    assert int(server.request("/terminate/chain_to_inherited_handler").getresponse().read()) == 7
+    assert int(server.request("/terminate/hold_lock_after_sigterm").getresponse().read()) == -signal.SIGTERM
+    assert not list(server.kv.range("locks/report", prefix=True))
+
+
+@with_processes
 def test_pool_and_manager_survive_sigterm_but_the_pool_can_terminate_its_busy_worker(start: Start) -> None:
     server = start(1, "pool", DELAY="0")
     server.wait_until_up()

@@ -15,7 +15,7 @@ import sys
 import threading
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
@@ -23,7 +23,7 @@ from tornado.process import fork_processes
 from tornado.web import Application, RequestHandler
 from tornado.websocket import WebSocketHandler
 
-from recipes import Service
+from recipes import Service, sync
 from recipes.integrations.tornado import serve
 from tests.support.waiting import until
 
@@ -96,6 +96,65 @@ class TerminatePool(RequestHandler):
         self.write(str(children[pid].exitcode))
 
 
+def wait_for_release(name: str) -> None:
+    Path(f"waiting-{name}").touch()
+    until(Path("released").exists)
+
+
+def run_in_bare_fork(name: str) -> None:
+    if (pid := os.fork()) == 0:
+        wait_for_release(name)
+        os._exit(0)
+    assert os.waitpid(pid, 0) == (pid, 0)
+
+
+class Report(FORK.Process):
+    def run(self) -> None:
+        run_in_bare_fork("grandchild")
+
+
+class Children(RequestHandler):
+    async def get(self) -> None:
+        children = [FORK.Process(target=wait_for_release, args=("target",)), Report()]
+        for child in children:
+            child.start()
+        await asyncio.to_thread(run_in_bare_fork, "bare")
+        for child in children:
+            child.join()
+        self.write(str([child.exitcode for child in children]))
+
+
+def hold_lock_after_sigterm(ready: Callable[[], None]) -> None:
+    own = sync.Service("report", ttl=600)
+    own.start()
+    with own.lock("locks/report"):
+        signal.raise_signal(signal.SIGTERM)
+        until(lambda: own.health().draining)
+        ready()
+        until(lambda: False)
+
+
+def chain_to_inherited_handler(ready: Callable[[], None]) -> None:
+    def on_sigterm(*arguments: object) -> None:
+        inherited(*arguments)
+        os._exit(7)
+
+    inherited = signal.signal(signal.SIGTERM, on_sigterm)
+    ready()
+    until(lambda: False)
+
+
+class TerminateWhenReady(RequestHandler):
+    async def get(self, target: str) -> None:
+        ready = Path(f"ready-{target}")
+        child = FORK.Process(target=globals()[target], args=(ready.touch,))
+        await asyncio.to_thread(child.start)
+        until(ready.exists)
+        child.terminate()
+        child.join()
+        self.write(str(child.exitcode))
+
+
 def record(event: str) -> None:
     with Path(f"exit-{os.getpid()}").open("a") as file:
         print(event, file=file)
@@ -110,7 +169,13 @@ def make_app_with_pool() -> Application:
     FORK.Process(target=time.sleep, args=(600,), daemon=True).start()
     threading.Thread(target=outlast_main_thread).start()
     atexit.register(record, "own hook")
-    routes = [("/pooled", Pooled), ("/terminate", Terminate), ("/terminate-pool", TerminatePool)]
+    routes = [
+        ("/pooled", Pooled),
+        ("/terminate", Terminate),
+        ("/terminate-pool", TerminatePool),
+        (r"/terminate/(\w+)", TerminateWhenReady),
+        ("/children", Children),
+    ]
     return Application(routes, pool=ProcessPoolExecutor(1, FORK))
 
 

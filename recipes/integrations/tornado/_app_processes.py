@@ -1,0 +1,75 @@
+"""Makes ``terminate()`` end the ``multiprocessing`` processes that the application forks.
+
+A forked process inherits the server's handler of SIGTERM, which does nothing there. So it survives the signal that
+systemd sends to all of the server's processes, and can finish its work for a request in flight. But ``terminate()``
+sends the same signal, and must end it.
+
+Python does not tell a signal handler who sent the signal. So ``terminate()`` first sets a flag in memory that it shares
+with the child. ``multiprocessing`` has no public hook for that, so its private ones are used here.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import signal
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from multiprocessing import context
+from types import SimpleNamespace
+from typing import Any
+
+from recipes.service.process.stop_signals import ConditionalDefault
+
+if sys.platform == "win32":  # It has no fork, and cannot import that module.
+    Popen = object
+else:
+    from multiprocessing.popen_fork import Popen
+
+
+@contextmanager
+def terminable_children() -> Iterator[None]:
+    """Let ``terminate()`` end the processes that inherit the current handler of SIGTERM during the block."""
+    process_class = getattr(context, "ForkProcess", None)
+    if process_class is None:  # Windows
+        yield
+        return
+    start_ordinary = process_class._Popen
+    process_class._Popen = staticmethod(partial(_TerminablePopen, server_handler=signal.getsignal(signal.SIGTERM)))
+    try:
+        yield
+    finally:
+        process_class._Popen = staticmethod(start_ordinary)
+
+
+class _TerminablePopen(Popen):
+    """Forks a process, and is the parent's handle on it."""
+
+    def __init__(self, process: Any, server_handler: object) -> None:
+        self._server_handler = server_handler
+        self._parent_pid = os.getpid()
+        self._is_terminated = mmap.mmap(-1, 1)
+        # The base class only calls this method of the process, in the child.
+        wrapper: Any = SimpleNamespace(_bootstrap=partial(self._bootstrap, process))
+        super().__init__(wrapper)
+
+    def terminate(self) -> None:
+        self._is_terminated[0] = True
+        super().terminate()
+
+    def _bootstrap(self, process: Any, **options: object) -> object:
+        inherited = signal.getsignal(signal.SIGTERM)
+        # Any other handler stays: it is the application's own, or the default that the child of a task gets.
+        if inherited is self._server_handler or isinstance(inherited, ConditionalDefault):
+            signal.signal(signal.SIGTERM, ConditionalDefault(partial(self._should_end, os.getpid())))
+            if self._is_terminated[0]:  # The signal may have arrived before its handler was installed.
+                signal.raise_signal(signal.SIGTERM)
+        return process._bootstrap(**options)
+
+    def _should_end(self, child_pid: int) -> bool:
+        if os.getpid() != child_pid:  # This process has inherited the child's handler through os.fork().
+            return False
+        is_orphan = os.getppid() != self._parent_pid
+        return is_orphan or bool(self._is_terminated[0])
