@@ -234,6 +234,16 @@ def test_pool_and_manager_survive_sigterm_but_the_pool_can_terminate_its_busy_wo
 
 
 @with_processes
+@pytest.mark.skipif(sys.version_info >= (3, 13), reason="Python itself waits for threads before the finalizers")
+def test_finalizer_of_the_application_can_stop_its_thread(start: Start) -> None:
+    server = start(2, "finalizer", DELAY="0")
+    pids = server.wait_until_up()
+    server.parent.terminate()
+    assert (server.parent.wait(SECONDS_MAX), server.log()) == (0, "")
+    assert [(server.directory / f"exit-{pid}").read_text() for pid in pids] == ["own hook\n"] * 2
+
+
+@with_processes
 def test_request_that_outlasts_the_drain_period_is_cancelled_and_releases_its_lock(start: Start) -> None:
     server = start(1, DRAIN="0.1")
     server.wait_until_up()  # serve() has registered the port by itself

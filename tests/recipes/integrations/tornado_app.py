@@ -2,13 +2,15 @@
 
 Files in the working directory control it: a request to ``/slow`` runs until ``released`` exists, and the start fails
 while ``broken`` exists. The mode is ``serve``, or ``bare`` or ``forwarding`` for Tornado's own ``fork_processes``.
-In the mode ``pool``, the application has processes, a thread and exit hooks of its own.
+In the mode ``pool``, the application has processes, a thread and exit hooks of its own. In the mode ``finalizer``, it has
+a thread that a finalizer of ``multiprocessing`` stops.
 """
 
 import asyncio
 import atexit
 import logging
 import multiprocessing
+import multiprocessing.util
 import os
 import signal
 import sys
@@ -179,6 +181,14 @@ def make_app_with_pool() -> Application:
     return Application(routes, pool=ProcessPoolExecutor(1, FORK))
 
 
+def make_app_with_finalizer() -> Application:
+    stopping = threading.Event()
+    multiprocessing.util.Finalize(None, stopping.set, exitpriority=0)
+    threading.Thread(target=stopping.wait).start()
+    atexit.register(record, "own hook")
+    return Application()
+
+
 async def run_bare() -> None:
     async with svc:
         await asyncio.Event().wait()
@@ -196,6 +206,8 @@ if __name__ == "__main__":
         warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # at each fork, since Python 3.12
         atexit.register(record, "parent's hook")
         serve(svc, make_app_with_pool, address="127.0.0.1", processes=processes)
+    elif mode == "finalizer":
+        serve(svc, make_app_with_finalizer, address="127.0.0.1", processes=processes)
     else:
         if mode == "forwarding":
             signal.signal(signal.SIGTERM, lambda *_: os.killpg(0, signal.SIGINT))
