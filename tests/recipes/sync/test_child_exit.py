@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.one_server_su
 ROOT = Path(__file__).resolve().parents[3]
 
 PROGRAM = """
-import multiprocessing, multiprocessing.util, socket, sys, threading
+import logging, multiprocessing, multiprocessing.util, socket, sys, threading
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from recipes.client.event_loops import background
 from recipes.client.transport import keepalive
@@ -147,3 +147,31 @@ def test_finalizer_of_the_application_can_stop_its_thread(run: Run) -> None:
         register()
     """
     assert run(body) == []
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 13), reason="Python itself waits for threads before the finalizers")
+def test_child_logs_the_threads_that_keep_its_service_running(run: Run) -> None:
+    body = """
+        logging.basicConfig()
+        logging.getLogger("recipes.service.shutdown").setLevel(logging.INFO)
+        register()
+        threading.Thread(target=threading.main_thread().join, name="poller").start()
+    """
+    (line,) = run(body)
+    assert line.startswith("INFO:")
+    assert "these threads end: poller; if a thread waits for the shutdown, call svc.drain()" in line
+
+
+def test_drain_in_the_target_ends_a_thread_that_waits_for_the_shutdown(run: Run) -> None:
+    body = """
+        def work():
+            until(lambda: threading._SHUTTING_DOWN and svc.health().draining)
+            print("locked" if ledger.holder() else "unlocked")
+
+        logging.basicConfig()
+        logging.getLogger("recipes.service.shutdown").setLevel(logging.INFO)
+        register()
+        threading.Thread(target=work).start()
+        svc.drain()
+    """
+    assert run(body) == ["locked"]
