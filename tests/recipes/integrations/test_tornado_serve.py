@@ -222,8 +222,8 @@ def test_terminate_lets_a_child_finish_its_own_signal_handler_or_stop_its_own_se
     server = start(1, "pool", DELAY="0")
     server.wait_until_up()
     assert int(server.request("/terminate/chain_to_inherited_handler").getresponse().read()) == 7
-    assert int(server.request("/terminate/hold_lock_after_sigterm").getresponse().read()) == -signal.SIGTERM
-    assert not list(server.kv.range("locks/report", prefix=True))
+    assert int(server.request("/terminate/run_drained_service").getresponse().read()) == -signal.SIGTERM
+    assert (server.directory / "closed").exists()
 
 
 @with_processes

@@ -2,8 +2,8 @@
 
 Files in the working directory control it: a request to ``/slow`` runs until ``released`` exists, and the start fails
 while ``broken`` exists. The mode is ``serve``, or ``bare`` or ``forwarding`` for Tornado's own ``fork_processes``.
-In the mode ``pool``, the application has processes, a thread and exit hooks of its own. In the mode ``finalizer``, it has
-a thread that a finalizer of ``multiprocessing`` stops.
+In the mode ``pool``, the application has processes, a thread and exit hooks of its own. In the mode ``finalizer``,
+it has a thread that a finalizer of ``multiprocessing`` stops.
 """
 
 import asyncio
@@ -126,14 +126,19 @@ class Children(RequestHandler):
         self.write(str([child.exitcode for child in children]))
 
 
-def hold_lock_after_sigterm(ready: Callable[[], None]) -> None:
-    own = sync.Service("report", ttl=600)
+def run_drained_service(ready: Callable[[], None]) -> None:
+    own = sync.Service("report")
+
+    @own.resource
+    def connection() -> Iterator[None]:
+        yield
+        Path("closed").touch()
+
     own.start()
-    with own.lock("locks/report"):
-        signal.raise_signal(signal.SIGTERM)
-        until(lambda: own.health().draining)
-        ready()
-        until(lambda: False)
+    signal.raise_signal(signal.SIGTERM)
+    until(lambda: own.health().draining)
+    ready()
+    until(lambda: False)
 
 
 def chain_to_inherited_handler(ready: Callable[[], None]) -> None:
