@@ -33,7 +33,7 @@ class ConditionalDefault:
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         # A later handler that calls its predecessor ends the process in its own way.
-        if signal.getsignal(number) is self and self.applies():
+        if self.applies() and signal.getsignal(number) is self:
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
 
