@@ -62,13 +62,14 @@ def try_lock_directory(path: str) -> ExitStack | None:
 def try_lock_temporary(path: str) -> ExitStack | None:
     """Hold an exclusive lock file until the result is closed, and then delete it. Return None if it is locked.
 
-    On a file system without locks, this always succeeds.
+    On a file system without locks, this always succeeds. So it does if the file belongs to another user, because one
+    that a killed process has left would otherwise block this user forever.
     """
     with ExitStack() as held:
         try:
             file = try_lock(path, shared=False)
         except OSError as error:
-            if error.errno not in _UNSUPPORTED:
+            if error.errno not in (*_UNSUPPORTED, errno.EACCES):
                 raise
             _delete(path)
             return ExitStack()

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvserver.system import file_lock
 from kvserver.system.file_lock import try_lock_temporary
 from recipes._tools.ctl.sidecar.template import installing
 from recipes._tools.ctl.sidecar.template.installing import InstallError, install
@@ -49,5 +50,13 @@ def test_install_waits_for_another_and_does_not_repeat_it(target: TargetFile, mo
 
 def test_install_works_on_a_file_system_without_locks(target: TargetFile, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pytest.importorskip("fcntl"), "flock", Mock(side_effect=OSError(errno.ENOLCK, "no locks")))
+    assert install({target: b"new"}, {}, 0) == [target]
+    assert os.listdir(target.destination.parent) == ["a.conf"]
+
+
+def test_lock_file_of_another_user_does_not_block(target: TargetFile, monkeypatch: pytest.MonkeyPatch) -> None:
+    installing._sibling(target, "lock").touch()
+    # File modes would not stop a test that runs as root.
+    monkeypatch.setattr(file_lock, "try_lock", Mock(side_effect=OSError(errno.EACCES, "permission denied")))
     assert install({target: b"new"}, {}, 0) == [target]
     assert os.listdir(target.destination.parent) == ["a.conf"]
