@@ -190,6 +190,17 @@ class MovedModuleFinder:
         code: CodeType | None = spec.loader_state.loader.get_code(spec.loader_state.name)
         return code
 
+    def get_resource_reader(self, name: str) -> object:
+        """Return the reader of the current package's files, for ``importlib.resources``."""
+        if (spec := self.find_spec(name, None)) is None:
+            return None
+        return spec.loader_state.loader.get_resource_reader(spec.loader_state.name)
+
+    def get_data(self, path: str) -> bytes:
+        """Return a file's content, for ``pkgutil.get_data``."""
+        with open(path, "rb") as file:
+            return file.read()
+
 
 class _LeftoverFolderFinder:
     """Keeps the leftover folder of a moved package from hiding its alias.
