@@ -128,6 +128,20 @@ def test_value_that_the_writers_environment_has_is_stored_by_update_and_reported
     assert "db.host is no longer stored" in caplog.text
 
 
+def test_publish_does_not_report_a_partially_updated_default_as_the_environment(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    class Partial(ShopWithEnvironment, nested_model_default_partial_update=True):
+        pass
+
+    monkeypatch.setenv("SHOP_DB__PORT", "7")
+    writer = Writer({"db": {"host": "old", "port": 2}}, Partial)
+    assert writer.publish({"db": Database(host="main", port=2)}) == {"db": {"port": 2}}
+    assert not caplog.records
+    writer.publish({"db": Database(host="main", port=7)})
+    assert [record.args for record in caplog.records] == [("c", "db.port")]
+
+
 @both_writes
 def test_object_copies_nothing_from_a_base_or_the_environment(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOP_DB__PASSWORD", "s3cret")
