@@ -34,7 +34,7 @@ Keys, under the client's namespace:
 A base has the same keys. Each process reports to its bases as it does to its own key.
 
 A *version* is the revision at which a document was written. Versions only grow: a rollback stores an old document as a
-new version. A document written with a plain put has no entry; it is saved in the entry of the change that replaces it.
+new version. A document written with a direct put has no entry; it is saved in the entry of the change that replaces it.
 
 Start with ``hot_config.py``.
 """

@@ -506,7 +506,7 @@ class ConfigReader:
         return replace(self._unrecorded(await self._read(None), raw), version=version)
 
     def _unrecorded(self, head: Head, raw: Raw | None = None) -> ConfigVersion:
-        """Return the active version, or the keys in ``raw``, as a version that was written with a plain put."""
+        """Return the active version, or the keys in ``raw``, as a version that was written with a direct put."""
         raw = self._raw_of(head) if raw is None else raw
         document = any_text(raw[b""]) if self._format else write_document(nest(raw, is_strict=False), "json")
         known = self._secrets

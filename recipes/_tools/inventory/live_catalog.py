@@ -92,7 +92,7 @@ class LiveCatalog(WatchSink):
         self._prefix = prefix
         self._ranges: list[KeyRange] = []
         self._with_reports: tuple[str, ...] = ()
-        """Configurations that have rejection reports. Reports outlive their version if a plain put replaces it."""
+        """Configurations that have rejection reports. Reports outlive their version if a direct put replaces it."""
         self._in_use: tuple[str, ...] = ()
         """Configurations whose deletion is noted."""
         self._changed: set[str] = set()

@@ -35,7 +35,7 @@ class Action(StrEnum):
     ABORT = "abort"
     """The canary rollout was aborted."""
     PUT = "put"
-    """The key was written with a plain put, so the author is unknown."""
+    """The key was written with a direct put, so the author is unknown."""
 
 
 @pickled_as("recipes.config._documents.history")

@@ -1,6 +1,6 @@
 """List the earlier versions that a process may start with when the active configuration is invalid.
 
-They should include the version that running processes kept. A document written with a plain put is not in the history,
+They should include the version that running processes kept. A document written with a direct put is not in the history,
 so two more sources are searched: the copy that a running process stored when it rejected the active version, and the
 key's earlier, uncompacted revisions.
 

@@ -197,7 +197,7 @@ class Layer:
         if self._settled is None:
             if (self._has_default and active.raw) or (is_kept and self.in_use is None):
                 yield NOTHING
-            if self._before_canary is not None:  # a plain put leaves no history
+            if self._before_canary is not None:  # a direct put leaves no history
                 yield self._before_canary
         if self.in_use is not None and (
             self.in_use.raw != active.raw or self.in_use.is_fallback or self._needs_history

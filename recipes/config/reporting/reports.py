@@ -1,7 +1,7 @@
 """Reports from an application to its editors: the model's schema, the versions it rejected, and the canary it uses.
 
 All are stored next to the configuration. A rejection is written only while the rejected version is active, and every
-published change deletes all rejections. A plain put does not, so their number is also capped.
+published change deletes all rejections. A direct put does not, so their number is also capped.
 
 An application with read-only access keeps running without reporting.
 """
