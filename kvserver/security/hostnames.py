@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from kvserver.system.dialing import first_to_connect, wait_for_lookup
+from kvserver.system.dialing import resolve as resolve_name
 from kvserver.system.lookups import look_up
 
 HOSTS_FILE = "/etc/hosts"
@@ -102,13 +103,14 @@ def _address_of(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | No
 async def resolve(host: str) -> frozenset[str]:
     """Query the system resolver; see :data:`Resolve`."""
     try:
-        lookup = look_up(host) if _address_of(host) is None else look_up(host, _names_of)
-        return frozenset(await wait_for_lookup(lookup))
+        if _address_of(host) is None:
+            return frozenset(await resolve_name(host))
+        return frozenset(await wait_for_lookup(look_up(host, query=_names_of)))
     except OSError:
         return frozenset()
 
 
-def _names_of(address: str) -> frozenset[str]:
+def _names_of(address: str, _port: int | None = None) -> frozenset[str]:
     """Return all names of an address. libc reads only one matching line of the hosts file; Go reads them all."""
     names: list[str] = []
     with suppress(OSError):  # no reverse DNS entry

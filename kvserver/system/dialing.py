@@ -15,10 +15,11 @@ import socket
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
+from types import BuiltinMethodType
 from typing import Any, TypeVar
 
 from kvserver.system.lookups import Lookup, is_ip_address, look_up
-from kvserver.system.tcp import connect_progress
+from kvserver.system.tcp import addresses_in, connect_progress
 
 Candidate = TypeVar("Candidate")
 Result = TypeVar("Result")
@@ -84,14 +85,38 @@ def _mark_retrieved(attempt: asyncio.Task[Any]) -> None:
         attempt.exception()
 
 
-async def resolve(host: str, timeout_seconds: float | None = None) -> list[str]:
+async def resolve(host: str, timeout_seconds: float | None = None, *, port: int | None = None) -> list[str]:
     """Return a host's IP addresses in the system's order of preference.
 
     Raises:
         LookupTimeoutError: The lookup continues, and serves the next call. So does that of a cancelled call.
         OSError: The name is unknown or invalid.
     """
-    return [host] if is_ip_address(host) else await wait_for_lookup(look_up(host), timeout_seconds)
+    return [host] if is_ip_address(host) else addresses_in(await _address_info(host, port, timeout_seconds))
+
+
+async def resolve_with_ports(host: str, port: int) -> list[tuple[str, int]]:
+    """Like :func:`resolve`, with the port of each address, which an application's own resolver may have changed."""
+    if is_ip_address(host):
+        return [(host, port)]
+    entries = await _address_info(host, port, None)
+    return list(dict.fromkeys((address, entry[4][1]) for entry in entries for address in addresses_in([entry])))
+
+
+async def _address_info(host: str, port: int | None, timeout_seconds: float | None) -> Sequence[tuple[Any, ...]]:
+    """Return the result of a shared lookup, or of the loop's ``getaddrinfo`` if the application has replaced that."""
+    getaddrinfo = asyncio.get_running_loop().getaddrinfo
+    if _is_standard(getaddrinfo):
+        return await wait_for_lookup(look_up(host, port), timeout_seconds)
+    async with asyncio.timeout(timeout_seconds):
+        return await getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+
+def _is_standard(method: object) -> bool:
+    """Return whether an event loop's method is that of asyncio or uvloop. In an older uvloop, it is a built-in."""
+    # A patch may have replaced it in the class itself, and functools.wraps copies __module__, but not the globals.
+    module = getattr(method, "__globals__", {}).get("__name__")
+    return module in ("asyncio.base_events", "uvloop.loop") or isinstance(method, BuiltinMethodType)
 
 
 def socket_address(ip_address: str, port: int) -> tuple[socket.AddressFamily, tuple[Any, ...]]:
@@ -108,7 +133,7 @@ def socket_address(ip_address: str, port: int) -> tuple[socket.AddressFamily, tu
     return socket.AF_INET6, (host, port, 0, int(zone) if zone.isdecimal() else socket.if_nametoindex(zone))
 
 
-async def wait_for_lookup(lookup: Lookup, timeout_seconds: float | None = None) -> list[str]:
+async def wait_for_lookup(lookup: Lookup, timeout_seconds: float | None = None) -> list[Any]:
     """Return the result of a lookup. Raises the same errors as :func:`resolve`."""
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
@@ -126,8 +151,8 @@ async def wait_for_lookup(lookup: Lookup, timeout_seconds: float | None = None) 
 
 
 async def connect_to_any(
-    addresses: Sequence[str],
-    connect: Callable[[str], Coroutine[Any, Any, Result]],
+    addresses: Sequence[Candidate],
+    connect: Callable[[Candidate], Coroutine[Any, Any, Result]],
     discard: Callable[[Result], None],
 ) -> Result:
     """Like :func:`first_to_connect`, for the addresses of one name. If all fail, raise the most informative error."""

@@ -1,7 +1,7 @@
 """DNS lookups that outlive the connection attempts that wait for them.
 
 A call to the system's resolver cannot be cancelled, and takes five seconds for each name server that is down. So a
-process runs at most one lookup per name, and every attempt waits for that lookup until its own deadline. Each lookup
+process runs at most one lookup per name and port, and every attempt waits for it until its own deadline. Each lookup
 has its own daemon thread: in a pool, hanging names would delay the others, and the process's exit.
 
 A slow lookup often ends between two attempts, and an operation such as joining a cluster needs several connections in a
@@ -21,8 +21,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from copy import copy
-
-from kvserver.system.tcp import addresses_in
+from typing import Any
 
 SLOW_SECONDS = 1.0
 """A lookup is slow if it takes this long (the resolver's shortest timeout), or outlasts the caller's timeout."""
@@ -33,10 +32,11 @@ GRACE_SECONDS = 0.25
 RESULT_SECONDS_MAX = 60.0
 """How long a slow lookup's result is usable. This exceeds the backoffs between connection attempts."""
 
-Query = Callable[[str], Iterable[str]]
-"""A blocking call to the resolver."""
+Query = Callable[[str, int | None], Iterable[Any]]
+"""A blocking call to the resolver, given a name and a port. An application's own resolver may depend on the port."""
 
-_Key = tuple[int, Query, str]  # It begins with the process ID, because uWSGI forks without running Python's hooks.
+# It begins with the process ID, because uWSGI forks without running Python's hooks.
+_Key = tuple[int, Query, str, int | None]
 
 _running: dict[_Key, Lookup] = {}
 _succeeded: dict[_Key, Lookup] = {}
@@ -62,12 +62,13 @@ def is_ip_address(host: str) -> bool:
     return True
 
 
-def _addresses_of(host: str) -> list[str]:
+def _address_info(host: str, port: int | None) -> Iterable[Any]:
     getaddrinfo = socket.getaddrinfo
     if _is_gevent_default(getaddrinfo):  # It would create a hub, only to call the original on yet another thread.
         getaddrinfo = sys.modules["gevent.monkey"].get_original("socket", "getaddrinfo")
     try:
-        return addresses_in(getaddrinfo(host, None, type=socket.SOCK_STREAM))
+        # The arguments are positional, as asyncio passes them, because a replacement may accept only *args.
+        return getaddrinfo(host, port, socket.AF_UNSPEC, socket.SOCK_STREAM, 0, 0)
     except UnicodeError:
         raise OSError("invalid host name: each part between dots must have 1 to 63 valid characters") from None
 
@@ -78,8 +79,8 @@ def _is_gevent_default(getaddrinfo: object) -> bool:
     return is_patched and sys.modules["gevent"].config.resolver.__module__ == "gevent.resolver.thread"
 
 
-def look_up(name: str, query: Query = _addresses_of) -> Lookup:
-    """Return the running lookup of a name, after starting one if necessary. By default it finds IP addresses.
+def look_up(name: str, port: int | None = None, query: Query = _address_info) -> Lookup:
+    """Return the running lookup of a name, after starting one if necessary. By default it calls ``getaddrinfo``.
 
     Raises:
         OSError: No thread can be started.
@@ -87,7 +88,7 @@ def look_up(name: str, query: Query = _addresses_of) -> Lookup:
     for key, ended in _succeeded.copy().items():
         if ended.is_expired:
             _succeeded.pop(key, None)
-    key = (os.getpid(), query, name)
+    key = (os.getpid(), query, name, port)
     new = Lookup(key)
     try:
         lookup = _running.setdefault(key, new)
@@ -112,7 +113,7 @@ class Lookup:
         self._key = key
         self._started_at = time.monotonic()
         self._ended_at = self._started_at
-        self._outcome: list[str] | Exception | None = None
+        self._outcome: list[Any] | Exception | None = None
         self._waiters: set[Callable[[], None]] = set()
 
     @property
@@ -122,10 +123,10 @@ class Lookup:
 
     def run(self) -> None:
         """Call the resolver, and wake the waiting attempts."""
-        _, query, name = self._key
-        outcome: list[str] | Exception
+        _, query, name, port = self._key
+        outcome: list[Any] | Exception
         try:
-            outcome = list(query(name))
+            outcome = list(query(name, port))
         except Exception as error:
             outcome = error.with_traceback(None)
             _succeeded.pop(self._key, None)
@@ -152,7 +153,7 @@ class Lookup:
         """Return how long an attempt with this timeout should wait."""
         return timeout if self._slow_result(timeout) is None else min(timeout, GRACE_SECONDS)
 
-    def result(self, timeout: float) -> list[str]:
+    def result(self, timeout: float) -> list[Any]:
         """Return the result for an attempt with this timeout, without waiting.
 
         Raises:
@@ -166,7 +167,7 @@ class Lookup:
             raise copy(outcome)  # Each attempt needs its own traceback.
         return list(outcome)
 
-    def _slow_result(self, timeout: float) -> list[str] | Exception | None:
+    def _slow_result(self, timeout: float) -> list[Any] | Exception | None:
         previous = _succeeded.get(self._key)
         if previous is None or previous._ended_at - previous._started_at < min(timeout, SLOW_SECONDS):
             return None

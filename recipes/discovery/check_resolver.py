@@ -7,7 +7,7 @@ from typing import Any
 
 from tornado.netutil import DefaultLoopResolver, Resolver
 
-from kvserver.system.dialing import resolve, socket_address
+from kvserver.system.dialing import resolve_with_ports, socket_address
 
 
 class _SharedLookupResolver(Resolver):
@@ -16,7 +16,7 @@ class _SharedLookupResolver(Resolver):
     async def resolve(
         self, host: str, port: int, family: socket.AddressFamily = socket.AF_UNSPEC
     ) -> list[tuple[int, Any]]:
-        found = [socket_address(address, port) for address in await resolve(host)]
+        found = [socket_address(*address) for address in await resolve_with_ports(host, port)]
         usable: list[tuple[int, Any]] = [entry for entry in found if family in (socket.AF_UNSPEC, entry[0])]
         if not usable:
             raise OSError(f"{host} has no address of the family {family.name}")

@@ -12,8 +12,9 @@ import sys
 import threading
 from collections.abc import Iterator
 from contextlib import closing
+from functools import wraps
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -34,7 +35,7 @@ from recipes.discovery.network_check import NetworkCheck
 from recipes.errors import UnavailableError
 from tests.cluster.test_join_channel import TOKEN, answering
 from tests.recipes.client.members import FakeMember
-from tests.support.platforms import needs_fork, needs_linux
+from tests.support.platforms import needs_fork, needs_linux, not_on_windows
 from tests.support.waiting import SECONDS_MAX, eventually, until
 
 SHORT = 0.02
@@ -157,8 +158,8 @@ async def test_slow_result_expires(dns: SlowDns, monkeypatch) -> None:
 
 @pytest.mark.asyncio
 async def test_failure_to_start_a_thread_fails_only_that_attempt(monkeypatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr(_thread, "start_new_thread", Mock(side_effect=RuntimeError("can't start new thread")))
+    with monkeypatch.context() as patches:
+        patches.setattr(_thread, "start_new_thread", Mock(side_effect=RuntimeError("can't start new thread")))
         with pytest.raises(OSError, match="cannot start the DNS lookup"):
             await resolve("localhost")
     assert await resolve("localhost", SECONDS_MAX)
@@ -229,6 +230,26 @@ async def test_kvctl_looks_up_slow_names_concurrently(dns: SlowDns) -> None:
         assert await read == b"a"
 
 
+@pytest.mark.parametrize("lookup_seconds", [2.5, 4.8])
+@pytest.mark.parametrize("silent_count", [1, 2, 4])
+def test_kvctl_returns_to_a_slow_name_before_its_timeout(lookup_seconds: float, silent_count: int, monkeypatch) -> None:
+    now = 0.0
+
+    def dial_target(target: transport.Target, timeout: float, deadline: float, *, is_last: bool) -> None:
+        nonlocal now
+        now += timeout
+        if target.text != "a.test:1":
+            assert not is_last, "the last target is used without waiting for its response"
+            raise TimeoutError
+        raise LookupTimeoutError if now < lookup_seconds else RuntimeError("dialed")
+
+    monkeypatch.setattr(transport, "time", Mock(monotonic=lambda: now))
+    monkeypatch.setattr(transport.Client, "wait", Mock())
+    monkeypatch.setattr(transport.Client, "_dial", staticmethod(dial_target))
+    with pytest.raises(RuntimeError, match="dialed"):
+        read_with_kvctl(["a.test:1", *(f"{number}.test:1" for number in range(silent_count))], 5, dial_timeout=2)
+
+
 @pytest.mark.asyncio
 async def test_peer_is_dialed_after_a_slow_lookup(dns: SlowDns, monkeypatch) -> None:
     monkeypatch.setattr(limits, "PEER_DIAL_SECONDS", SHORT)
@@ -251,6 +272,7 @@ async def test_new_member_waits_for_a_lookup_as_long_as_for_the_member_list(dns:
     assert connect.called
 
 
+@not_on_windows("has no add_reader on its default event loop, and the server's listener needs it")
 @pytest.mark.asyncio
 async def test_slow_lookup_serves_consecutive_join_requests(dns: SlowDns, tmp_path: Path, monkeypatch) -> None:
     async with answering(tmp_path, TOKEN.verifier()) as (url, heard, _):
@@ -276,18 +298,48 @@ async def test_peer_certificate_is_matched_while_other_lookups_hang(dns: SlowDns
         assert await hostnames.is_from(certificate, "127.0.0.1", hostnames.resolve)
 
 
+async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with closing(writer):
+        if await reader.read(4096):
+            writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+
+
+@pytest.mark.parametrize("owner", ["socket", "loop", "loop's class"])
+@pytest.mark.asyncio
+async def test_replaced_getaddrinfo_resolves_endpoints_and_health_checks(dns: SlowDns, owner: str) -> None:
+    dns.is_slow = False
+    dns.address = None
+    loop = asyncio.get_running_loop()
+
+    def blocking(*arguments: object) -> list[tuple]:
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", ports[arguments[1]]))]
+
+    @wraps(type(loop).getaddrinfo)
+    async def on_loop(*arguments: object, **options: object) -> list[tuple]:
+        return blocking(*arguments[-2:])
+
+    target = {"socket": socket, "loop": loop, "loop's class": type(loop)}[owner]
+    async with FakeMember("a") as member, await asyncio.start_server(respond, "127.0.0.1", 0) as server:
+        ports = {member.port: member.port, 1: server.sockets[0].getsockname()[1]}
+        with patch.object(target, "getaddrinfo", blocking if target is socket else on_loop):
+            for scheme in ("tcp", "http"):
+                assert await NetworkCheck(f"{scheme}://a.test:1", "", NEVER).verify()
+            async with Client(f"a.test:{member.port}") as kv:
+                assert (await kv.get("k", timeout=SECONDS_MAX)).text == "a"
+
+
+def test_uvloop_uses_the_shared_lookup(dns: SlowDns) -> None:
+    pytest.importorskip("uvloop").run(time_out())
+
+
 @pytest.mark.parametrize("scheme", ["tcp", "http"])
 @pytest.mark.asyncio
 async def test_health_checks_share_one_lookup(dns: SlowDns, scheme: str) -> None:
-    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with closing(writer):
-            if await reader.read(4096):
-                writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
-
     async with await asyncio.start_server(respond, "127.0.0.1", 0) as server:
-        check = NetworkCheck(f"{scheme}://a.test:{server.sockets[0].getsockname()[1]}", "", NEVER)
+        port = server.sockets[0].getsockname()[1]
+        check = NetworkCheck(f"{scheme}://a.test:{port}", "", NEVER)
         checks = asyncio.gather(*(check.verify() for _ in range(3)))
-        await eventually(lambda: len(look_up("a.test")._waiters) == 3 or len(dns.asked) > 1)
+        await eventually(lambda: len(look_up("a.test", port)._waiters) == 3 or len(dns.asked) > 1)
         dns.is_slow = False
         dns.finish()
         await checks

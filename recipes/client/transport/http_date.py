@@ -69,7 +69,7 @@ async def read_date(config: ChannelConfig, endpoint: Endpoint) -> DateReading:
     if isinstance(endpoint, EmbeddedEndpoint):  # it has this machine's clock, and may not be running yet
         sent_at = now()
         return DateReading(int(time.time()), sent_at, now())
-    addresses = [""] if isinstance(endpoint, SocketFile) else await resolve(endpoint.host)
+    addresses = [""] if isinstance(endpoint, SocketFile) else await resolve(endpoint.host, port=endpoint.port)
     return await connect_to_any(addresses, partial(_read_at, config, endpoint), lambda _: None)
 
 

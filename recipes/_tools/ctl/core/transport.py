@@ -27,7 +27,7 @@ from google.protobuf.message import Message
 from kvserver.errors import Code
 from kvserver.proto import rpc_pb2
 from kvserver.system.lookups import GRACE_SECONDS, LookupTimeoutError, is_ip_address, look_up
-from kvserver.system.tcp import FailedAddresses, configure_tcp, connect_progress
+from kvserver.system.tcp import FailedAddresses, addresses_in, configure_tcp, connect_progress
 from kvserver.version import KVSERVER_VERSION
 from kvserver.wire.client_connection import CallStream, ClientConnection
 from kvserver.wire.errors import GrpcError
@@ -664,6 +664,8 @@ class Client:
 
     def _connect(self, deadline: float | None) -> SocketConnection:
         failed: set[str] = set()
+        resolving: Target | None = None  # the first target whose lookup has timed out
+        others_seconds = self._dial_timeout
         while True:
             connection = self._connection
             if connection is not None:
@@ -672,12 +674,13 @@ class Client:
                 self._disconnect(connection)
             for _ in self.targets:
                 target = self.targets[self._next % len(self.targets)]
-                limit = self._dial_timeout
+                is_alternative = resolving not in (None, target)
+                limit = others_seconds if is_alternative else self._dial_timeout
                 if deadline is not None:
                     limit = min(limit, max(0.001, deadline - time.monotonic()))
                 is_last = all(other is target or other.text in failed for other in self.targets)
                 try:
-                    self._connection = self._dial(target, limit, deadline, is_last=is_last)
+                    self._connection = self._dial(target, limit, deadline, is_last=is_last and not is_alternative)
                     return self._connection
                 except OSError as error:
                     self._next += 1
@@ -685,7 +688,20 @@ class Client:
                     if not (is_cut_short and target.text in self._explained):  # the earlier failure has the real reason
                         self._warn_unreachable(target, error)
                     failed.add(target.text)
+                    if not is_alternative:
+                        resolving = target if isinstance(error, LookupTimeoutError) else None
+                        others_seconds = self._seconds_per_alternative(deadline)
             self.backoff(deadline)
+
+    def _seconds_per_alternative(self, deadline: float | None) -> float:
+        """Return the dial timeout of the other targets while the lookup of one continues.
+
+        They share half of the remaining time, because the one with the slow lookup may be the only one that works.
+        """
+        if deadline is None or len(self.targets) == 1:
+            return self._dial_timeout
+        share = (deadline - time.monotonic()) / 2 / (len(self.targets) - 1)
+        return min(self._dial_timeout, max(0.001, share))
 
     def _dial(self, target: Target, timeout: float, deadline: float | None, *, is_last: bool) -> SocketConnection:
         """Connect to the first of a target's addresses that responds. All but the last share one ``timeout``.
@@ -701,7 +717,7 @@ class Client:
             return SocketConnection(
                 target, self.tls, timeout, self._response_bytes_max, connected, has_alternative=not is_last
             )
-        found = self._resolve(target.address[0], timeout)
+        found = self._resolve(*target.address, timeout)
         errors: list[OSError] = []
         for ip_address in target.failed_addresses.order(found):
             has_alternative = len(errors) + 1 < len(found)
@@ -723,7 +739,7 @@ class Client:
                     target.failed_addresses.add(ip_address)
         raise max(errors, key=connect_progress)
 
-    def _resolve(self, host: str, timeout: float) -> list[str]:
+    def _resolve(self, host: str, port: int, timeout: float) -> list[str]:
         """Return a host's IP addresses.
 
         Raises:
@@ -731,17 +747,17 @@ class Client:
         """
         if is_ip_address(host):
             return [host]
-        lookup = look_up(host)
+        lookup = look_up(host, port)
         seconds = lookup.wait_seconds(timeout)
         ended = threading.Event()
         with lookup.notifying(ended.set):
             if not ended.wait(min(seconds, GRACE_SECONDS)):
                 # The other names may be as slow. Looking them up in turn would use up the command's timeout.
-                for other in {target.address[0] for target in self.targets if isinstance(target.address, tuple)}:
-                    if other != host and not is_ip_address(other):
-                        look_up(other)
+                for other in {target.address for target in self.targets if isinstance(target.address, tuple)}:
+                    if other != (host, port) and not is_ip_address(other[0]):
+                        look_up(*other)
                 ended.wait(max(0.0, seconds - GRACE_SECONDS))
-        return lookup.result(timeout)
+        return addresses_in(lookup.result(timeout))
 
     def _dial_embedded(self, data_dir: str, deadline: float | None) -> socket.socket:
         """Connect to a directory's server, which is started if none runs.
