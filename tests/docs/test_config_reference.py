@@ -1,0 +1,100 @@
+"""The samples of the page on configuration documents do what their comments say."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+import shlex
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from pydantic import BaseModel
+
+from recipes._tools.ctl.cli import main
+from recipes.sync import Client, HotConfig
+from recipes.testing import EmbeddedNode
+from tests.docs.guides.reader import sections
+from tests.docs.pages import CODE, REFERENCE
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+SECTIONS = {name.partition("#")[2]: text for name, text in sections(REFERENCE / "config-documents.md").items()}
+SECONDS = 60
+
+
+def sample(section: str) -> str:
+    [(_, code)] = CODE.findall(SECTIONS[section])
+    return str(code)
+
+
+@pytest.fixture
+def endpoint() -> Iterator[str]:
+    with EmbeddedNode() as node:
+        yield node.endpoint
+
+
+@pytest.fixture
+def kv(endpoint: str) -> Iterator[Client]:
+    with Client(endpoint, timeout=SECONDS) as client:
+        yield client
+
+
+@pytest.fixture
+def models() -> dict[str, Any]:
+    names = {"BaseModel": BaseModel, "__name__": "shop"}
+    exec(compile(sample(""), "shop.py", "exec", dont_inherit=True), names)
+    return names
+
+
+def run(line: str, endpoint: str) -> tuple[int, str]:
+    """Return the exit code and the standard error of a ``kvctl`` command."""
+    _kvctl, *arguments = shlex.split(line, comments=True)
+    command = ["--endpoints", endpoint, f"--command-timeout={SECONDS}s", *arguments]
+    errors = io.BytesIO()
+    code = main(command, io.BytesIO(), io.BytesIO(), errors, {})
+    return code, errors.getvalue().decode()
+
+
+@pytest.mark.parametrize(("section", "key"), [("formats", "config/shop"), ("yaml-values", "config/shop.yml")])
+def test_sample_document_sets_two_fields(kv: Client, models: dict[str, Any], section: str, key: str) -> None:
+    kv.put(key, sample(section))
+    with HotConfig(kv, key, model=models["Settings"]) as settings:
+        assert settings.current.model_dump(exclude_defaults=True) == {"country": "no", "db": {"host": "main"}}
+
+
+def test_set_stores_valid_values_and_refuses_the_others(kv: Client, endpoint: str, models: dict[str, Any]) -> None:
+    kv.put("config/shop", "{}")
+    with HotConfig(kv, "config/shop", model=models["Settings"]):
+        until(lambda: kv.get("config/shop@schema"))
+    assert run(sample("how-kvctl-config-set-parses-values"), endpoint)[0] == 0
+    for line in sample("what-kvctl-checks-before-it-writes").splitlines():
+        assert run(line, endpoint)[0] == 1, line
+    stored = kv.get("config/shop")
+    assert stored is not None
+    assert stored.json() == {"country": "no", "db": {"port": 6432}, "replicas": [{"host": "spare"}]}
+
+
+def test_update_stores_the_documents_in_the_comments(kv: Client, models: dict[str, Any]) -> None:
+    code = sample("what-update-and-publish-store")
+    before, after, added = re.findall(r"(?m)^# .*? (?:is|has) (.*)\.$", code)
+    kv.put("config/shop", before)
+    with HotConfig(kv, "config/shop", model=models["Settings"]) as settings:
+        exec(code, models | {"settings": settings})
+    stored = kv.get("config/shop")
+    assert stored is not None
+    assert stored.json() == json.loads(after) | json.loads(f"{{{added}}}")
+
+
+def test_base_is_merged_and_an_overridden_edit_warns(kv: Client, endpoint: str, models: dict[str, Any]) -> None:
+    base, own, merged = re.findall(r"`(\{.*\})` \|", SECTIONS["how-bases-are-merged"])
+    kv.put("config/common", base)
+    kv.put("config/shop", own)
+    with HotConfig(kv, "config/shop", model=models["Settings"], base="config/common") as settings:
+        assert settings.current.model_dump(exclude_unset=True) == json.loads(merged)
+        until(lambda: kv.get("config/shop@schema") and kv.get("config/common@schema"))
+        code, errors = run(sample("warnings-about-other-layers"), endpoint)
+    assert code == 0
+    assert re.search("warning: .*config/shop", errors)
