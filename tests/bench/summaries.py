@@ -15,6 +15,8 @@ MACHINES = {
     "calls": "machine",
     "cluster": "cluster-machine",
     "coordination": "coordination-machine",
+    "delayed": "coordination-machine",
+    "locks": "coordination-machine",
     "peers": "peer-machine",
 }
 """The description of the run that each quoted table is from."""
@@ -40,6 +42,8 @@ class Figures(NamedTuple):
     ours: str
     theirs: str
     ratio: str
+    our_wait: str = ""
+    their_wait: str = ""
 
 
 PUTS = Quote("puts from 100 connections", "calls", "put to every member, 100 connections")
@@ -65,8 +69,6 @@ THREE_MEMBERS = (
 
 ONE_MEMBER = (
     DISCOVERY,
-    Quote("locks from one thread", "coordination", "locks: one thread", ZOOKEEPER),
-    Quote("one lock, held for 2 ms by four processes", "peers", "one lock, four processes, held 2 ms", "redis-py"),
     ELECTION,
     Quote("hot reload, with a single put", "coordination", "hot reload: plain put", ZOOKEEPER),
     Quote("hot reload, with validation and history", "coordination", "hot reload: validation and history", ZOOKEEPER),
@@ -80,6 +82,19 @@ ONE_MEMBER = (
     TASKS,
     Quote("`enqueue` from one thread", "peers", "`enqueue`, one thread", "Dramatiq"),
 )
+
+_FREE = Quote("a free lock", "locks", "locks: one thread")
+_CONTENDED = Quote("a contended lock", "locks", "locks: four threads, one lock, held 2 ms")
+LOCKS = (
+    *(_FREE._replace(peer=peer) for peer in (ZOOKEEPER, "redis-py")),
+    *(_CONTENDED._replace(peer=peer) for peer in (ZOOKEEPER, "redis-py", "redis-py, tuned")),
+)
+
+RELOADS_AND_PUBLISHES = tuple(quote for quote in ONE_MEMBER if quote.row.startswith(("hot reload", PUBLISH.row)))
+
+
+def _with_delay(quotes: Sequence[Quote], full_table: str) -> list[Quote]:
+    return [quote._replace(table=full_table, row=f"{quote.row}, with delay") for quote in quotes]
 
 
 def _with_unit(figure: str) -> str:
@@ -97,9 +112,10 @@ def _figures(quote: Quote, places: Places) -> Figures | None:
         if quote.table == "cluster":
             ratio, ours, theirs = re.findall(r"[\d.]+", line[-1])  # the route through a follower
             return Figures("3", f"{ours} ms", f"{theirs} ms", ratio)
-        _, peer, ours, theirs, ratio = line
+        _, peer, ours, theirs, ratio = line[:5]
+        waits = line[5:7] if quote.table == "locks" else []
         if re.sub(r", (push|pull).*", "", peer) == quote.peer:  # either kind of consumer may have been the faster
-            return Figures("1", _with_unit(ours), _with_unit(theirs), ratio)
+            return Figures("1", _with_unit(ours), _with_unit(theirs), ratio, *waits)
     return None
 
 
@@ -121,6 +137,8 @@ def _measured(quotes: Sequence[Quote], places: Places) -> Iterator[dict[str, str
                 "kvserver": figures.ours,
                 "compared with": quote.peer,
                 "its result": figures.theirs,
+                "longest wait": figures.our_wait,
+                "its longest wait": figures.their_wait,
                 "ratio": figures.ratio,
                 "version": _version(quote, places),
             }
@@ -133,8 +151,13 @@ def summaries(places: Places) -> Places:
         head = ("workload", *columns, "ratio", "version")
         return table(head, [[line[column] for column in head] for line in _measured(quotes, places)])
 
+    columns = "kvserver", "compared with", "its result"
+    lock_columns = "kvserver", "longest wait", "compared with", "its result", "its longest wait"
     return {
         "headlines": summary(HEADLINES, "members", "kvserver", "compared with"),
-        "three-members": summary(THREE_MEMBERS, "kvserver", "compared with", "its result"),
-        "one-member": summary(ONE_MEMBER, "kvserver", "compared with", "its result"),
+        "three-members": summary(THREE_MEMBERS, *columns),
+        "one-member": summary(ONE_MEMBER, *columns),
+        "one-member-with-delay": summary(_with_delay(RELOADS_AND_PUBLISHES, "delayed"), *columns),
+        "locks-on-loopback": summary(LOCKS, *lock_columns),
+        "locks-with-delay": summary(_with_delay(LOCKS, "locks"), *lock_columns),
     }

@@ -35,6 +35,8 @@ BatchHandler = Callable[[list[Event]], Awaitable[None]]
 class Broker:
     """A client of one topic."""
 
+    has_ordering_keys = False
+
     def __init__(self, endpoint: str, topic: str) -> None:
         self.endpoint = endpoint
         self.topic = topic
@@ -62,6 +64,8 @@ class Broker:
 
 class Recipes(Broker):
     """``Topic`` and ``@svc.subscribe``, with default settings."""
+
+    has_ordering_keys = True
 
     async def connect(self) -> None:
         self._topic = Topic(Client(self.endpoint), self.topic)

@@ -1,4 +1,4 @@
-"""Locks, elections, settings and discovery through the blocking recipes, and through kazoo."""
+"""Locks, elections, settings and discovery through the blocking recipes, and through kazoo and redis-py."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, contextmanager
 
 from kazoo.client import KazooClient
 from pydantic import BaseModel
+from redis import Redis
 
 from recipes.sync import Client, ConfigStore, Election, HotConfig, Lock, Registry
 
@@ -100,6 +101,21 @@ class Kazoo:
         node = self._client.create(f"{self._path}/instance-", ADDRESS.encode(), ephemeral=True, sequence=True)
         yield
         self._client.delete(node)
+
+
+class RedisPy:
+    """redis-py's own lock, whose waiters poll every 100 ms by default. It expires if its holder dies."""
+
+    def __init__(self, endpoint: str, name: str) -> None:
+        self.lock = Redis.from_url(f"redis://{endpoint}").lock(name, timeout=10)
+
+
+class RedisPyTuned(RedisPy):
+    """The same lock, with waiters that sleep for only 1 ms between their attempts."""
+
+    def __init__(self, endpoint: str, name: str) -> None:
+        super().__init__(endpoint, name)
+        self.lock.sleep = 0.001
 
 
 Coordinator = Recipes | Kazoo

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, as_completed
@@ -10,8 +11,9 @@ from itertools import count
 from queue import SimpleQueue
 
 from tests.bench.coordination.brokers import PAGE_MESSAGES, Broker, Event
-from tests.bench.coordination.coordinators import Coordinator, Settings
+from tests.bench.coordination.coordinators import Coordinator, RedisPy, Settings
 from tests.bench.coordination.meter import Meter
+from tests.bench.load import LoadError
 
 FILLING_PUBLISHERS = 200
 
@@ -21,6 +23,7 @@ GROUP_RUNS = 4
 
 async def _connect(kind: type[Broker], meter: Meter, backlog: int = 0, keys: int = 0) -> Broker:
     """Return a client of a new topic, or of the one that :func:`fill` has given this many messages."""
+    keys = keys if kind.has_ordering_keys else 0
     broker = kind(meter.endpoint, f"backlog-{backlog}-{keys}" if backlog else meter.name)
     await broker.connect()
     return broker
@@ -108,14 +111,28 @@ def _repeat_on_threads(step: Callable[[Coordinator], None], clients: list[Coordi
     next(as_completed([pool.submit(repeat, client) for client in clients])).result()
 
 
-def lock(kind: type[Coordinator], meter: Meter, threads: int, locks: int) -> None:
-    """Acquire and release, with one client per thread."""
+def lock(kind: type[Coordinator | RedisPy], meter: Meter, threads: int, locks: int, hold_seconds: float = 0) -> None:
+    """Acquire and release, with one client per thread.
 
-    def cycle(client: Coordinator) -> None:
+    Raises:
+        LoadError: two clients held the same lock.
+    """
+    names = [f"{meter.name}-{thread % locks}" for thread in range(threads)]
+    guards = {name: threading.Lock() for name in names}
+    guard_of = {kind(meter.endpoint, name): guards[name] for name in names}
+
+    def cycle(client: Coordinator | RedisPy) -> None:
+        meter.begin_wait(client)
         with client.lock:
+            meter.end_wait(client)
+            if not guard_of[client].acquire(blocking=False):
+                raise LoadError("two clients held the same lock")
+            if hold_seconds:
+                time.sleep(hold_seconds)
             meter.tick()
+            guard_of[client].release()
 
-    _repeat_on_threads(cycle, [kind(meter.endpoint, f"{meter.name}-{thread % locks}") for thread in range(threads)])
+    _repeat_on_threads(cycle, list(guard_of))
 
 
 def elect(kind: type[Coordinator], meter: Meter, candidates: int) -> None:

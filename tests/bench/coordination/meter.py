@@ -7,14 +7,18 @@ import gc
 import inspect
 import math
 import multiprocessing
+import os
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from statistics import median
+from typing import NamedTuple
 from uuid import uuid4
 
+import psutil
+
 from tests.bench.load import LoadError
-from tests.bench.peers.race import Result
 from tests.bench.versions import cpu_seconds
 from tests.support.processes import ServerProcess
 
@@ -24,24 +28,42 @@ WARM_UP_SHARE = 0.25
 STALL_SECONDS = 180.0
 
 
+class Measurement(NamedTuple):
+    """Operations per second, the cores that each process kept busy, and the longest wait for a lock."""
+
+    rate: float
+    client_cores: float
+    server_cores: float
+    relay_cores: float = 0
+    longest_wait_seconds: float = 0
+
+
 class Meter:
     """Counts a load's operations, on any thread, and reports once.
 
     Attributes:
-        endpoint: The server's address.
+        endpoint: The address of the relay if there is one, and otherwise of the server.
         name: A new name for the load's topic, group or key.
     """
 
-    def __init__(self, server: ServerProcess, seconds: float, report: Callable[[Result], None]) -> None:
-        self.endpoint = server.endpoint
+    def __init__(
+        self,
+        server: ServerProcess,
+        seconds: float,
+        report: Callable[[Measurement], None],
+        relay: ServerProcess | None = None,
+    ) -> None:
+        self.endpoint = (relay or server).endpoint
         self.name = uuid4().hex[:8]
-        self._server = server.pid
+        self._pids = [server.pid, relay.pid] if relay else [server.pid]
         self._seconds = seconds
         self._report = report
         self._lock = threading.Lock()
         self._count = 0
         self._count_max = math.inf
         self._latencies: list[float] = []
+        self._waiting_since: dict[object, float] = {}
+        self._longest_wait = 0.0
         self._began = self._clocks()
         self._next_phase: Callable[[], None] = self._warm_up
         self._next_phase_at = 0.0
@@ -64,8 +86,21 @@ class Meter:
         self._latencies.append(seconds)
         self.tick()
 
-    def _clocks(self) -> tuple[float, float, float]:
-        return time.monotonic(), time.process_time(), cpu_seconds(self._server)
+    def begin_wait(self, contender: object) -> None:
+        """Record that a contender asks for a lock. Its wait counts even if it never gets the lock."""
+        with self._lock:
+            self._waiting_since[contender] = time.monotonic()
+
+    def end_wait(self, contender: object) -> None:
+        """Record that a contender has got the lock."""
+        with self._lock:
+            self._record_wait(self._waiting_since.pop(contender))
+
+    def _record_wait(self, since: float) -> None:
+        self._longest_wait = max(self._longest_wait, time.monotonic() - since)
+
+    def _clocks(self) -> tuple[float, ...]:
+        return time.monotonic(), time.process_time(), *map(cpu_seconds, self._pids)
 
     def _warm_up(self) -> None:
         self._next_phase = self._begin
@@ -74,6 +109,8 @@ class Meter:
     def _begin(self) -> None:
         self._count = 0
         self._latencies.clear()
+        self._waiting_since = dict.fromkeys(self._waiting_since, time.monotonic())
+        self._longest_wait = 0.0
         self._began = self._clocks()
         self._next_phase = self._end
         self._next_phase_at = time.monotonic() + self._seconds
@@ -81,27 +118,34 @@ class Meter:
     def _end(self) -> None:
         self._count_max = math.inf
         self._next_phase_at = math.inf
-        seconds, client, server = (end - start for start, end in zip(self._began, self._clocks(), strict=True))
+        for since in self._waiting_since.values():
+            self._record_wait(since)
+        seconds, *cpu_times = (end - start for start, end in zip(self._began, self._clocks(), strict=True))
         rate = 1 / median(self._latencies) if self._latencies else self._count / seconds
-        self._report(Result(rate, client / seconds, server / seconds))
+        cores = [cpu_time / seconds for cpu_time in cpu_times]
+        self._report(Measurement(rate, *cores, longest_wait_seconds=self._longest_wait))
 
 
 Load = Callable[[Meter], object]
 """A plain or async function that works until its process is killed."""
 
 
-def measure(load: Load, server: ServerProcess, seconds: float) -> Result:
+def measure(load: Load, server: ServerProcess, seconds: float, relay: ServerProcess | None = None) -> Measurement:
     """Run a load in a forked process, which has nothing left to import.
 
     Raises:
-        LoadError: the load failed or stalled.
+        LoadError: the load failed, stalled, or bypassed the relay.
     """
     receiver, sender = multiprocessing.Pipe(duplex=False)
 
     def run() -> None:
         gc.freeze()  # no product pays for the modules of the others
-        if inspect.iscoroutine(work := load(Meter(server, seconds, sender.send))):
-            asyncio.run(work)
+        try:
+            if inspect.iscoroutine(work := load(Meter(server, seconds, sender.send, relay))):
+                asyncio.run(work)
+        except Exception:
+            traceback.print_exc()
+            os._exit(1)  # A normal exit would wait for the load's other threads, which would still report a result.
 
     process = multiprocessing.get_context("fork").Process(target=run)
     with sender:
@@ -109,10 +153,17 @@ def measure(load: Load, server: ServerProcess, seconds: float) -> Result:
     try:
         if not receiver.poll(STALL_SECONDS):
             raise LoadError(f"no result in {STALL_SECONDS:g} s")
-        return receiver.recv()
+        result = receiver.recv()
+        if relay and server.port in _remote_ports(process.pid):
+            raise LoadError("a client has bypassed the relay, and is connected directly to its server")
+        return result
     except EOFError:
         raise LoadError("the load ended without a result") from None
     finally:
         process.kill()
         process.join()
         receiver.close()
+
+
+def _remote_ports(pid: int) -> set[int]:
+    return {connection.raddr.port for connection in psutil.Process(pid).net_connections("tcp") if connection.raddr}
