@@ -273,12 +273,14 @@ def test_update_keeps_the_rest_of_a_nested_model_that_is_stored_under_a_legacy_n
             return {"db": data["database"]} if "database" in data else data
 
     assert Writer({"database": {"host": "a"}}, Renamed).update({"db.port": 2}) == {"database": {"host": "a", "port": 2}}
-    assert Writer({"unknown": {}}, Renamed).update({"db.port": 2}) == {"unknown": {}, "db": {"port": 2}}
+    written = Writer({"unknown": {}}, Renamed).update({"db.port": 2})
+    assert written == {"unknown": {}, "db": {"host": "localhost", "port": 2}}
 
 
-def test_later_update_stores_only_the_defaults_of_new_objects_and_flags() -> None:
+def test_later_update_stores_only_the_defaults_of_new_objects_and_groups() -> None:
     writer = Writer({})
-    assert writer.update({"db.host": "a"}) == writer.update({"db": Database(host="a")}) == {"db": {"host": "a"}}
+    assert writer.update({"db.host": "a"}) == {"db": {"host": "a", "port": 1}}
+    assert writer.update({"db": Database(host="a")}) == {"db": {"host": "a"}}
     assert writer.update({"spare": Database(host="a")}) == {"spare": {"host": "a", "port": 1}}
     assert writer.update({"beta.percent": 9})["beta"].keys() == {"enabled", "percent", "allow", "deny", "salt"}
 
