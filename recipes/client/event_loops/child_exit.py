@@ -10,6 +10,9 @@ target has ended takes these steps:
 
 A finalizer that waited for the threads would hide that exception, and would hang if a thread is stopped by step 1 or 2.
 So while threads are running, the hooks are postponed until after step 4.
+
+Step 2 would then wait forever for a process that only an executor's shutdown or a hook ends. So if there are non-daemon
+processes, step 4 begins during step 1.
 """
 
 from __future__ import annotations
@@ -44,9 +47,21 @@ def _finalize(hook: Hook, if_postponed: Hook) -> None:
         threading._shutdown = partial(_run_hooks_after, threading._shutdown)  # type: ignore[attr-defined]
     _postponed.append(hook)
     if_postponed()
-    if not all(child.daemon for child in import_module("multiprocessing").active_children()):
-        # Step 2 would wait forever for a process that only an executor's shutdown or the hook ends.
+    has_processes = not all(child.daemon for child in import_module("multiprocessing").active_children())
+    if has_processes and not threading._SHUTTING_DOWN:  # type: ignore[attr-defined]
+        # The first entry runs last, after the executors' shutdown, which needs the queues that the finalizers close.
+        threading._threading_atexits.insert(0, _unblock_threads)  # type: ignore[attr-defined]
         threading._shutdown()  # type: ignore[attr-defined]
+
+
+def _unblock_threads() -> None:
+    """Run the remaining finalizers and terminate the daemon processes, since a thread may be waiting for either."""
+    if not _has_threads():  # Only executors had threads, so the hooks can still use managers and queues.
+        return
+    import_module("multiprocessing.util")._run_finalizers(0)
+    for child in import_module("multiprocessing").active_children():
+        if child.daemon:
+            child.terminate()
 
 
 def _will_wait_for_threads() -> bool:
@@ -54,7 +69,11 @@ def _will_wait_for_threads() -> bool:
     main = threading.main_thread()
     is_child = import_module("multiprocessing").parent_process() is not None
     is_before_shutdown = is_child and threading.current_thread() is main and main.is_alive()
-    return is_before_shutdown and any(not thread.daemon and thread is not main for thread in threading.enumerate())
+    return is_before_shutdown and _has_threads()
+
+
+def _has_threads() -> bool:
+    return any(not thread.daemon and thread is not threading.main_thread() for thread in threading.enumerate())
 
 
 def _run_hooks_after(wait_for_threads: Hook) -> None:

@@ -150,6 +150,29 @@ def test_finalizer_of_the_application_can_stop_its_thread(run: Run) -> None:
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 13), reason="Python itself waits for threads before the finalizers")
+def test_finalizers_and_daemon_processes_can_stop_a_thread_while_other_processes_run(run: Run) -> None:
+    body = """
+        global manager, pool
+        manager = multiprocessing.Manager()
+        pool = ProcessPoolExecutor(1)
+        pool.submit(int).result()
+        daemon = multiprocessing.Process(target=threading.Event().wait, daemon=True)
+        daemon.start()
+        stopping = threading.Event()
+        multiprocessing.util.Finalize(None, stopping.set, exitpriority=0)
+
+        def work():
+            stopping.wait()
+            daemon.join()
+            report_during_exit()
+
+        register()
+        threading.Thread(target=work).start()
+    """
+    assert run(body) == ["locked", "registered"]
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 13), reason="Python itself waits for threads before the finalizers")
 def test_child_logs_the_threads_that_keep_its_service_running(run: Run) -> None:
     body = """
         logging.basicConfig()
