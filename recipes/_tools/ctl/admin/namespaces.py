@@ -80,7 +80,8 @@ def warn_of_unknown_queue(invocation: Invocation, name: str) -> None:
         base = queue_base(plain_name("queue", name))
         return [item.key for item in await client.range(base, prefix=True, limit=1, keys_only=True)]
 
-    if not listed(invocation, RecipeKind.QUEUE, first_key, name):
+    # A user who may read only some of the queue's keys gets no warning.
+    if not listed(invocation, RecipeKind.QUEUE, lambda client: if_permitted(first_key(client), [name]), name):
         invocation.eprint(readable(f"warning: queue {name} has no items and no consumers; check its name"))
 
 

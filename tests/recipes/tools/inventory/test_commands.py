@@ -66,6 +66,22 @@ def test_kvctl_queue_commands_warn_only_about_an_unknown_queue(shop: str, comman
     assert kvctl(shop, "queue", *command, "mail", "--namespace=shop/") == (f"mail: {output}\n", "")
 
 
+def test_kvctl_queue_commands_do_not_need_permission_to_look_for_the_queue() -> None:
+    with EmbeddedNode() as node:
+        for setup in (
+            "user add root --no-password",
+            "user grant-role root root",
+            "role add cleaner",
+            "role grant-permission cleaner readwrite queues/mail/dead/ --prefix",
+            "user add cleaner:secret",
+            "user grant-role cleaner cleaner",
+            "auth enable",
+        ):
+            kvctl(node.endpoint, *setup.split())
+        output = kvctl(node.endpoint, "--user=cleaner:secret", "queue", "delete", "mail", "--dead")
+        assert output == ("mail: 0 dead letters discarded\n", "")
+
+
 @pytest.mark.parametrize("format", ["simple", "json"])
 @pytest.mark.parametrize("group", ["topics", "queue", "cron", "once", "services", "work"])
 def test_kvctl_subcommand_without_arguments_warns_in_a_pipe(shop: str, group: str, format: str) -> None:
