@@ -15,7 +15,7 @@ from recipes._tools.ctl.cli import main
 from recipes._tools.ctl.tree import build
 from recipes.sync import Client, Election, Queue, Registry
 from recipes.testing import EmbeddedNode
-from tests.support.processes import refusing_port
+from tests.support.processes import NodeProcess, refusing_port
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.one_server_suffices]
@@ -66,8 +66,9 @@ def test_kvctl_queue_commands_warn_only_about_an_unknown_queue(shop: str, comman
     assert kvctl(shop, "queue", *command, "mail", "--namespace=shop/") == (f"mail: {output}\n", "")
 
 
+@pytest.mark.processes
 def test_kvctl_queue_commands_do_not_need_permission_to_look_for_the_queue() -> None:
-    with EmbeddedNode() as node:
+    with NodeProcess(args=["--bcrypt-cost=4"]) as node:
         for setup in (
             "user add root --no-password",
             "user grant-role root root",
