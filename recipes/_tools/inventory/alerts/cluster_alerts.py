@@ -263,7 +263,7 @@ def _data(readings: Sequence[MemberState]) -> Iterator[Alert]:
             yield Alert(
                 "bad" if is_full else "warn",
                 f"The disk of {_name(reading)} is {'full' if is_full else 'nearly full'}",
-                "Free space outside its data directory, or enlarge the volume. The member then recovers by itself.",
+                "Delete files outside its data directory, or enlarge the volume. The member then recovers by itself.",
                 "/members",
                 kind="disk_space_low",
             )
