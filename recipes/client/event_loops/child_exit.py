@@ -26,6 +26,9 @@ from recipes.client.event_loops.forking import after_fork_in_child
 
 Hook = Callable[[], None]
 
+THREAD_POOL_SECONDS_MAX = 2.0
+"""How long the finalizers wait for the calls in thread pools. Such a call may itself be waiting for a finalizer."""
+
 _postponed: list[Hook] = []
 after_fork_in_child(_postponed.clear)
 
@@ -40,7 +43,8 @@ def add_finalizer(hook: Hook, *, priority: int, if_postponed: Hook = lambda: Non
 
 
 def _finalize(hook: Hook, if_postponed: Hook) -> None:
-    if not _postponed:
+    is_first = not _postponed
+    if is_first:
         if not _will_wait_for_threads():
             hook()
             return
@@ -48,10 +52,24 @@ def _finalize(hook: Hook, if_postponed: Hook) -> None:
     _postponed.append(hook)
     if_postponed()
     has_processes = not all(child.daemon for child in import_module("multiprocessing").active_children())
-    if has_processes and not threading._SHUTTING_DOWN:  # type: ignore[attr-defined]
-        # The first entry runs last, after the executors' shutdown, which needs the queues that the finalizers close.
-        threading._threading_atexits.insert(0, _unblock_threads)  # type: ignore[attr-defined]
+    if has_processes and is_first:
+        _shut_down_executors()
+        _unblock_threads()
         threading._shutdown()  # type: ignore[attr-defined]
+
+
+def _shut_down_executors() -> None:
+    """Run the first half of step 4, because a process pool's shutdown needs the queues that the finalizers close."""
+    pending = threading._threading_atexits  # type: ignore[attr-defined]
+    thread_pools = import_module("concurrent.futures.thread")
+    while pending:
+        shut_down = pending.pop()
+        if getattr(shut_down, "func", None) is thread_pools._python_exit:
+            waiter = threading.Thread(target=shut_down, daemon=True)
+            waiter.start()
+            waiter.join(THREAD_POOL_SECONDS_MAX)
+        else:
+            shut_down()
 
 
 def _unblock_threads() -> None:

@@ -150,8 +150,9 @@ def test_finalizer_of_the_application_can_stop_its_thread(run: Run) -> None:
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 13), reason="Python itself waits for threads before the finalizers")
-def test_finalizers_and_daemon_processes_can_stop_a_thread_while_other_processes_run(run: Run) -> None:
-    body = """
+@pytest.mark.parametrize("start", ["threading.Thread(target=work).start()", "ThreadPoolExecutor().submit(work)"])
+def test_finalizers_and_daemon_processes_can_stop_a_thread_while_other_processes_run(run: Run, start: str) -> None:
+    body = f"""
         global manager, pool
         manager = multiprocessing.Manager()
         pool = ProcessPoolExecutor(1)
@@ -167,9 +168,10 @@ def test_finalizers_and_daemon_processes_can_stop_a_thread_while_other_processes
             report_during_exit()
 
         register()
-        threading.Thread(target=work).start()
+        {start}
     """
-    assert run(body) == ["locked", "registered"]
+    # As in a main program, the service deregisters before the exit waits for an executor.
+    assert run(body) == ["locked", "unregistered" if "Executor" in start else "registered"]
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 13), reason="Python itself waits for threads before the finalizers")
@@ -198,3 +200,17 @@ def test_drain_in_the_target_ends_a_thread_that_waits_for_the_shutdown(run: Run)
         svc.drain()
     """
     assert run(body) == ["locked"]
+
+
+def test_exit_hook_can_use_a_manager_if_the_only_threads_are_those_of_an_idle_pool(run: Run) -> None:
+    body = """
+        from recipes.client.event_loops import child_exit
+
+        global pool
+        child_exit.THREAD_POOL_SECONDS_MAX = 60
+        shared = multiprocessing.Manager().list(["open"])
+        pool = ThreadPoolExecutor()
+        pool.submit(int).result()
+        child_exit.add_finalizer(lambda: print(shared[0]), priority=1000)
+    """
+    assert run(body) == ["open"]
