@@ -9,7 +9,7 @@ import pytest
 from kvserver.version import DATA_FORMAT
 from recipes.sync import Client
 from tests.bbolt.stores import file_of, store_of
-from tests.released.checkout import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, server
+from tests.released.checkout import RELEASES, V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, server
 from tests.support.clusters import OURS, ClusterProcesses
 from tests.support.waiting import until
 
@@ -31,6 +31,7 @@ OLDER_FORMATS = (V0_1, V0_2, V0_3, V0_4)
         pytest.param((V0_7,), True, id="restored by 0.7.0", marks=pytest.mark.release),
         pytest.param((V0_8,), True, id="restored by 0.8.0"),
         pytest.param((V0_9,), True, id="restored by 0.9.0"),
+        pytest.param((V0_10,), True, id="restored by 0.10.0"),
         pytest.param(RELEASES, False, id="through every release"),
     ],
 )
