@@ -34,8 +34,8 @@ V0_11 = "cc8e45f9"
 
 RELEASES = (V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, V0_10, V0_11)
 
-LATEST = V0_10
-LATEST_VERSION = "0.10.0"
+LATEST = V0_11
+LATEST_VERSION = "0.11.0"
 """The last release before this checkout's version. The benchmarks compare with it, and many tests run beside it."""
 
 
