@@ -9,7 +9,7 @@ There are two kinds of state:
 ``expired`` only reports leases. They are removed when their revocation is committed and applied. The caller passes in
 the time, in seconds on any monotonic clock.
 
-Invariants: a key is attached to at most one lease; IDs are positive; iteration order never depends on hashes.
+Invariants: a key is attached to at most one lease; IDs are nonzero; iteration order never depends on hashes.
 """
 
 from __future__ import annotations
