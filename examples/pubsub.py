@@ -34,7 +34,8 @@ async def main(kv: Client) -> None:
             print(f"replayed: {message.text}")
             if message.text == "sent 7":
                 break
-            offset = message.offset
+            # The messages of a batch share message.offset, so resuming from that could skip the rest of the batch.
+            offset = late.offset
 
     async with orders.subscribe(after=offset) as resumed:
         async for message in resumed.messages():

@@ -27,7 +27,7 @@ class Health(_ProblemsSlot):
             them, and has nothing in ``failing``.
         session_alive: Whether the lease that the handlers share is valid. It becomes false at most ``ttl`` seconds into
             an outage. A process that runs no handlers, or only broadcast subscriptions, has no such lease.
-        draining: Whether the shutdown has begun.
+        draining: Whether the shutdown is in progress. It is false again once the service has stopped.
         failing: The names of the loops that have failed and are being restarted, for example because a permission is
             missing. Each handler has such a loop, and stored schedules have one named ``"scheduler"``. An exception in
             a handler's own code is not a failure of its loop.
