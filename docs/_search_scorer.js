@@ -33,7 +33,9 @@ var Scorer = {
     const query = new URLSearchParams(location.search).get("q").trim().replace(/\(\)$/, "");
     const index = Search._index;
     const file = index.docnames.indexOf(page);
-    const isReference = page.startsWith("reference/");
+    // The page on alerts is also the guide to monitoring, so it ranks as a guide.
+    const isReference = page.startsWith("reference/") && page !== "reference/alerts";
+    const isApiEntry = /^#(module-)?(recipes|kvserver)\./.test(anchor);
 
     // The entries of _ext/search_terms.py count only as the whole query. Sphinx gives them the title of their page.
     if (kind === "index") {
@@ -48,13 +50,13 @@ var Scorer = {
     if (page === "how-to/environments" && /^(KVCTL|ETCDCTL)_/i.test(query)) return 1000;
 
     // A name as the code spells it, such as Lock.acquire or HotConfig, leads to its entry.
-    if (isReference && anchor && /[._]|[a-z][A-Z]/.test(query)) {
+    if ((isReference || isApiEntry) && anchor && /[._]|[a-z][A-Z]/.test(query)) {
       const name = title.split(" > ").pop().toLowerCase();
       if (`.${name}`.endsWith(`.${query.toLowerCase()}`)) return 1000;
     }
 
     // Otherwise, the API's entries come after the guides' sections.
-    if (/^#(module-)?(recipes|kvserver)\./.test(anchor)) return score / 2;
+    if (isApiEntry) return score / 2;
 
     // The index of messages has almost every word, so it comes last unless the query quotes a message. It then ranks
     // below the guides' sections about those words, but above mere mentions.

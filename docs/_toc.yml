@@ -18,13 +18,7 @@ subtrees:
                 title: YAML, edits and bases
           - file: reference/discovery
           - file: reference/integrations
-            entries:
-              - file: reference/integration-options
-                title: Unsupported options
           - file: reference/pubsub
-            entries:
-              - file: reference/websockets
-                title: Channels and Socket.IO
           - file: reference/outbox
           - file: reference/primitives
           - file: reference/client
@@ -35,7 +29,6 @@ subtrees:
           - file: reference/limits
           - file: reference/permissions
           - file: reference/server
-          - file: reference/alerts
       - file: glossary
   - caption: Tutorials
     entries:
@@ -74,8 +67,6 @@ subtrees:
             title: Push events to browsers
           - file: how-to/channels-and-socketio
             title: Channels and Socket.IO
-      - file: how-to/rate-limiting
-        title: Rate limiting
       - file: how-to/background-tasks
         title: Tasks and cron jobs
         entries:
@@ -116,7 +107,7 @@ subtrees:
           - file: how-to/static-clusters
           - file: sizing
           - file: how-to/secure-a-cluster
-          - file: how-to/monitor-a-cluster
+          - file: reference/alerts
           - file: how-to/cluster-membership
           - file: how-to/upgrade-a-cluster
           - file: how-to/migrate-to-or-from-etcd

@@ -12,6 +12,7 @@ from __future__ import annotations
 import ast
 import hashlib
 import io
+import os
 import pkgutil
 import re
 import subprocess
@@ -67,8 +68,9 @@ def documented(page: Path) -> list[str]:
 def _class_index() -> list[str]:
     """Return links to the reference's classes and functions, in one paragraph per initial."""
     links = [
-        f"[`{name.rpartition('.')[2]}`]({page.name}#{name})" + (" (blocking)" if name == "recipes.sync.Service" else "")
-        for page in REFERENCE.glob("*.md")
+        f"[`{name.rpartition('.')[2]}`]({Path(os.path.relpath(page, REFERENCE)).as_posix()}#{name})"
+        + (" (blocking)" if name == "recipes.sync.Service" else "")
+        for page in pages()
         for name in documented(page)
         if ".Service." not in name
     ]

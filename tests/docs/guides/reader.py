@@ -22,8 +22,8 @@ SHELLS = ("sh", "shell", "bash", "console")
 
 
 def page_of(name: str) -> Path:
-    """Return the file of a guide, or of a page at the top."""
-    folders = DOCS / "how-to", DOCS / "tutorials", DOCS, ROOT
+    """Return the file of the page with that name, preferring a guide."""
+    folders = DOCS / "how-to", DOCS / "tutorials", DOCS, ROOT, DOCS / "reference"
     return next(path for folder in folders if (path := folder / f"{name}.md").exists())
 
 

@@ -48,7 +48,7 @@ NOT_RUN = {
 
 
 def test_every_how_to_section_with_shell_commands_is_run_by_a_test_or_explicitly_exempt() -> None:
-    guides = [*(DOCS / "how-to").glob("*.md"), DOCS / "troubleshooting.md"]
+    guides = [*(DOCS / "how-to").glob("*.md"), DOCS / "troubleshooting.md", DOCS / "reference/alerts.md"]
     # Blocks with a prompt and output are all run by tests/docs/test_tutorials.py or tests/docs/walkthroughs.
     names = [name for page in guides for name in sections(page)]
     printed = {name for name in names if any(not code.startswith(("$ ", "# Terminal")) for code in blocks(name))}
@@ -87,7 +87,7 @@ def test_documented_tls_backup_certificate_revocation_and_restore_steps_work_in_
     as_the_unit = "nsenter --mount --target $(systemctl show --property MainPID --value kvserver)"
     assert "Read-only file system" in reader.site["node1"].attempt(f"{as_the_unit} touch /mnt/other").stdout
 
-    assert "etcd_server_has_leader 1" in reader.follow("monitor-a-cluster#scrape-metrics-over-tls")
+    assert "etcd_server_has_leader 1" in reader.follow("alerts#scrape-metrics-over-tls")
     job, _ = yaml.safe_load(reader.desk.run("cat monitoring/prometheus.yaml"))["scrape_configs"]
     curl = "curl -fsS --cacert {ca_file} --cert {cert_file} --key {key_file}".format(**job["tls_config"])
     for target in job["static_configs"][0]["targets"]:
