@@ -117,6 +117,7 @@ async def test_full_topic_is_scanned_for_trimming_only_after_growing_by_a_tenth_
     assert (await kv.range(KEYS.messages, prefix=True, count_only=True)).count == 3000
 
 
+@pytest.mark.guarantee
 async def test_concurrent_trims_delete_each_message_once(
     kv: Client, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
