@@ -5,6 +5,7 @@ No I/O. Which parts of that input a document needs is decided in :mod:`recipes.c
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, reduce
@@ -18,6 +19,7 @@ from recipes.config.documents.document import Path, field_at, has_field, secrets
 from recipes.config.documents.merging import with_field, with_value
 from recipes.config.json_schema.bases import merge
 from recipes.config.json_schema.field_type import as_list, as_object
+from recipes.config.model.fingerprints import fingerprints
 from recipes.config.model.input_fields import ABSENT, InputField, InputFields
 from recipes.config.model.pairing import Pairing, similar_pairs
 from recipes.config.model.schema_generator import is_settings
@@ -372,14 +374,28 @@ def _matched(items: list[object], source: Source, pairing: Pairing) -> list[Sour
     for index, item in enumerate(items):
         if index in unused and is_equal(item, unused[index].before):
             found[index] = unused.pop(index)
-    for index, item in enumerate(items):
-        places = () if index in found else (place for place, one in unused.items() if is_equal(item, one.before))
-        if (place := next(iter(places), None)) is not None:
-            found[index] = unused.pop(place)
-    edited = {index: item for index, item in enumerate(items) if index not in found}
-    for index, place in similar_pairs(edited, {place: one.before for place, one in unused.items()}).items():
-        found[index] = unused[place]
+    for find_pairs in (_equal_pairs, similar_pairs):
+        unmatched = {index: item for index, item in enumerate(items) if index not in found}
+        if unmatched and unused:
+            for index, place in find_pairs(unmatched, {place: one.before for place, one in unused.items()}).items():
+                found[index] = unused.pop(place)
     return [found.get(index, Source()) for index in range(len(items))]
+
+
+def _equal_pairs(new: Mapping[int, object], old: Mapping[int, object]) -> dict[int, int]:
+    """Map the index of each new item to that of the first equal old item, using each old item once."""
+    numbers = fingerprints([*old.values(), *new.values()])
+    candidates: defaultdict[int, list[int]] = defaultdict(list)
+    for place, number in zip(old, numbers[: len(old)], strict=True):
+        candidates[number].append(place)
+    pairs: dict[int, int] = {}
+    for index, number in zip(new, numbers[len(old) :], strict=True):
+        for place in candidates[number]:
+            if is_equal(new[index], old[place]):
+                pairs[index] = place
+                candidates[number].remove(place)
+                break
+    return pairs
 
 
 def is_equal(one: object, other: object) -> bool:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
-import os
 import secrets
-from collections.abc import Callable
 from typing import Annotated, Any
 
 import pytest
@@ -14,12 +12,8 @@ from pydantic import AfterValidator, BaseModel, Field, SecretStr, model_validato
 from pydantic_settings import BaseSettings
 
 from recipes import Client, ConfigInvalidError, Flag, HotConfig
-from recipes.config.json_schema.bases import Base
-from recipes.config.model.binding import Binding, raw_of
-from recipes.config.writing.model_editor import ModelEditor
+from tests.recipes.config.writer import Expanded, Write, Writer, both_writes
 from tests.support.interceptor import Requests
-
-Expanded = Annotated[str, AfterValidator(os.path.expandvars)]
 
 
 class Database(BaseModel):
@@ -67,32 +61,6 @@ class ShopWithEnvironment(BaseSettings, Shop, env_prefix="SHOP_", env_nested_del
     pass
 
 
-class Writer:
-    """A process that has read a document. Its methods return the document that they would store."""
-
-    def __init__(self, stored: Any, model: Any = Shop, *, base: Any = None, format: Any = "json") -> None:
-        binding = Binding("c", model, format)
-        bases = None if base is None else [binding.parse(raw_of(json.dumps(base), "json"), Base("base", "json"))]
-        self._editor = ModelEditor(binding, bases)
-        self._stored = stored
-        self._read = lambda: binding.read(raw_of(json.dumps(stored), format), bases or ())
-
-    @property
-    def current(self) -> Any:
-        return self._read()
-
-    def update(self, changes: dict[str, Any]) -> Any:
-        return self._editor.edit(self._stored, changes, None)
-
-    def publish(self, changes: dict[str, Any]) -> Any:
-        return json.loads(self._editor.write(self.current.model_copy(update=changes), self._stored))
-
-
-Write = Callable[[Writer, dict[str, Any]], Any]
-
-both_writes = pytest.mark.parametrize("write", [Writer.update, Writer.publish])
-
-
 @pytest.mark.parametrize("model", [Shop, ShopWithEnvironment])
 def test_update_of_a_tree_keeps_the_rest_of_a_nested_default(model: Any) -> None:
     assert Writer({}, model, format=None).update({"db.port": 2}) == {"db": {"host": "main", "port": 2}}
@@ -101,19 +69,19 @@ def test_update_of_a_tree_keeps_the_rest_of_a_nested_default(model: Any) -> None
 @both_writes
 @pytest.mark.parametrize("order", [["/api", "/shop", "/"], ["/", "/api"]], ids=["new entry", "reordered"])
 def test_mapping_is_stored_in_its_own_order(write: Write, order: list[str]) -> None:
-    writer = Writer({"routes": {"/api": "web", "/": "web"}})
+    writer = Writer({"routes": {"/api": "web", "/": "web"}}, Shop)
     assert list(write(writer, {"routes": dict.fromkeys(order, "web")})["routes"]) == order
 
 
 @both_writes
 def test_new_item_keeps_its_generated_token(write: Write) -> None:
     hook = Webhook()
-    assert write(Writer({}), {"webhooks": [hook]})["webhooks"] == [{"token": hook.token}]
+    assert write(Writer({}, Shop), {"webhooks": [hook]})["webhooks"] == [{"token": hook.token}]
 
 
 @both_writes
 def test_value_that_is_derived_only_after_the_change_is_not_stored(write: Write) -> None:
-    assert write(Writer({"pool": {"workers": 1}}), {"pool": Pool(workers=4)})["pool"] == {"workers": 4}
+    assert write(Writer({"pool": {"workers": 1}}, Shop), {"pool": Pool(workers=4)})["pool"] == {"workers": 4}
 
 
 def test_value_that_the_writers_environment_has_is_stored_by_update_and_reported_by_publish(
@@ -152,7 +120,7 @@ def test_object_copies_nothing_from_a_base_or_the_environment(write: Write, monk
 @both_writes
 def test_moved_and_edited_items_keep_their_unexpanded_input(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MAIL_KEY", "s3cret")
-    writer = Writer({"providers": [{"name": name, "key": "$MAIL_KEY"} for name in "ab"], "keys": ["$MAIL_KEY"]})
+    writer = Writer({"providers": [{"name": name, "key": "$MAIL_KEY"} for name in "ab"], "keys": ["$MAIL_KEY"]}, Shop)
     first, second = writer.current.providers
     providers = [Provider(name="new"), first, second.model_copy(update={"name": "c"})]
     written = write(writer, {"providers": providers, "keys": ["new", *writer.current.keys]})
@@ -170,7 +138,7 @@ def test_moved_and_edited_items_keep_their_unexpanded_input(write: Write, monkey
     ],
 )
 def test_removal_works_if_a_validator_sorts_or_renames(write: Write, name: str, stored: Any, value: Any) -> None:
-    written = write(Writer({name: stored}), {name: value})
+    written = write(Writer({name: stored}, Shop), {name: value})
     assert getattr(Shop.model_validate(written), name) == value
 
 
@@ -259,7 +227,7 @@ def test_legacy_name_does_not_override_a_changed_field(write: Write, name: str) 
 @pytest.mark.parametrize("port", [1, "invalid"])
 @pytest.mark.parametrize("shard", [{"port": 2}, Database(port=2)], ids=["input", "object"])
 def test_update_keeps_the_fields_of_another_release(shard: Any, port: Any) -> None:
-    written = Writer({"shards": {"a": {"port": port, "tls": True}}}).update({"shards": {"a": shard}})
+    written = Writer({"shards": {"a": {"port": port, "tls": True}}}, Shop).update({"shards": {"a": shard}})
     assert written["shards"]["a"].items() >= {("port", 2), ("tls", True)}
 
 
@@ -278,7 +246,7 @@ def test_update_keeps_the_rest_of_a_nested_model_that_is_stored_under_a_legacy_n
 
 
 def test_later_update_stores_only_the_defaults_of_new_objects_and_groups() -> None:
-    writer = Writer({})
+    writer = Writer({}, Shop)
     assert writer.update({"db.host": "a"}) == {"db": {"host": "a", "port": 1}}
     assert writer.update({"db": Database(host="a")}) == {"db": {"host": "a"}}
     assert writer.update({"spare": Database(host="a")}) == {"spare": {"host": "a", "port": 1}}
