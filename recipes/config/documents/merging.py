@@ -30,9 +30,19 @@ def with_field(plain: Json, path: Path, source: Json) -> Json:
 
 
 def without_fields(plain: Json, paths: Iterable[Path]) -> Json:
-    """Return a copy without some fields."""
+    """Return a copy without some fields. Each group is copied at most once.
+
+    >>> without_fields({"db": [{"host": "a", "port": 1}], "size": 2}, [("db", "0", "host"), ("size",), ("size", "x")])
+    {'db': [{'port': 1}]}
+    """
+    below: dict[str, list[Path]] = {}
     for path in paths:
-        plain = with_field(plain, path, None)
+        below.setdefault(path[0], []).append(path[1:])
+    if below and isinstance(plain, list):
+        return [without_fields(item, below.get(str(index), ())) for index, item in enumerate(plain)]
+    if below and isinstance(plain, dict):
+        kept = (name for name in plain if () not in below.get(name, ()))
+        return {name: without_fields(plain[name], below.get(name, ())) for name in kept}
     return plain
 
 

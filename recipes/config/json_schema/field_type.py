@@ -277,6 +277,10 @@ class FieldType:
                     names[name] = field.name
         return names
 
+    def names_in_use(self, group: dict[str, Json]) -> set[str]:
+        """Return the names in a group from which the model reads its fields, or none if the variant is uncertain."""
+        return {path[0] for _, path in self._fields_in(group)} if len(self._groups) == 1 else set()
+
     def shadowed_names(self, group: dict[str, Json]) -> Iterator[tuple[str, Path]]:
         """Yield each name in a group whose field the model reads from another path, with that path."""
         found = list(self._fields_in(group))

@@ -85,6 +85,12 @@ _ANY: pydantic.TypeAdapter[Any] = pydantic.TypeAdapter(Any)
 
 _EXTRA_FIELD_ERRORS = ("extra_forbidden", "unexpected_keyword_argument")
 
+_UNBATCHED_FIELDS_MAX = 10
+"""More unknown fields than this are checked in batches, because each check validates the whole document twice."""
+
+_WARNING_CHECKS_MAX = 50
+"""If a validator reads a name that occurs more often, a reload does not look for the places where it is ignored."""
+
 
 class ParsedDocument(NamedTuple):
     """One stored layer of a configuration.
@@ -320,8 +326,8 @@ class Binding(Generic[Model]):
                 yield f"{'.'.join(path)}: the key is read as text; quote it, or declare dict[int, ...] to get a number"
 
     def ignored_names(self, document: ParsedDocument, merged: Json) -> dict[str, str]:
-        """Like :meth:`ignored_fields`, by dotted name and without secrets."""
-        ignored = self.ignored_fields(document.plain, merged)
+        """Like :meth:`ignored_fields`, but for warnings: by dotted name, and without secrets."""
+        ignored = self.ignored_fields(document.plain, merged, is_exhaustive=False)
         if not ignored:
             return {}
         return dict(zip(self.field_names(list(ignored), document), ignored.values(), strict=True))
@@ -355,21 +361,41 @@ class Binding(Generic[Model]):
             cast("dict[str, Json]", field_at(variant, path[:-1]))[path[-1]] = value
         return not all(self._is_the_same(merged, variant) for variant in variants)
 
-    def ignored_fields(self, plain: Json, merged: Json) -> dict[Path, str]:
+    def ignored_fields(self, plain: Json, merged: Json, *, is_exhaustive: bool = True) -> dict[Path, str]:
         """Map each ignored field of a document to the closest known name, or "".
 
-        The schema lists one name per field, but a model may accept aliases. Each candidate is therefore removed in turn
-        to check whether the result changes.
+        The schema lists one name per field, but a model may accept aliases, and a validator may read any name. The
+        candidates are therefore removed to check whether the result changes: first a whole batch, and if that changes
+        the result, each of its fields in turn.
 
         Args:
             plain: The document.
             merged: The valid result of merging it with its bases.
+            is_exhaustive: Whether to find all ignored fields at any cost. A writer would drop those that it misses.
         """
-        return {
-            path: meant
-            for path, meant in self._root.unknown_fields(plain)
-            if has_field(merged, path) and self._is_the_same(merged, with_field(merged, path, None))
-        }
+        unknown = {path: meant for path, meant in self._root.unknown_fields(plain) if has_field(merged, path)}
+        if not unknown:
+            return {}
+        ignored: set[Path] = set()
+        for batch in self._batches(unknown, merged):
+            if len(batch) > 1 and self._is_the_same(merged, without_fields(merged, batch)):
+                ignored.update(batch)
+            elif is_exhaustive or len(batch) <= _WARNING_CHECKS_MAX:
+                ignored.update(path for path in batch if self._is_the_same(merged, with_field(merged, path, None)))
+        return {path: meant for path, meant in unknown.items() if path in ignored}
+
+    def _batches(self, unknown: Collection[Path], merged: Json) -> list[list[Path]]:
+        """Group many unknown fields by their names, and leave out the aliases from which the model reads a field."""
+        if len(unknown) <= _UNBATCHED_FIELDS_MAX:
+            return [[path] for path in unknown]
+        batches: dict[tuple[str, bool], list[Path]] = {}
+        for path, group, kind in self._root.groups_in(merged):
+            in_use = kind.names_in_use(group)
+            for name in group:
+                if (*path, name) in unknown and name not in in_use:
+                    # A name that may be an alias in a union must not hide the same name in a model that lacks it.
+                    batches.setdefault((name, kind.declares(name)), []).append((*path, name))
+        return list(batches.values())
 
     def _is_the_same(self, valid: Json, changed: Json) -> bool:
         """Return whether ``changed`` validates to the same configuration as ``valid``."""

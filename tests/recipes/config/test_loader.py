@@ -1,0 +1,110 @@
+"""A reload parses its text once, and finds the unknown fields with a few validations."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+from unittest.mock import Mock
+from uuid import uuid4
+
+import pytest
+import yaml
+from pydantic import AliasChoices, BaseModel, Field, model_validator
+
+from recipes.config.documents.document import has_field, read_document
+from recipes.config.model.binding import Binding
+from recipes.config.reading.loader import LoadedConfig, Loader
+from tests.recipes.config.writer import Writer
+
+
+class Tenant(BaseModel):
+    rate: int = 1
+
+
+class Site(BaseModel):
+    zone: str = Field("", validation_alias=AliasChoices("zone", "region"))
+
+
+class LegacySite(BaseModel):
+    zone: str = ""
+
+    @model_validator(mode="before")
+    @classmethod
+    def rename(cls, data: Any) -> Any:
+        data["zone"] = data.pop("region", "")
+        return data
+
+
+class Hosting(BaseModel):
+    tenants: dict[str, Tenant] = {}
+    sites: list[Site] = []
+    legacy: list[LegacySite] = []
+    mixed: list[Site | Tenant] = []
+
+
+def load(document: Any, model: Any = Hosting, format: Any = "json") -> LoadedConfig[Any]:
+    loaded = Loader(Binding("c", model, format), [], None).load([{b"": json.dumps(document).encode()}])
+    assert isinstance(loaded, LoadedConfig)
+    return loaded
+
+
+def tenants(count: int, **fields: object) -> dict[str, Any]:
+    return {f"t{number}": dict(fields) for number in range(count)}
+
+
+@pytest.mark.parametrize(
+    ("document", "unknown"),
+    [
+        ({"tenants": tenants(60, region="eu")}, 60),
+        ({"sites": [{"region": "eu"}] * 40}, 0),
+        ({"sites": [{"region": "eu"}, {"region": "eu", "zone": "us"}] * 30}, 30),
+        ({"legacy": [{"region": "eu"}] * 60}, 0),
+    ],
+    ids=["new field", "alias", "shadowed alias", "read by a validator"],
+)
+def test_repeated_name_takes_a_few_validations(document: Any, unknown: int) -> None:
+    validated = Mock()
+
+    class Counted(Hosting):
+        def model_post_init(self, context: object) -> None:
+            validated()
+
+    assert len(load(document, Counted).unknown_fields) == unknown
+    assert validated.call_count <= 3
+
+
+def test_misspelt_field_is_reported_among_many_other_names() -> None:
+    document = {"tenants": tenants(60, added=1) | {"new": {"rtae": 2}}, "legacy": [{"region": "eu"}] * 60}
+    assert load(document).unknown_fields["tenants.new.rtae"] == "rate"
+
+
+@pytest.mark.parametrize(("field", "count"), [("sites", 60), ("mixed", 60), ("legacy", 49)])
+def test_unknown_field_is_reported_although_another_model_reads_its_name(field: str, count: int) -> None:
+    document = {"tenants": tenants(count, region="eu"), field: [{"region": "us"}]}
+    assert list(load(document).unknown_fields) == [f"tenants.{name}.region" for name in tenants(count)]
+
+
+@pytest.mark.parametrize("field", ["sites", "mixed", "legacy"])
+def test_update_keeps_an_unknown_field_although_another_model_reads_its_name(field: str) -> None:
+    writer = Writer({"tenants": tenants(51, region="eu"), field: [{"region": "us"}]}, Hosting)
+    assert writer.update({"tenants": tenants(51, rate=3)})["tenants"] == tenants(51, rate=3, region="eu")
+
+
+def test_only_the_plain_spelling_of_an_index_names_an_item() -> None:
+    assert [name for name in ("0", "1", "2", "01", "-1", "a", "") if has_field(["x", "y"], (name,))] == ["0", "1"]
+
+
+def test_yaml_is_parsed_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    parse = Mock(wraps=yaml.load)
+    monkeypatch.setattr(yaml, "load", parse)
+    load({"sites": [{"zone": str(uuid4()), "added": 1}]}, format="yaml")
+    assert parse.call_count == 1
+
+
+def test_changing_parsed_yaml_does_not_affect_a_later_parse() -> None:
+    document = {"legacy": [{"region": "eu"}]}
+    parsed: Any = read_document(json.dumps(document), "yaml")
+    parsed["legacy"][0].clear()
+    # The model's validator changes its input too.
+    for _ in range(2):
+        assert load(document, format="yaml").model.legacy[0].zone == "eu"
