@@ -19,6 +19,7 @@ import subprocess
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from datetime import timedelta
 from itertools import groupby
 from pathlib import Path
 
@@ -39,7 +40,11 @@ GENERATED = re.compile(r"^(<!-- generated (\w+) -->\n).*?^<!-- end -->$", re.MUL
 AUTODOC = re.compile(r"^\.\. auto(?:class|exception|function|method|property):: ([\w.]+)", re.MULTILINE)
 CONSTANT = re.compile(r"(<!--=([\w.]+)-->).*?(<!---->)")
 """A number in the text, after the dotted name of the constant that it comes from."""
-UNITS = {"BYTES": {"MiB": 2**20, "KiB": 2**10, "bytes": 1}, "SECONDS": {"days": 86_400, "hours": 3600, "seconds": 1}}
+UNITS = {
+    "BYTES": {"MiB": 2**20, "KiB": 2**10, "bytes": 1},
+    "SECONDS": {"days": 86_400, "hours": 3600, "seconds": 1},
+    "DAYS": {"days": 1},
+}
 
 
 def anchor(heading: str) -> str:
@@ -87,6 +92,8 @@ def amount(name: str) -> str:
     """Return the value of a constant, given by its dotted name, in the largest unit that gives a round number."""
     value = pkgutil.resolve_name(name)
     units = next((units for word, units in UNITS.items() if word in name), {"": 1})
+    if isinstance(value, timedelta):
+        value, units = value.total_seconds(), UNITS["SECONDS"]
     unit, size = next((unit, size) for unit, size in units.items() if value >= size and value * 2 % size == 0)
     return f"{value / size:,.12g} {unit.removesuffix('s') if value == size else unit}".strip()
 
