@@ -79,7 +79,8 @@ def check_expired_fields(payload: object) -> None:
         if not state.expired_attributes:
             continue
         columns = [name for name in fields if name in state.mapper.column_attrs]
-        expired = ", ".join(name for name in columns if _is_expired(state, name))
+        # A shallow copy shares the state of its original, but keeps its own fields when the original expires.
+        expired = ", ".join(name for name in columns if name not in value.__dict__ and _is_expired(state, name))
         if not expired:
             continue
         if state.dict.keys().isdisjoint(columns):
@@ -93,7 +94,7 @@ def check_expired_fields(payload: object) -> None:
 def _is_expired(state: Any, column: str) -> bool:
     """A column that the mapping or a query defers stays marked as expired when the others are loaded again."""
     is_deferred = state.mapper.column_attrs[column].deferred or column in state.callables
-    return column in state.expired_attributes and column not in state.dict and not is_deferred
+    return column in state.expired_attributes and not is_deferred
 
 
 @lru_cache(maxsize=CLASSES_MAX)

@@ -125,3 +125,23 @@ def test_relationships_and_excluded_or_deferred_columns_are_not_reported(session
 def test_fields_that_a_serializer_loads_are_not_reported(session, caplog):
     assert to_payload(committed(session, Parcel(id=3))) == b'{"id":3}'
     assert not caplog.messages
+
+
+@each_encoder
+@pytest.mark.parametrize("deep", [False, True])
+def test_copy_from_before_the_commit_keeps_its_fields(session, encode, deep, caplog):
+    session.add(order := Order(id=1, total=50))
+    session.flush()
+    copy = order.model_copy(deep=deep)
+    before = encode(copy)
+    session.commit()
+    assert encode(copy) == before
+    assert not caplog.messages
+
+
+@each_encoder
+@pytest.mark.parametrize("update", [{}, {"total": 60}])
+def test_incomplete_copy_of_an_expired_object_is_rejected(session, encode, update):
+    order = committed(session, Order(id=1, total=50))
+    with pytest.raises(ValueError, match="all fields of this Order"):
+        encode(order.model_copy(update=update))

@@ -135,6 +135,15 @@ def test_object_that_is_deleted_after_a_commit_is_published_whole(shop, session)
     assert payloads(shop) == [AFTER_SALE]
 
 
+def test_complete_copy_of_a_detached_object_is_published_without_a_warning(shop, caplog):
+    with shop.begin() as earlier:
+        item = earlier.get_one(Item, 1)
+        copy = item.model_copy()
+    shop.publish(copy)
+    assert payloads(shop) == [{"id": 1, "stock": 10, "edits": 0}]
+    assert not caplog.messages
+
+
 def test_detached_object_is_warned_of_once_with_a_fix_that_works(shop, session, caplog):
     with shop.begin() as earlier:
         item = sell(earlier)
