@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import re
+import weakref
+from enum import Enum, StrEnum
 from typing import Any
 
 import pytest
@@ -300,3 +303,35 @@ async def test_a_bad_option_is_rejected_by_name(option: str, value: object) -> N
 async def test_a_list_of_endpoints_is_rejected_with_the_right_form(node: EmbeddedNode) -> None:
     with pytest.raises(TypeError, match="separated by commas"):
         ChannelLayer([node.endpoint])
+
+
+@pytest.mark.only_warnings
+@pytest.mark.parametrize("names", [Enum("Names", {"JOBS": "jobs"}, type=str), StrEnum("Names", {"JOBS": "jobs"})])
+async def test_an_enum_member_names_the_channel_or_group_of_its_value(
+    site: Site, node: EmbeddedNode, names: Any
+) -> None:
+    by_value, by_member = site.peer(Named, node.endpoint), site.peer(Named, node.endpoint)
+    by_member.channel = names.JOBS
+    for sender, receiver in (by_member, by_value), (by_value, by_member):
+        await sender.send("first")
+        await receiver.send("second")
+        assert await receiver.receive() == ["first"]
+        assert await receiver.receive() == ["second"]
+
+    consumer = await site.receiver(Group, node.endpoint)
+    await consumer.layer.group_add(names.JOBS, consumer.channel)
+    await consumer.layer.group_send("jobs", {"value": "by value"})
+    await consumer.layer.group_send(names.JOBS, {"value": "by member"})
+    assert await unread(consumer) == ["by value", "by member"]
+
+
+async def test_a_channel_does_not_keep_the_task_that_created_it_alive(site: Site, node: EmbeddedNode) -> None:
+    peer = site.peer(Group, node.endpoint)
+    view = asyncio.create_task(peer.join())
+    await view
+    reference = weakref.ref(view)
+    del view
+    await peer.send("reply")
+    assert await peer.receive() == ["reply"]
+    gc.collect()
+    assert reference() is None

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import weakref
 from collections import defaultdict, deque
 from collections.abc import Iterable
 from functools import partial
@@ -37,13 +38,15 @@ class _Mailbox:
         self.groups: set[str] = set()
         self.waiters: set[asyncio.Future[None]] = set()
         self.used_at = now()
-        self._creator = creator
+        # A finished task still holds its result, its context and its event loop, which a mailbox can outlive by a day.
+        self._creator = None if creator is None else weakref.ref(creator)
         self._ends_with_creator = False
         self._has_warned = False
 
     @property
     def _is_creator_running(self) -> bool:
-        return self._creator is not None and not self._creator.done()
+        task = None if self._creator is None else self._creator()
+        return task is not None and not task.done()
 
     @property
     def has_ended(self) -> bool:
