@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import ssl
 import threading
 from base64 import b64encode
@@ -289,6 +290,32 @@ async def test_check_has_the_settings_of_the_applications_client_but_not_its_que
     finally:
         AsyncHTTPClient().close()
         AsyncHTTPClient.configure(None)
+
+
+@pytest.mark.parametrize("implementation", [None, CustomClient, "tornado.curl_httpclient.CurlAsyncHTTPClient"])
+async def test_login_in_the_url_replaces_the_applications_default_for_that_check_only(implementation: Any) -> None:
+    if isinstance(implementation, str):
+        pytest.importorskip("pycurl")
+    logins = []
+
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            head = await reader.readuntil(b"\r\n\r\n")
+            logins.extend(re.findall(rb"Authorization: Basic (\S+)", head))
+            writer.write(b"HTTP/1.1 204 No Content\r\n\r\n")
+
+    AsyncHTTPClient().close()
+    AsyncHTTPClient.configure(implementation, defaults={"auth_username": "shop", "auth_password": "default"})
+    try:
+        async with await asyncio.start_server(respond, "127.0.0.1") as server:
+            address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            for url in f"http://ops:own@{address}/", f"http://{address}/":
+                check: Any = health_check.check_of(url, address, 30, "web")
+                assert await check()
+    finally:
+        AsyncHTTPClient().close()
+        AsyncHTTPClient.configure(None)
+    assert logins == [b64encode(b"ops:own"), b64encode(b"shop:default")]
 
 
 async def test_check_accepts_headers_as_large_as_the_applications_client_does() -> None:
