@@ -4,32 +4,6 @@ subtrees:
   - caption: Start here
     entries:
       - file: getting-started
-      - file: which-api
-        title: Which API?
-      - file: examples/index
-      - file: reference/index
-        entries:
-          - file: reference/service
-          - file: reference/jobs
-          - file: reference/locks
-          - file: reference/config
-            entries:
-              - file: reference/config-documents
-                title: YAML, edits and bases
-          - file: reference/discovery
-          - file: reference/integrations
-          - file: reference/pubsub
-          - file: reference/outbox
-          - file: reference/primitives
-          - file: reference/client
-          - file: reference/testing
-          - file: reference/timeouts
-          - file: reference/errors
-          - file: reference/messages
-          - file: reference/limits
-          - file: reference/permissions
-          - file: reference/server
-      - file: glossary
   - caption: Tutorials
     entries:
       - file: tutorials/discover-services
@@ -38,18 +12,16 @@ subtrees:
       - file: tutorials/leader-election
       - file: tutorials/publish-subscribe
         title: Pub/sub
-        entries:
-          - file: how-to/handle-batches
       - file: tutorials/hot-configuration
         title: Hot reload
-        entries:
-          - file: how-to/publish-settings-from-git
       - file: tutorials/background-tasks
         title: Background tasks
       - file: tutorials/use-a-database
         title: Use a database
   - caption: Write an application
     entries:
+      - file: which-api
+        title: Which API?
       - file: how-to/structure-a-project
         title: Project layout
         entries:
@@ -67,6 +39,9 @@ subtrees:
             title: Push events to browsers
           - file: how-to/channels-and-socketio
             title: Channels and Socket.IO
+      - file: how-to/handle-batches
+      - file: how-to/publish-settings-from-git
+        title: Settings from git
       - file: how-to/background-tasks
         title: Tasks and cron jobs
         entries:
@@ -75,6 +50,7 @@ subtrees:
         title: Test your code
       - file: how-to/short-answers
         title: Short answers
+      - file: examples/index
       - file: etcd-client
       - file: kvctl
         title: kvctl and other languages
@@ -113,7 +89,32 @@ subtrees:
           - file: how-to/migrate-to-or-from-etcd
       - file: how-to/back-up-and-restore
         title: Back up and restore
-  - caption: About
+  - caption: Look it up
+    entries:
+      - file: reference/index
+        entries:
+          - file: reference/service
+          - file: reference/discovery
+          - file: reference/integrations
+          - file: reference/locks
+          - file: reference/pubsub
+          - file: reference/config
+            entries:
+              - file: reference/config-documents
+                title: YAML, edits and bases
+          - file: reference/jobs
+          - file: reference/outbox
+          - file: reference/primitives
+          - file: reference/client
+          - file: reference/testing
+          - file: reference/timeouts
+          - file: reference/errors
+          - file: reference/messages
+          - file: reference/limits
+          - file: reference/permissions
+          - file: reference/server
+      - file: glossary
+  - caption: Evaluate
     entries:
       - file: which-tool
         title: Comparison
@@ -127,9 +128,10 @@ subtrees:
       - file: trust
       - file: versions
         title: Versions and platforms
+  - caption: Development and releases
+    entries:
+      - file: architecture
+      - file: contributing
       - file: changelog
         entries:
           - file: earlier-releases
-      - file: contributing
-        entries:
-          - file: architecture
