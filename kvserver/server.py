@@ -14,6 +14,7 @@ import logging
 import socket
 import sys
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -42,8 +43,10 @@ from kvserver.node.shell.monitor import Monitor, node_samples
 from kvserver.node.shell.runner import Runner
 from kvserver.node.shell.slow_requests import SlowRequests
 from kvserver.node.start import bootstrap
+from kvserver.node.start.advertised_urls import with_resolved_entry
 from kvserver.node.start.assembly import Assembly, assemble, peers_to_query
 from kvserver.node.start.bootstrap import ClusterView, encode_members, is_expected
+from kvserver.node.start.data_dir import has_log
 from kvserver.node.start.revision_bump import bump_revision
 from kvserver.peer import Identity, Network, Pages, fetch_view
 from kvserver.request_budget import RequestBudget, RequestShares
@@ -162,6 +165,8 @@ class Server:
             identity = None
             if self._given.join:
                 self.config, identity = await self._load_cluster_manager().join(was_removed=was_removed)
+            elif self.config.initial_cluster:
+                self.config = await with_resolved_entry(self.config, is_restart=has_log(self._fs, self.config.wal_path))
             credentials = Credentials(self.config.peer_tls, connects=True)
             expiries = ExpiryWatch(_tls_credentials(self.config, credentials))
             await expiries.poll()  # check first: with an expired certificate, a member cannot reach its peers
@@ -323,6 +328,11 @@ class Server:
         if not self._is_standalone:
             config = config.with_bound_peers(network.urls)
         self._assembly = assemble(config, self._fs, self._rng, view, identity)
+        peer_urls = self._assembly.peer_urls
+        if peer_urls != config.initial_advertise_peer_urls:
+            # The stored member list has confirmed the URLs that DNS could not.
+            self.config = replace(self.config, initial_advertise_peer_urls=peer_urls)
+            config = replace(config, initial_advertise_peer_urls=peer_urls)
         return config
 
     async def _fetch_cluster_view(self, config: Config, credentials: Credentials) -> ClusterView | None:

@@ -19,6 +19,7 @@ from kvserver.node.core.response_headers import HeaderEncoder
 from kvserver.node.core.settings import EngineSettings
 from kvserver.node.core.state_machine import StateMachine
 from kvserver.node.start import bootstrap
+from kvserver.node.start.advertised_urls import with_stored_entry
 from kvserver.node.start.bootstrap import ClusterView, Identity
 from kvserver.node.start.data_dir import DataDir, has_log, open_data_dir
 from kvserver.node.start.force_new_cluster import force_new_cluster, forcing_once
@@ -39,6 +40,8 @@ class Assembly:
 
     engine: Engine
     data_dir: DataDir
+    peer_urls: tuple[str, ...]
+    """The URLs that the member advertises to its peers."""
 
 
 def peers_to_query(config: Config, fs: FileSystem) -> tuple[str, ...]:
@@ -70,7 +73,7 @@ def assemble(
     )
     try:
         with forcing_once(config, fs) as effective:
-            return Assembly(_build_engine(effective, data_dir, rng), data_dir)
+            return _build_member(effective, data_dir, rng)
     except BaseException:
         data_dir.wal.close()
         data_dir.lock.release()
@@ -87,11 +90,7 @@ def _found(config: Config, view: ClusterView | None, identity: Identity | None, 
     return InitialSnapshot(path, progress=ProgressLog(path), identity=identity).found(config, view, snapshotter)
 
 
-def _build_engine(
-    config: Config,
-    data_dir: DataDir,
-    rng: Rng,
-) -> Engine:
+def _build_member(config: Config, data_dir: DataDir, rng: Rng) -> Assembly:
     identity = data_dir.identity
     is_fenced = data_dir.wal.is_fenced
     if is_fenced and not config.force_new_cluster:
@@ -116,7 +115,9 @@ def _build_engine(
     )
     # A cluster that has never had a leader has no settings yet.
     has_tokens = bool(machine.membership.settings) or (config.data_path / CLUSTER_FOLDER).is_dir()
-    bootstrap.check_data_dir_owner(config, identity.member_id, _members_known(machine, initial), may_swap=has_tokens)
+    members = _members_known(machine, initial)
+    config = with_stored_entry(config, identity.member_id, members)
+    bootstrap.check_data_dir_owner(config, identity.member_id, members, may_swap=has_tokens)
     data_dir.accept()
     if config.force_new_cluster:
         initial = force_new_cluster(config, data_dir, initial)
@@ -156,7 +157,8 @@ def _build_engine(
         strict_reconfig_check=config.strict_reconfig_check,
         learners_max=config.max_learners,
     )
-    return Engine(raft, machine, settings, member_id=identity.member_id)
+    engine = Engine(raft, machine, settings, member_id=identity.member_id)
+    return Assembly(engine, data_dir, config.initial_advertise_peer_urls)
 
 
 def _memory_bytes(config: Config) -> int:
