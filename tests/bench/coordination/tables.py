@@ -8,6 +8,7 @@ from typing import Any
 from tests.bench.coordination.meter import Measurement
 from tests.bench.markdown import Line, machine, number, table
 from tests.bench.peers.tables import RATE_COLUMNS
+from tests.bench.peers.tables import cores as client_and_server_cores
 
 _RATES, _CORES = RATE_COLUMNS[:4], RATE_COLUMNS[4:]
 HEADS = {
@@ -48,7 +49,7 @@ def tables(run: dict[str, Any]) -> dict[str, str]:
 def cores(result: Measurement) -> str:
     """Format the CPU use of the clients, of their server, and of the relay if it used any."""
     relay = f" + {result.relay_cores:.2f}" if result.relay_cores else ""
-    return f"{result.client_cores:.2f} + {result.server_cores:.2f}{relay}"
+    return client_and_server_cores(result) + relay
 
 
 def _fastest(variants: dict[str, list[list[float]]]) -> tuple[Measurement, str]:

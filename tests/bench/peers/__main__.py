@@ -16,7 +16,7 @@ from tests.bench.__main__ import FAILURES
 from tests.bench.peers.entrants import ENTRANTS
 from tests.bench.peers.options import parse_options
 from tests.bench.peers.race import Result, Track
-from tests.bench.peers.tables import tables
+from tests.bench.peers.tables import cores, tables
 
 LIBRARIES = ("redis", "hiredis", "dramatiq", "celery", "huey")
 
@@ -47,8 +47,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
                     code = 1
                     continue
                 results.setdefault(name, []).append(result)
-                cores = f"{result.client_cores:.2f} + {result.server_cores:.2f} cores"
-                print(f"{time.monotonic() - began:4.0f} s  {name}: {result.rate:,.0f}/s, {cores}", file=sys.stderr)
+                elapsed = time.monotonic() - began
+                print(f"{elapsed:4.0f} s  {name}: {result.rate:,.0f}/s, {cores(result)} cores", file=sys.stderr)
             run["rounds"] = number + 1
             options.json.write_text(json.dumps(run, indent=1))  # an interrupted run keeps its whole rounds
     found = tables(run)

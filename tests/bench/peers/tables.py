@@ -5,6 +5,7 @@ from __future__ import annotations
 from statistics import median
 from typing import Any
 
+from tests.bench.coordination.meter import Measurement
 from tests.bench.markdown import Line, machine, number, table
 from tests.bench.peers.entrants import AGAINST_RELEASE, ROWS
 from tests.bench.peers.race import Result
@@ -36,7 +37,7 @@ def tables(run: dict[str, Any]) -> dict[str, str]:
     }
 
 
-def cores(result: Result) -> str:
+def cores(result: Result | Measurement) -> str:
     """Format the CPU use of the clients and of their server."""
     return f"{result.client_cores:.2f} + {result.server_cores:.2f}"
 
