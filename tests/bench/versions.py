@@ -1,6 +1,6 @@
 """``python -m tests.bench.versions OLD``: this version of the node beside another one, on this machine.
 
-OLD is a commit, or a checkout with its own ``.venv`` (``git worktree add ../old COMMIT; make -C ../old .dev``). Both
+OLD is a commit, or a checkout with its own ``.venv`` (``git worktree add ../old COMMIT; make -C ../old venv``). Both
 stand ready and are loaded in turn, pair after pair; who begins alternates. What counts is the median of the pairs'
 ratios, since this machine may do other things meanwhile, and processor time a request: of the member that gets the
 load, of the other members together, and of all processes with the load generator.
@@ -9,7 +9,6 @@ load, of the other members together, and of all processes with the load generato
 from __future__ import annotations
 
 import argparse
-import os
 import resource
 import sys
 import tempfile
@@ -20,7 +19,8 @@ from statistics import median
 
 from tests.bench.case import Case, Settings
 from tests.bench.cases import SIX, all_cases
-from tests.bench.load import WARM_UP_SECONDS
+from tests.bench.fixed import FixedLoad
+from tests.bench.load import WARM_UP_SECONDS, cpu_seconds
 from tests.bench.servers import PROGRAMS, BenchCluster
 from tests.bench.unary import H2Load
 from tests.released.checkout import server as released_server
@@ -43,12 +43,6 @@ def program(checkout: Path) -> Sequence[str]:
     return ("env", f"PYTHONPATH={checkout}", str(checkout / ".venv/bin/python"), "-P", "-m", "kvserver")
 
 
-def cpu_seconds(pid: int) -> float:
-    """Return the processor time that a process has used so far."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
 def _generator_seconds() -> float:
     """Return the processor time of the load generators so far: the servers are not counted before they end."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
@@ -65,6 +59,14 @@ def run(server: BenchCluster, case: Case, settings: Settings) -> list[float]:
     # Warming up costs processor time, and is not counted in the rate.
     requests = rate * (settings.seconds + (WARM_UP_SECONDS if isinstance(case, H2Load) else 0))
     return [rate, loaded / requests, rest / requests, (loaded + rest + generator) / requests]
+
+
+def is_comparable(case: Case) -> bool:
+    """Return whether a case measures the highest rate of a server with default flags."""
+    needs_flags = bool(case.door or case.args)
+    # A fixed load takes its rate from etcd, which does not run here.
+    measures_rate = case.metrics[0].higher_is_better and not isinstance(case, FixedLoad)
+    return measures_rate and not needs_flags
 
 
 def compare(case: Case, settings: Settings, members: int, pairs: int) -> dict[str, list[list[float]]]:
@@ -101,8 +103,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="bench-", dir=options.dir) as directory:
         settings = Settings(options.seconds, Path(directory))
         cases = [case for case in all_cases(settings) if any(word in case.name for word in words)] if words else SIX
-        cases = [case for case in cases if not (case.door or case.args)]  # the servers have no flags of their own
-        cases = [case for case in cases if case.metrics[0].higher_is_better]  # a duration is no rate
+        cases = [case for case in cases if is_comparable(case)]
         if not cases:
             sys.exit(f"no case that counts requests has one of these words in its name: {options.only}")
         for case in cases:

@@ -18,8 +18,7 @@ from uuid import uuid4
 
 import psutil
 
-from tests.bench.load import LoadError
-from tests.bench.versions import cpu_seconds
+from tests.bench.load import LoadError, cpu_seconds
 from tests.support.processes import ServerProcess
 
 WARM_UP_SHARE = 0.25

@@ -14,7 +14,7 @@ from recipes import RangeResult, sync
 from recipes._core.mirror.prefix_mirror import RECHECK_SECONDS_MAX
 from tests.bench.fleet.processes import WAIT_SECONDS_MAX, Fleet
 from tests.bench.fleet.servers import Counters, Failure, cluster_cpu_seconds, running
-from tests.bench.versions import cpu_seconds
+from tests.bench.load import cpu_seconds
 from tests.support.clusters import ClusterProcesses
 
 PROCESSES = 4

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 
 from tests.bench.fleet.processes import WAIT_SECONDS_MAX
-from tests.bench.versions import cpu_seconds
+from tests.bench.load import cpu_seconds
 from tests.support.clusters import ClusterProcesses
 from tests.support.processes import ServerProcess
 

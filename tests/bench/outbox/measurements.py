@@ -15,11 +15,10 @@ from sqlalchemy import NullPool, create_engine, text
 
 from recipes import sync
 from recipes.integrations._outbox.keys import OUTBOXES
-from tests.bench.load import LoadError
+from tests.bench.load import LoadError, cpu_seconds
 from tests.bench.memory import resident_bytes
 from tests.bench.outbox.entrants import RELAYS, Deployment, Entrant, deploy
 from tests.bench.outbox.on_recipes import TIMED_TOPIC, create_outbox
-from tests.bench.versions import cpu_seconds
 from tests.support.databases import PostgreSQL
 from tests.support.waiting import until
 

@@ -15,10 +15,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.bench.load import LoadError
+from tests.bench.load import LoadError, cpu_seconds
 from tests.bench.peers.entrants import Entrant, Product
 from tests.bench.redis_server import RedisProcess
-from tests.bench.versions import cpu_seconds
 from tests.released.checkout import LATEST, ROOT, checkout
 from tests.support.processes import NodeProcess
 

@@ -18,9 +18,9 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
+from tests.bench.load import cpu_seconds
 from tests.bench.markdown import number, table
 from tests.bench.servers import PROGRAMS, BenchCluster
-from tests.bench.versions import cpu_seconds
 from tests.bench.workloads import programs, rates
 from tests.released.checkout import LATEST, ROOT, checkout
 
