@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 
 import bcrypt
 import pytest
@@ -55,10 +56,21 @@ def test_verified_password_is_cached(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_password_hashing_is_rejected_when_too_many_requests_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PASSWORDS_WAITING_MAX", 3)
+    all_requested = threading.Event()
+    real_hashpw = bcrypt.hashpw
+
+    # A hash that finished before the last request was made would free a place in the queue.
+    def held_hashpw(password: bytes, salt: bytes) -> bytes:
+        all_requested.wait()
+        return real_hashpw(password, salt)
+
+    monkeypatch.setattr(bcrypt, "hashpw", held_hashpw)
 
     async def main() -> None:
         passwords = Passwords(4)
-        results = await asyncio.gather(*(passwords.hash("pw") for _ in range(5)), return_exceptions=True)
+        requests = [asyncio.create_task(passwords.hash("pw")) for _ in range(5)]
+        asyncio.get_running_loop().call_soon(all_requested.set)
+        results = await asyncio.gather(*requests, return_exceptions=True)
         assert [type(result) for result in results] == [str] * 3 + [errors.TooManyRequestsError] * 2
 
     asyncio.run(main())
