@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -33,11 +32,7 @@ def wrong_key(directory: Path, authority: TestAuthority) -> TlsSettings:
 
 
 def encrypted_key(directory: Path, authority: TestAuthority) -> TlsSettings:
-    pair = authority.server()
-    encrypted = directory / "encrypted.pem"
-    command = ["openssl", "ec", "-in", str(pair.key), "-aes256", "-passout", "pass:secret", "-out", str(encrypted)]
-    subprocess.run(command, check=True, capture_output=True)
-    return settings(Pair(pair.cert, encrypted))
+    return settings(authority.server().encrypted(directory / "encrypted.pem", b"secret"))
 
 
 def authorities_without_any(directory: Path, authority: TestAuthority) -> TlsSettings:

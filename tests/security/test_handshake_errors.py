@@ -38,10 +38,7 @@ def shown(tmp_path: Path, ca: Pair) -> Pair:
 
 @pytest.fixture
 def encrypted(tmp_path: Path, shown: Pair) -> Pair:
-    key = tmp_path / "encrypted.key"
-    command = ["openssl", "ec", "-in", str(shown.key), "-aes256", "-passout", "pass:secret", "-out", str(key)]
-    subprocess.run(command, check=True, capture_output=True)
-    return Pair(shown.cert, key)
+    return shown.encrypted(tmp_path / "encrypted.key", b"secret")
 
 
 @pytest.fixture(autouse=True)

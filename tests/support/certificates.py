@@ -26,6 +26,14 @@ class Pair:
         """Return the flags of a server that shows it; ``side`` is ``""`` or ``"peer-"``."""
         return [f"--{side}cert-file={self.cert}", f"--{side}key-file={self.key}"]
 
+    def encrypted(self, key: Path, password: bytes) -> Pair:
+        """Write an encrypted copy of the key to ``key``, and return the pair that has it."""
+        private = serialization.load_pem_private_key(self.key.read_bytes(), None)
+        layout = serialization.PrivateFormat.TraditionalOpenSSL
+        encryption = serialization.BestAvailableEncryption(password)
+        key.write_bytes(private.private_bytes(serialization.Encoding.PEM, layout, encryption))
+        return Pair(self.cert, key)
+
     @property
     def serial(self) -> int:
         """Its serial number."""
