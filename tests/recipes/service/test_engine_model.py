@@ -55,6 +55,15 @@ def run_scripts(scenario: str, scripts: Iterable[Script]) -> list[str]:
     return traces
 
 
+@needs_fork
+@pytest.mark.processes
+def test_model_runs_a_script_on_the_current_library() -> None:
+    """The model replaces parts of the library, so the main suite must notice when those parts change."""
+    script = TaskScript(1, (Lane("b"),), (Send(0, "b"),))
+    [trace] = run_scripts("tasks", [script])
+    assert sum(line.endswith("returns") for line in trace.splitlines()) == 1
+
+
 @pytest.mark.slow
 @needs_fork
 @pytest.mark.processes
