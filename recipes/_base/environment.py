@@ -17,6 +17,11 @@ DEFAULT_ENDPOINT = "127.0.0.1:2379"
 EMBEDDED_HINT = "To run without a separate server, use the endpoint embedded:PATH"
 """Follows the error for an unreachable default endpoint."""
 
+ENDPOINT_HINT = 'write "host:port", "http://host:port" or "https://host:port"'
+"""Follows the error for an invalid endpoint."""
+
+_UNIX_SCHEMES = ("unix://", "unixs://")
+
 PREFIXES = ("KVCTL_", "ETCDCTL_")
 """Variable name prefixes, in order of precedence. Empty variables are ignored."""
 
@@ -57,13 +62,20 @@ def split_endpoints(text: str) -> list[str]:
 
     Raises:
         ValueError: a host is a bare number; the resolver would read 2379 as the address 0.0.9.75. Or
-            an embedded endpoint has no path, or is one of several.
+            an embedded endpoint has no path, or is one of several. Or an endpoint contains a login.
     """
     if any(part.startswith(EMBEDDED) for part in text.replace(",", " ").split()):
         return [EMBEDDED + _data_dir(text.strip())]
+    parts = [part.strip() for part in text.split(",")]
+    # This is checked first, because a password with a comma or a space would appear in another error in pieces.
+    if any("@" in part and not part.startswith(_UNIX_SCHEMES) for part in parts):
+        raise ValueError(
+            f"endpoint {_hide_passwords(text)!r} is invalid: {ENDPOINT_HINT}; to log in, set KVCTL_USER=name:password, "
+            "or pass user= and password= to Client()"
+        )
     endpoints = []
-    for part in map(str.strip, text.split(",")):
-        if part.startswith(("unix://", "unixs://")):
+    for part in parts:
+        if part.startswith(_UNIX_SCHEMES):
             endpoints.append(part)
             continue
         for endpoint in part.split():
@@ -77,6 +89,19 @@ def split_endpoints(text: str) -> list[str]:
                 )
             endpoints.append(endpoint)
     return endpoints
+
+
+def _hide_passwords(text: str) -> str:
+    """Return an endpoint list without its passwords, which may contain any character.
+
+    >>> _hide_passwords("http://ada:p@ss,1@a:1,http://b:2"), _hide_passwords("ada:pass@a:1")
+    ('http://ada:<secret>@a:1,http://b:2', 'ada:<secret>@a:1')
+    """
+    import re
+
+    # A password extends from the first colon after the scheme to the last "@" before the next URL.
+    urls = re.split(r"(?=[,\s]https?://)", text)
+    return "".join(re.sub(r"(?s)^([,\s]*+(?:\w+://|embedded:)?+[^:]*):.*@", r"\1:<secret>@", url) for url in urls)
 
 
 def absolute_endpoints(environ: Mapping[str, str]) -> dict[str, str]:
@@ -103,6 +128,7 @@ def endpoints_conflict(environ: Mapping[str, str]) -> str:
     used, ignored = (environ.get(variable, "") for variable in variables_of("endpoints"))
     if not used or not ignored or _servers(used) == _servers(ignored):
         return ""
+    used, ignored = map(_hide_passwords, (used, ignored))
     return f"KVCTL_ENDPOINTS={used!r} overrides ETCDCTL_ENDPOINTS={ignored!r}; unset one of them"
 
 
@@ -142,7 +168,8 @@ def _data_dir(text: str) -> str:
     is_list = not text.startswith(EMBEDDED) or any(":" in part for part in path.split(",")[1:])
     if is_list:
         raise ValueError(
-            f"{text!r} lists embedded:PATH with other endpoints; it must be the only one, because its data is separate"
+            f"{_hide_passwords(text)!r} lists embedded:PATH with other endpoints; it must be the only one, "
+            "because its data is separate"
         )
     is_url = path.startswith("//") and not path.startswith("///")  # "embedded://data" would mean /data
     if not path or is_url:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from recipes._base.environment import split_endpoints
+from recipes._base.environment import ENDPOINT_HINT, split_endpoints
 
 DEFAULT_PORT = 2379
 
@@ -52,11 +52,11 @@ def parse_endpoints(endpoints: str | Sequence[str]) -> tuple[Endpoint, ...]:
 
 
 def _parse_one(text: str) -> Endpoint:
-    hint = f'endpoint {text!r} is invalid: write "host:port", "http://host:port" or "https://host:port"'
+    hint = f"endpoint {text!r} is invalid: {ENDPOINT_HINT}"
     split = urlsplit(text if "://" in text else f"//{text}", scheme="http")
     if split.scheme not in ("http", "https"):
         raise ValueError(f"{hint}; the scheme {split.scheme!r} is unknown")
-    if split.path.strip("/") or split.query or split.fragment or split.username is not None:
+    if split.path.strip("/") or split.query or split.fragment:
         raise ValueError(hint)
     try:
         host, port = split.hostname, split.port
