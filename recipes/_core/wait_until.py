@@ -10,6 +10,7 @@ from typing import TypeVar
 from recipes._base.arguments import TimeLimit
 from recipes._base.loggers import for_recipe, get_logger
 from recipes.client.client import Client
+from recipes.client.internals import outage_note
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry, is_outage
 from recipes.client.transport.watch import WatchSpec
@@ -55,7 +56,7 @@ async def wait_until(
         TimeoutError: the timeout expired.
         ClientError: the server rejected a request.
     """
-    async with TimeLimit(timeout, lambda time: f"{what} after {time}"):
+    async with TimeLimit(timeout, lambda time: f"{what} after {time}{outage_note(client)}"):
         retry = Retry(for_recipe(logger, recipe), f"waiting, {what}", on=is_outage)
         while True:
             found, key, revision = await retry.call(poll)

@@ -523,8 +523,14 @@ class Client:
             LeaseNotFoundError: the lease does not exist.
         """
         request = rpc_pb2.LeaseKeepAliveRequest(ID=lease_id_of(lease)).SerializeToString()
-        async with asyncio.timeout(self._core.config.timeout_seconds if timeout is None else in_seconds(timeout)):
-            answer = await self._channel.request_on_stream(b"/etcdserverpb.Lease/LeaseKeepAlive", request)
+        seconds = self._core.config.timeout_seconds if timeout is None else in_seconds(timeout)
+        try:
+            async with asyncio.timeout(seconds) as limit:
+                answer = await self._channel.request_on_stream(b"/etcdserverpb.Lease/LeaseKeepAlive", request)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            raise TimeoutError(f"the lease was not renewed in {seconds:g} s{self._channel.outage_note}") from None
         response = rpc_pb2.LeaseKeepAliveResponse.FromString(answer or b"")
         if response.TTL <= 0:
             raise LeaseNotFoundError

@@ -16,9 +16,15 @@ from recipes.client.read_verifier import ExpectedRead
 
 if TYPE_CHECKING:
     from kvserver.proto import kv_pb2
+    from recipes.client.client import Client
     from recipes.client.types import RangeResult
 
-__all__ = ["ExpectedRead", "create_revisions", "raw_records"]
+__all__ = ["ExpectedRead", "create_revisions", "outage_note", "raw_records"]
+
+
+def outage_note(client: Client) -> str:
+    """Return the clause that ends a timeout's message: why the client has no connection, or nothing if it has one."""
+    return client._core.channel.outage_note
 
 
 def raw_records(found: RangeResult) -> list[kv_pb2.KeyValue]:

@@ -18,6 +18,7 @@ from recipes.client.event_loops.background import on_background_thread
 from recipes.client.event_loops.forking import keep, register_after_fork
 from recipes.client.event_loops.loop_bypass import running_loop
 from recipes.client.key_ranges import to_bytes
+from recipes.client.transport.outage_warning import OutageWarning
 from recipes.client.transport.settings import ChannelConfig
 
 if TYPE_CHECKING:
@@ -48,6 +49,7 @@ class CorePerLoop:
         self._config: ChannelConfig | None = None
         self._was_used = False
         self._cores: dict[Loop, Core] = {}
+        self._outage_warning = OutageWarning()
         self.pinned: Core | None = None
         self.problems = ProblemList()
         register_after_fork(self)
@@ -84,7 +86,8 @@ class CorePerLoop:
             # In a forked child, inherited views wait on that core for the application's first loop.
             core = self._cores.pop(None, None)
         if core is None:
-            core = Core(self._config or self._settings(), random.Random(), closes_with_loop=True)
+            config = self._config or self._settings()
+            core = Core(config, random.Random(), closes_with_loop=True, outage_warning=self._outage_warning)
         return self._cores.setdefault(loop, core)
 
     def reconfigure(self) -> None:
@@ -98,6 +101,7 @@ class CorePerLoop:
         """Close the connections in the background, and behave as before the first use."""
         cores = self._cores
         self._cores = {}
+        self._outage_warning = OutageWarning()
         self._config = None
         self._was_used = False
         for core in list(cores.values()):

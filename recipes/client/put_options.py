@@ -36,6 +36,7 @@ from kvserver.proto.conventions import prefix_end
 from recipes._base.arguments import duration, in_seconds
 from recipes._base.loggers import get_logger
 from recipes.client.event_loops.loop_bypass import to_loop
+from recipes.client.internals import outage_note
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.retry import AttemptTimeout, Retry
@@ -197,7 +198,9 @@ class _PutCall:
             async with asyncio.timeout(self._timeout):
                 await turn.acquire()
         except TimeoutError:
-            raise DeadlineExceededError("the write was not sent: another put of this key is still in flight") from None
+            raise DeadlineExceededError(
+                f"the write was not sent: another put of this key is still in flight{outage_note(self._client)}"
+            ) from None
         try:
             result = await self._create(creates)
         except BaseException:

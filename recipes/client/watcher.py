@@ -145,6 +145,7 @@ class Watcher(Reader):
     """
 
     def __init__(self, hub: WatchHub, spec: WatchSpec, start_revision: int, cut: int) -> None:
+        self._hub = hub
         self._queue = _Queue(hub)
         self._cut = cut
         self._queue.begin(spec, start_revision)
@@ -185,7 +186,7 @@ class Watcher(Reader):
         """
         if timeout is None or self._queue.events:
             return await self.__anext__()
-        async with TimeLimit(timeout, lambda time: f"no event in {time}"):
+        async with TimeLimit(timeout, lambda time: f"no event in {time}{self._hub.outage_note}"):
             return await self.__anext__()
 
     async def __anext__(self) -> WatchEvent:

@@ -21,6 +21,7 @@ from recipes._base.callables import call_inline
 from recipes._base.lifecycle import Condition, Openable, Reader, any_thread, optionally_awaited
 from recipes._core.mirror.prefix_mirror import Change, Mirror
 from recipes.client.client import Client
+from recipes.client.internals import outage_note
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.types import KeyValue
 from recipes.errors import ClientError
@@ -83,7 +84,10 @@ class Changes(Reader):
             StopAsyncIteration: the iterator or the cache was closed.
             ClientError: the server rejected the watch.
         """
-        async with TimeLimit(timeout, lambda time: f"nothing changed under {self._cache.prefix!r} in {time}"):
+        async with TimeLimit(
+            timeout,
+            lambda time: f"nothing changed under {self._cache.prefix!r} in {time}{outage_note(self._cache._client)}",
+        ):
             return await self.__anext__()
 
     async def __anext__(self) -> CacheChange:
@@ -122,6 +126,7 @@ class Cache(Openable):
     def __init__(self, client: Client, prefix: str | bytes = "") -> None:
         raw = to_bytes(prefix)
         self.prefix = to_text(raw if not raw or raw.endswith(b"/") else raw + b"/")
+        self._client = client
         self._cut = len(client.namespace)
         self._known: dict[str, KeyValue | None] = {}  # None only while a deletion is being applied
         self._count = 0
@@ -217,7 +222,9 @@ class Cache(Openable):
         """
         self._mirror.wake()
         await self._condition.wait_for(
-            lambda: call_inline(condition, self), timeout, lambda time: f"{self!r}: condition not met in {time}"
+            lambda: call_inline(condition, self),
+            timeout,
+            lambda time: f"{self!r}: condition not met in {time}{outage_note(self._client)}",
         )
         return self
 

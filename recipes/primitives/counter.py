@@ -22,6 +22,7 @@ from recipes._base.arguments import check_client, check_timeout, whole_number
 from recipes._base.callables import call_inline
 from recipes.client.client import Client
 from recipes.client.event_loops.forking import after_fork_in_child
+from recipes.client.internals import outage_note
 from recipes.client.key_ranges import to_bytes, to_text
 from recipes.client.lease_clock import now
 from recipes.client.retry import conflict_backoff_seconds
@@ -154,7 +155,7 @@ class Counter:
                 await turns.lock.acquire()
         except TimeoutError:
             raise DeadlineExceededError(
-                f"counter {self.name!r}: timed out waiting for this client's earlier changes"
+                f"counter {self.name!r}: timed out waiting for this client's earlier changes{outage_note(self._client)}"
             ) from None
         try:
             self._seen = turns.seen or self._seen

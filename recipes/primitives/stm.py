@@ -22,6 +22,7 @@ from recipes._base.arguments import check_client, check_timeout
 from recipes._base.callables import check_function, perform
 from recipes._base.serialization import Storable, to_value
 from recipes.client.client import Client
+from recipes.client.internals import outage_note
 from recipes.client.key_ranges import to_bytes
 from recipes.client.lease_clock import now
 from recipes.client.retry import conflict_backoff_seconds
@@ -177,6 +178,7 @@ class STM:
                     raise
                 raise WaitTimeoutError(
                     f"the transaction did not finish in {timeout:g} s, after {attempts} attempts"
+                    + outage_note(self._client)
                 ) from None
             if following is None:
                 return result

@@ -17,6 +17,7 @@ from recipes._base.loggers import get_logger
 from recipes.client.client import Client
 from recipes.client.core import Core
 from recipes.client.idempotent_writes import seconds_until
+from recipes.client.internals import outage_note
 from recipes.client.lease_clock import now
 from recipes.client.txn import Get
 from recipes.errors import ClientError, DeadlineExceededError
@@ -75,7 +76,7 @@ async def published_at(client: Client, keys: TopicKeys, key: str, since: int, de
                     return None
     except TimeoutError as error:
         raise DeadlineExceededError(
-            f"the history of topic {keys.name!r} could not be read before the timeout"
+            f"the history of topic {keys.name!r} could not be read before the timeout{outage_note(client)}"
         ) from error
 
 

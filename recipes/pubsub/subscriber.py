@@ -25,7 +25,7 @@ from recipes._core.metadata import TIME_PATTERN, headers_in, key_in, sequence_in
 from recipes.client.client import Client
 from recipes.client.event_loops.cross_thread import post_unless_closed
 from recipes.client.event_loops.forking import Origin
-from recipes.client.internals import raw_records
+from recipes.client.internals import outage_note, raw_records
 from recipes.client.key_ranges import to_bytes
 from recipes.client.retry import Retry
 from recipes.client.txn import Get
@@ -256,7 +256,9 @@ class Subscriber(Reader):
             TimeoutError: no message arrived within the timeout. The subscription stays open.
             ForkedError: the subscription was opened in the parent process.
         """
-        async with TimeLimit(timeout, lambda time: f"no message of topic {self._keys.name!r} in {time}"):
+        async with TimeLimit(
+            timeout, lambda time: f"no message of topic {self._keys.name!r} in {time}{outage_note(self._client)}"
+        ):
             return await self.__anext__()
 
     async def __anext__(self) -> Message | Resync:

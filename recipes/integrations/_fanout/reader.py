@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from recipes._base.lifecycle import Condition, start_detached
 from recipes._base.loggers import get_logger
 from recipes.client.client import Client
+from recipes.client.internals import outage_note
 from recipes.client.retry import Retry, is_transient
 from recipes.client.shared_lease import REPORT_SECONDS
 from recipes.errors import ClientError, DeadlineExceededError
@@ -71,7 +72,9 @@ class Reader:
         self._is_late = True
         if self._error is not None:
             raise self._error.with_traceback(None)
-        raise DeadlineExceededError(f"the store did not deliver topic {self._topic.name!r} in {self._timeout:g} s")
+        raise DeadlineExceededError(
+            f"the store did not deliver topic {self._topic.name!r} in {self._timeout:g} s{outage_note(self._client)}"
+        )
 
     async def _run(self) -> None:
         retry = Retry(logger, f"cannot read topic {self._topic.name}", level=logging.ERROR)

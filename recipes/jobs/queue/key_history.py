@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 
 from recipes.client.client import Client
+from recipes.client.internals import outage_note
 from recipes.client.session import Session
 from recipes.errors import DeadlineExceededError
 
@@ -43,4 +44,6 @@ async def key_existed(client: Client, key: str, *, since: int, timeout: float) -
                             return event.key == key
                 raise AssertionError("a watch ends with an error or when it is closed")
     except TimeoutError as error:
-        raise DeadlineExceededError(f"timed out after {timeout:g} s checking whether {key!r} existed") from error
+        raise DeadlineExceededError(
+            f"timed out after {timeout:g} s checking whether {key!r} existed{outage_note(client)}"
+        ) from error

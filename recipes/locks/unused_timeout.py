@@ -1,0 +1,35 @@
+"""Warns when ``Lock(timeout=1).acquire()`` waits for longer than that timeout.
+
+The constructor's timeout applies only to a ``with`` block, whereas filelock also applies it to ``acquire()``. Existing
+programs may rely on the unlimited wait, so the call keeps waiting.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from recipes._base.loggers import get_logger
+from recipes.locks.self_wait import WARNINGS_MAX, first_word
+
+logger = get_logger(__name__)
+
+_warned: set[str] = set()
+"""The first words of the reported names. A program may create a lock with a new name for each request."""
+
+
+def schedule_warning(what: str, name: str, timeout: float) -> asyncio.TimerHandle:
+    """Schedule the warning for a caller that has begun to wait in a queue. Cancel the timer when its wait ends."""
+    return asyncio.get_running_loop().call_later(timeout, _warn_once, what, name, timeout)
+
+
+def _warn_once(what: str, name: str, timeout: float) -> None:
+    word = first_word(name)
+    if word in _warned or len(_warned) >= WARNINGS_MAX:
+        return
+    _warned.add(word)
+    logger.warning(
+        "%s: acquire() keeps waiting, because the constructor's timeout applies only to a with block; call "
+        "acquire(timeout=%g) to limit the wait, or omit the constructor's timeout to wait forever",
+        what,
+        timeout,
+    )
