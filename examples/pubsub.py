@@ -34,7 +34,7 @@ async def main(kv: Client) -> None:
             print(f"replayed: {message.text}")
             if message.text == "sent 7":
                 break
-            # The messages of a batch share message.offset, so resuming from that could skip the rest of the batch.
+            # A batch shares one message.offset, so resuming from that could skip the rest of it.
             offset = late.offset
 
     async with orders.subscribe(after=offset) as resumed:
